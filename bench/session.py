@@ -272,7 +272,8 @@ class SteadyLoad:
     load waits until the doors are open, where there are `doors`; `sites` are cities
     with commas between, in which target and customers are. `furnish` is awaited once
     the target runs, before anybody has asked it anything. Orders of so many visits are
-    `signed` before the load, others when they are due (None: all before)."""
+    `signed` before the load, others when they are due (None: all before). `scenario`
+    is the text of one that stands for `steady.toml`."""
 
     target: str
     folder: Path
@@ -286,6 +287,7 @@ class SteadyLoad:
     doors: asyncio.Event | None = None
     furnish: Callable[[Running], Awaitable[None]] | None = None
     signed: int | None = None
+    scenario: str = ""
 
 
 class SteadySession(Session):
@@ -453,7 +455,8 @@ async def steady_load(
 
 
 def _scenario(plan: SteadyLoad) -> Scenario:
-    text = (files("chandlery.bench") / "steady.toml").read_text(encoding="utf-8")
+    shipped = files("chandlery.bench") / "steady.toml"
+    text = plan.scenario or shipped.read_text(encoding="utf-8")
     if plan.sites:
         from chandlery.bench.sites import city_tables
 

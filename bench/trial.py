@@ -134,6 +134,8 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
             "provisioning": provisioning,
             "reads": adapter.reads,
         }
+        if plan.running.distances is not None:
+            known["links"] = plan.running.distances.method
         write_json(folder / STARTED, known)
         if plan.running.distances is not None:
             plan.progress("moving everything to its place")

@@ -13,22 +13,27 @@ labelled "relay", and compared with a baseline through the relay.
 A link may also have a length (`way_s` of each direction), whatever its conditions: each
 byte then takes its way, and a new connection a round trip before it carries any. Not
 shown are what a network does to a stream of many packets: slow start and the search for
-its bandwidth.
+its bandwidth. `wires` shows them.
 
 Source: RFC 6298 (retransmission timer: a minimum, doubled at every further loss).
 """
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+import socket
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from typing import Any
+
+from chandlery.common.ports import LOOPBACK
 
 CHUNK_BYTES = 1 << 14
 WAITING_CHUNKS_MAX = 256  # per connection and direction; then backpressure
 RETRANSMISSION_S = 0.2
 RETRANSMISSIONS_MAX = 6
 CONNECT_TIMEOUT_S = 5.0
+BACKLOG = 1024
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -42,6 +47,7 @@ class LinkConditions:
 
 FAIR = LinkConditions()
 Find = Callable[[int], "tuple[str, int] | None"]
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Direction:
@@ -77,6 +83,10 @@ class Direction:
         """Return at once, or when the link is no longer cut."""
         await self._open.wait()
 
+    def drops(self) -> bool:
+        """Whether the next packet is lost."""
+        return self._weather.cut or self._random.random() < self._weather.loss_share
+
     def held_s(self) -> float:
         """The delay of the next packet, including retransmissions."""
         held_s, timer_s = self.least_s, RETRANSMISSION_S
@@ -88,31 +98,29 @@ class Direction:
         return held_s
 
 
-class Relay:
-    """Listens in place of a server and forwards to it, in both directions."""
+class Connections:
+    """Serves each connection to a listening socket by a task of its own, and closes it
+    when that ends."""
 
-    def __init__(
-        self, name: str, host: str, port: int, find: Find | None = None
-    ) -> None:
-        """`host` and `port` are those of the server; `name` seeds the random losses.
-        With `find`, each connection has a server of its own, by the port that it comes
-        from; None ends it."""
-        self.name = name
-        self.forth = Direction(f"{name}/forth")
-        self.back = Direction(f"{name}/back")
-        self._find: Find = find or (lambda _: (host, port))
+    def __init__(self, serve: Callable[[Streams], Awaitable[None]]) -> None:
+        self._serve = serve
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def port(self) -> int:
-        """Where it listens, on loopback."""
+        """Where it listens."""
         assert self._server is not None, "start() comes first"
         return int(self._server.sockets[0].getsockname()[1])
 
-    async def start(self) -> None:
-        """Listen on a port that the system chooses."""
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+    async def start(self, listener: socket.socket | None = None) -> None:
+        """Listen there, or on a port of loopback that the system chooses."""
+        where: dict[str, Any] = {"host": LOOPBACK, "port": 0}
+        if listener is not None:
+            where = {"sock": listener}
+        self._server = await asyncio.start_server(
+            self._accept, backlog=BACKLOG, **where
+        )
 
     async def stop(self) -> None:
         """Close every connection and stop listening."""
@@ -132,41 +140,79 @@ class Relay:
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
+        task = asyncio.get_running_loop().create_task(self._attend((reader, writer)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _serve(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    async def _attend(self, client: Streams) -> None:
+        # An error: one side has closed, so the connection ends.
+        with suppress(OSError, TimeoutError), _closing(client[1]):
+            await self._serve(client)
+
+
+class Relay(Connections):
+    """Listens in place of a server and forwards to it, in both directions."""
+
+    def __init__(
+        self, name: str, host: str, port: int, find: Find | None = None
     ) -> None:
+        """`host` and `port` are those of the server; `name` seeds the random losses.
+        With `find`, each connection has a server of its own, by the port that it comes
+        from; None ends it."""
+        super().__init__(self._forward)
+        self.name = name
+        self.forth = Direction(f"{name}/forth")
+        self.back = Direction(f"{name}/back")
+        self._find: Find = find or (lambda _: (host, port))
+
+    async def _forward(self, client: Streams) -> None:
+        peer = client[1].get_extra_info("peername")  # none, if it has hung up already
+        if peer and (server := self._find(peer[1])) is not None:
+            await self._carry(client, server)
+
+    async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
         """Forward one connection until it ends. New connections cannot pass a cut link
         either."""
-        far: asyncio.StreamWriter | None = None
-        try:
-            peer = writer.get_extra_info("peername")
-            server = self._find(peer[1]) if peer else None
-            if server is None:  # or whoever dialled has hung up already
-                return
-            # The handshake's way there and back; what is sent meanwhile waits.
-            await asyncio.sleep(self.forth.way_s + self.back.way_s)
-            await self.forth.passable()
-            await self.back.passable()
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                far_reader, far = await asyncio.open_connection(*server)
+        # The handshake's way there and back; what is sent meanwhile waits.
+        await asyncio.sleep(self.forth.way_s + self.back.way_s)
+        await self.forth.passable()
+        await self.back.passable()
+        reader, writer = await dial(server)
+        with _closing(writer):
             await _first_of(
-                _pump(reader, far, self.forth), _pump(far_reader, writer, self.back)
+                _pump(client[0], writer, self.forth),
+                _pump(reader, client[1], self.back),
             )
-        except (OSError, TimeoutError):
-            return  # one side has closed, so the connection ends
-        except asyncio.CancelledError:
-            for side in (writer, far):
-                if side is not None:
-                    side.transport.abort()
-            raise
-        finally:
-            for side in (writer, far):
-                if side is not None:
-                    side.close()
+
+
+async def dial(server: tuple[str, int]) -> Streams:
+    """A connection to a server on this machine."""
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        return await asyncio.open_connection(*server)
+
+
+async def join(client: Streams, server: Streams) -> None:
+    """Forward at once in both directions until one side ends; closes the server's."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
+            writer.write(data)
+            await writer.drain()
+
+    with _closing(server[1]):
+        await _first_of(copy(client[0], server[1]), copy(server[0], client[1]))
+
+
+@contextmanager
+def _closing(writer: asyncio.StreamWriter) -> Iterator[None]:
+    """What was written still leaves, unless the task is cancelled."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        writer.transport.abort()
+        raise
+    finally:
+        writer.close()
 
 
 async def _pump(

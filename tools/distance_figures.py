@@ -1,26 +1,40 @@
 """How long an order waits on four validators that are far from each other, beside the
-least that distance allows.
+least that distance allows; then with packets lost, and with a validator dead.
 
-    python -m tools.distance_figures [--ways 0 5 20 75 150] [--seconds 30]
+    python -m tools.distance_figures [--ways 0 5 20 75 150] [--seconds 20]
 
 Each validator stands in a place of its own, and so do the customers, who ask the one
 beside them. All ways are equally long: the order's to the next proposer, and those of
 its PROPOSAL, PREPAREs and COMMITs. What an order waits beyond these four is the
-validators' work, the disks', and what their timers add. Orders come so seldom that
-hardly any waits for the block before its own. A minute a distance.
+validators' work, the disks', and what their timers add. Orders come one at a time, so
+that none waits for the block before its own.
+
+Then the link between two validators loses a tenth of its packets in both directions. At
+last the validator without customers is killed: its turn costs what an order waits
+longer whose block was not of round 0, from the second time on. All figures are medians.
+A minute and a half a distance.
 """
 
 import argparse
-import json
+import asyncio
 import tempfile
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
-from tools.cluster import chandlery
+from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
+from chandlery.common.jsonrpc import call
+from chandlery.common.relay import FAIR, LinkConditions, Relay
 
 PLACES = ("north", "east", "south", "west")
+"""Nobody buys in the last."""
 WAYS = 4
 TARGET = "validators-4"
+LOSS_SHARE = 0.1
+VISITS_PER_S = 4.0
+WARMUP_S = 8.0
+POLL_S = 0.05
 SCENARIO = """
 name = "distance"
 size = "quick"
@@ -35,13 +49,13 @@ patience_ms = 20000
 primary = ["place_order_latency_ms"]
 
 [phases]
-warmup_s = 10
+warmup_s = 0
 baseline_s = {seconds}
 guard_s = 0
 after_fault_s = 0
 
 [arrivals]
-sessions_per_s = 1
+sessions_per_s = 1  # `SteadyLoad` has the rate and the time
 
 [designs]
 zipf_exponent = 1.1
@@ -87,17 +101,94 @@ def _sites(way_ms: float) -> Iterator[str]:
     for at, name in enumerate(PLACES):
         trips = ", ".join(f"{other} = {2 * way_ms}" for other in PLACES[:at])
         yield f'\n[[site]]\nname = "{name}"\nround_trips_ms = {{ {trips} }}\n'
+    yield "share = 0\n"
 
 
-def wait_ms(way_ms: float, seconds: int) -> float:
-    """The median of a short run."""
-    with tempfile.TemporaryDirectory(prefix="distance-") as folder:
-        scenario = Path(folder) / "distance.toml"
-        scenario.write_text(scenario_of(way_ms, seconds))
-        chandlery("bench", "run", str(scenario), "--out", folder)
-        figures = json.loads((Path(folder) / "latest" / "figures.json").read_text())
-        [target] = figures["targets"]
-        return float(target["medians"]["declared"]["order_latency_ms_p50"]["median"])
+@dataclass(frozen=True)
+class Order:
+    """What one waited, and the round of its block."""
+
+    wait_ms: float
+    round: int
+
+
+class Door:
+    """Lets one customer in at a time, while it is open."""
+
+    session: SteadySession
+    is_open = False
+
+    def lets_in(self) -> bool:
+        """Asked for each who comes."""
+        return self.is_open and not self.session.waiting
+
+    async def orders(self, seconds: float) -> list[Order]:
+        """Those that are placed within so long."""
+        session = self.session
+        url = session.descriptor.endpoints[0].url
+        known, height = len(session.records), await _height(url)
+        self.is_open = True
+        await session.wait(seconds)
+        self.is_open = False
+        while session.waiting:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        await session.wait(1.0)  # until the node that is asked has the last block
+        heights = range(height + 1, await _height(url) + 1)
+        rounds = await asyncio.to_thread(lambda: [*_rounds(url, heights)])
+        return [
+            Order(record.latency_ns / 1e6, round_)
+            for record, round_ in zip(session.records[known:], rounds, strict=True)
+        ]
+
+
+async def _height(url: str) -> int:
+    return int(await asyncio.to_thread(call, url, "eth_blockNumber"), 16)
+
+
+def _rounds(url: str, heights: range) -> Iterator[int]:
+    """For each transaction in these blocks."""
+    for block in map(hex, heights):
+        count = int(call(url, "eth_getBlockTransactionCountByNumber", block), 16)
+        yield from [
+            int(call(url, "qbft_getCommitCertificate", block)["round"], 16)
+        ] * count
+
+
+async def row(way_ms: float, seconds: int, folder: Path) -> str:
+    """What is measured at one distance."""
+    door = Door()
+    plan = SteadyLoad(
+        *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
+        comes=door.lets_in,
+        signed=0,
+        scenario=scenario_of(way_ms, seconds),
+    )
+    async with steady_load(plan, lambda _: None) as session:
+        door.session = session
+        await door.orders(WARMUP_S)
+        usual = await door.orders(seconds)
+        usual_ms = median(order.wait_ms for order in usual)
+        later = f"{sum(order.round > 0 for order in usual)} of {len(usual)}"
+        told = f"{way_ms:4.0f} ms{usual_ms:9.0f} ms{usual_ms - WAYS * way_ms:11.0f} ms"
+        told += f"{later:>16}"
+        if (distances := session.running.distances) is None:
+            return told
+        link = distances.relays.between(*PLACES[:2])
+        _set(link, LinkConditions(loss_share=LOSS_SHARE))
+        lossy_ms = median(order.wait_ms for order in await door.orders(seconds))
+        _set(link, FAIR)
+        await session.begin("kill", PLACES[-1])
+        _, *turns = [one for one in await door.orders(seconds) if one.round]
+        turn_ms = median(order.wait_ms for order in turns) - usual_ms
+        return (
+            f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"
+            f"{turn_ms / (2 * way_ms):13.1f}  {distances.method}"
+        )
+
+
+def _set(link: list[Relay], conditions: LinkConditions) -> None:
+    for relay in link:
+        relay.forth.weather = relay.back.weather = conditions
 
 
 def main() -> None:
@@ -106,13 +197,16 @@ def main() -> None:
     parser.add_argument(
         "--ways", nargs="+", type=float, default=[0, 5, 20, 75, 150], metavar="MS"
     )
-    parser.add_argument("--seconds", type=int, default=30)
+    parser.add_argument("--seconds", type=int, default=20)
     asked = parser.parse_args()
-    print("one way    an order waits    beyond four ways", flush=True)
+    print(
+        "one way    an order    beyond four    round changed   with losses"
+        "   a dead turn  round trips  links",
+        flush=True,
+    )
     for way_ms in asked.ways:
-        found_ms = wait_ms(way_ms, asked.seconds)
-        beyond_ms = found_ms - WAYS * way_ms
-        print(f"{way_ms:4.0f} ms{found_ms:15.0f} ms{beyond_ms:17.0f} ms", flush=True)
+        with tempfile.TemporaryDirectory(prefix="distance-") as folder:
+            print(run_loop(row(way_ms, asked.seconds, Path(folder))), flush=True)
 
 
 if __name__ == "__main__":

@@ -568,6 +568,7 @@ RESULTS = "results.json"
 FIGURES = "figures.json"
 FACTS = (
     "reads",
+    "links",
     "provisioning",
     "generator_scheduling",
     "generators",

@@ -11,17 +11,20 @@ their relay, whichever program makes it. Customers dial relays of their own. Con
 within a site are left alone. Until `spread` nobody is far, so that a target starts and
 is provisioned as quickly as ever.
 
+Where a network namespace can be made, relays lead on through links of real packets
+(`Wires`); elsewhere they hold bytes back, and see `Relay` for what that cannot show.
 Only TCP has a length, so names are resolved at once. Edges are told their relays by
-name, since an nginx without the C library's `connect` may be installed. See `Relay` for
-what a relay cannot show.
+name, since an nginx without the C library's `connect` may be installed.
 """
 
 import mmap
 import os
 import socket
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from ctypes import Structure, c_char, c_uint16, c_uint32, c_uint64, sizeof
 from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
@@ -31,6 +34,7 @@ from chandlery.bench.faults.injector import Places, Relays
 from chandlery.bench.results.descriptor import Descriptor, Endpoint
 from chandlery.bench.sites import SITES_MAX, Site, by_distance
 from chandlery.common.ports import LOOPBACK
+from chandlery.common.wires import Wires
 
 BALANCER, EDGE = "balancer", "edge-"
 SOURCE = Path(__file__).with_name("distances.c")
@@ -59,13 +63,17 @@ class _Table(Structure):
 class Distances:
     """The ways between all sites of one target."""
 
-    method = "relay"
-
-    def __init__(self, sites: Sequence[Site], site_of: Mapping[str, int]) -> None:
+    def __init__(
+        self,
+        sites: Sequence[Site],
+        site_of: Mapping[str, int],
+        wires: Wires | None = None,
+    ) -> None:
         self.sites = sites
         self.site_of = site_of
         self.environment: dict[str, str] = {}
-        self.relays = Relays()
+        self.relays = Relays(wires)
+        self.method = self.relays.method
         self.origin: tuple[str, int] | None = None
         """Where edges of a shop find its balancer."""
         self._entrances: dict[int, Descriptor] = {}
@@ -73,41 +81,50 @@ class Distances:
 
     @classmethod
     async def open(
-        cls, folder: Path, sites: Sequence[Site], site_of: Mapping[str, int]
+        cls,
+        folder: Path,
+        sites: Sequence[Site],
+        site_of: Mapping[str, int],
+        *,
+        tries_wires: bool = True,
     ) -> "Distances":
         """Relays for every pair of sites, and what a target needs to find them, in a
         folder that its processes can read; BenchError where that is not possible."""
         if (why := no_clocks()) is not None:
             raise BenchError(f"sites cannot be put apart here: {why}")
-        found, path = cls(sites, site_of), folder / "distances"
+        wires = None
+        with suppress(OSError):  # the report says that bytes were held back instead
+            wires = await Wires.open() if tries_wires else None
+        found = cls(sites, site_of, wires)
+        try:
+            await found._prepare(folder)
+        except BaseException:
+            await found.stop()
+            raise
+        return found
+
+    async def _prepare(self, folder: Path) -> None:
+        path = folder / "distances"
         path.write_bytes(bytes(sizeof(_Table)))
         path.chmod(0o666)  # some servers run as another user
         file = os.open(path, os.O_RDWR)
         try:
-            found._table = _Table.from_buffer(mmap.mmap(file, sizeof(_Table)))
+            self._table = _Table.from_buffer(mmap.mmap(file, sizeof(_Table)))
         finally:
             os.close(file)
         for row, (name, site) in zip(
-            found._table.components, site_of.items(), strict=False
+            self._table.components, self.site_of.items(), strict=False
         ):
             row.name, row.site = name.encode(), site
-        try:
-            for here, one in enumerate(sites):
-                for there, other in enumerate(sites):
-                    if here != there:
-                        port = await found.relays.insert(
-                            one.name, other.name, "", 0, found._wanted_from
-                        )
-                        found._table.relays[here][there] = port
-        except BaseException:
-            await found.stop()
-            raise
-        found.environment = {
+        for (here, one), (there, other) in permutations(enumerate(self.sites), 2):
+            self._table.relays[here][there] = await self.relays.insert(
+                one.name, other.name, "", 0, self._wanted_from
+            )
+        self.environment = {
             "LD_PRELOAD": str(compiled(SOURCE, folder)),
             "CHANDLERY_DISTANCES": str(path),
-            "CHANDLERY_EDGE_UPSTREAMS": ",".join(found._origins()),
+            "CHANDLERY_EDGE_UPSTREAMS": ",".join(self._origins()),
         }
-        return found
 
     def _origins(self) -> Iterator[str]:
         """The relay of each edge that is not where the balancer is."""
@@ -140,6 +157,7 @@ class Distances:
                 self.sites[there].name,
                 place.hostname or LOOPBACK,
                 place.port or 80,
+                is_far=there != site,
             )
             url = urlunsplit(place._replace(netloc=f"{LOOPBACK}:{port}"))
             found.append((order.index(there), replace(endpoint, url=url)))

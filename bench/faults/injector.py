@@ -18,7 +18,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from chandlery.bench.clients.control import Control, ControlError
 from chandlery.bench.errors import BenchError, Exit
@@ -38,8 +38,12 @@ from chandlery.bench.faults.devices import (
     no_strace,
 )
 from chandlery.bench.results.descriptor import Descriptor, Link
+from chandlery.bench.results.folder import PACKETS, RELAY
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.relay import FAIR, Find, LinkConditions, Relay
+
+if TYPE_CHECKING:
+    from chandlery.common.wires import Wires
 
 PROCESS_FAULTS = ("kill", "crash", "pause")
 LINK_FAULTS = ("partition", "split", "one-way", "loss", "delay")
@@ -63,20 +67,32 @@ class NotRun(BenchError):
 
 
 class Relays:
-    """All relays of a target, by link, and the faults they apply."""
+    """All relays of a target, by link, and the faults they apply. With `wires`, far
+    links carry real packets."""
 
-    method = "relay"
+    method = RELAY
 
-    def __init__(self) -> None:
+    def __init__(self, wires: "Wires | None" = None) -> None:
+        self._wires = wires
+        if wires is not None:
+            self.method = PACKETS
         self._by_link: dict[tuple[str, str], Relay] = {}
         self._faults: list[tuple[object, LinkFault]] = []
 
     async def insert(
-        self, source: str, target: str, host: str, port: int, find: Find | None = None
+        self,
+        source: str,
+        target: str,
+        host: str,
+        port: int,
+        find: Find | None = None,
+        *,
+        is_far: bool = True,
     ) -> int:
         """Create a relay for one link; returns the port that `source` must dial
-        instead. `find` as in `Relay`."""
-        relay = Relay(f"{source}>{target}", host, port, find)
+        instead. `find` as in `Relay`. What is not far needs no wire."""
+        make = self._wires.relay if self._wires is not None and is_far else Relay
+        relay = make(f"{source}>{target}", host, port, find)
         await relay.start()
         self._by_link[source, target] = relay
         return relay.port
@@ -130,6 +146,9 @@ class Relays:
     async def stop(self) -> None:
         """Close all."""
         await asyncio.gather(*(relay.stop() for relay in self._by_link.values()))
+        if (wires := self._wires) is not None:
+            self._wires = None
+            await wires.close()
 
     def _apply(self, by: object, fault: LinkFault) -> int:
         self._faults.append((by, fault))
@@ -215,7 +234,7 @@ class FaultInjector:
         """Inject the fault; returns the method. NotRun if it is not possible here."""
         assert self._under_way is None, "one fault at a time"
         places = self._places_with(component)
-        method = self.method(kind) if places is None else _method_of_place(kind)
+        method = self.method(kind) if places is None else _method_of(places, kind)
         try:
             if places is None or kind in PROCESS_FAULTS:
                 for name in _parts(places, component):
@@ -356,12 +375,12 @@ class FaultInjector:
             ) from None
 
 
-def _method_of_place(kind: str) -> str:
+def _method_of(places: Places, kind: str) -> str:
     """How a whole place is broken."""
     if kind in PROCESS_FAULTS:
         return "supervisor"
     if kind in LINK_FAULTS:
-        return Relays.method
+        return places.relays.method
     raise NotRun(f"'{kind}' is for one component, not for a whole place")
 
 

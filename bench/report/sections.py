@@ -77,6 +77,7 @@ from chandlery.bench.report.limits import (
     size_caveat,
 )
 from chandlery.bench.results.descriptor import Descriptor, drawn_places
+from chandlery.bench.results.folder import PACKETS, RELAY
 
 if TYPE_CHECKING:
     from chandlery.bench.sites import Placement
@@ -690,11 +691,20 @@ def _count(value: int) -> Cell:
 PLACES = "Where people are, and what they wait"
 PLACES_MEANING = (
     "Medians in the undisturbed part, from the click to the answer; an order is "
-    "answered once it is as safe as its shop makes it. Every link between two places, "
-    "also those within a shop, led through a relay that holds bytes back for half the "
-    "round trip in each direction. It does not show slow start, the search for "
-    "bandwidth, or the time that names take to resolve."
+    "answered once it is as safe as its shop makes it. "
 )
+LINKS = {
+    PACKETS: "Every link between two places, also those within a shop, carried real "
+    "packets through a network namespace, each held for half the round trip: "
+    "handshakes, slow start and the recovery of losses are the kernel's own. Not shown "
+    "are a limit of bandwidth, the programs' own keepalives, and the time that names "
+    "take to resolve.",
+    RELAY: "Every link between two places, also those within a shop, led through a "
+    "relay that holds bytes back for half the round trip in each direction. It does "
+    "not show slow start or the recovery of losses, as links of real packets do where "
+    "a network namespace can be made; nor a limit of bandwidth, or the time that names "
+    "take to resolve.",
+}
 DRAW_MAPS = """
 for (const place of document.querySelectorAll("[data-map]"))
   modules["map.js"].drawMap(place).show(JSON.parse(place.dataset.map), []);
@@ -706,7 +716,10 @@ def places_section(result: RunResult) -> Section:
     if not result.scenario.sites:
         return Section(PLACES, [])
     table = places_table(result)
-    blocks: list[Block] = [table, Text(PLACES_MEANING, "soft"), _map(result, table)]
+    trials = (trial for target in result.measured for trial in target.trials)
+    is_real = all(trial.facts.get("links") == PACKETS for trial in trials)
+    meaning = PLACES_MEANING + LINKS[PACKETS if is_real else RELAY]
+    blocks: list[Block] = [table, Text(meaning, "soft"), _map(result, table)]
     blocks += [Bullets(standing_lines(result)), _distances(result)]
     return Section(PLACES, blocks, published=True)
 

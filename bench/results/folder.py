@@ -59,6 +59,10 @@ OBSERVATIONS = "observations.jsonl"
 NOW = "now.json"  # while it is under load: who waits
 BY_HAND = "by-hand.jsonl"  # what somebody broke from the live page
 PLACES = "places.json"  # what stands where, if not all together
+RELAY, PACKETS = (
+    "relay",
+    "packets",
+)  # what holds traffic back on a link: `links` of a trial
 AUDIT = "audit.json"
 STARTED = "started.json"  # what is known before the load: a torn trial has no more
 WHOLE = "trial.json"  # written last, so its presence marks a complete trial

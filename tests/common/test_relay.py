@@ -15,13 +15,13 @@ from chandlery.common.relay import (
     Direction,
     LinkConditions,
     Relay,
+    Streams,
 )
 
 PATIENCE_S = 10.0
 # How long a silence is listened to before it is believed.
 SILENCE_S = 0.15
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Connect = Callable[[], Awaitable[Streams]]
 
 

@@ -17,6 +17,7 @@ from chandlery.bench.session import Session, SteadyLoad, steady_load
 from chandlery.bench.sites import Site, sites_of
 from chandlery.bench.targets.launch import Launcher
 from chandlery.common.processes.meter import MARK
+from chandlery.common.wires import Wires
 
 pytestmark = pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
 TRIES = 25
@@ -74,12 +75,13 @@ async def echoes_s(
     return [*map(float, told.split())]
 
 
+@pytest.mark.parametrize("tries_wires", [True, False])
 async def test_any_program_reaches_another_place_after_a_round_trip(
-    tmp_path: Path,
+    tries_wires: bool, tmp_path: Path
 ) -> None:
     sites = sites_of("virginia,frankfurt")
     stands = {"server": 0, "near": 0, "far": 1}
-    distances = await Distances.open(tmp_path, sites, stands)
+    distances = await Distances.open(tmp_path, sites, stands, tries_wires=tries_wires)
     server = await started(distances, "server", SERVER)
     try:
         assert server.stdout is not None
@@ -94,6 +96,18 @@ async def test_any_program_reaches_another_place_after_a_round_trip(
         server.kill()
         await server.wait()
         await distances.stop()
+
+
+async def test_where_no_namespace_can_be_made_relays_hold_bytes_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse() -> Wires:
+        raise PermissionError
+
+    monkeypatch.setattr(Wires, "open", refuse)
+    distances = await Distances.open(tmp_path, sites_of("virginia,frankfurt"), {})
+    await distances.stop()
+    assert distances.method == "relay"
 
 
 @pytest.mark.parametrize("target", ["single", "validators-1"])

@@ -50,6 +50,17 @@ def test_places_stand_against_architectures(result: RunResult) -> None:
     assert "the shortest way for all customers" in as_html(section.blocks)
 
 
+def test_real_packets_are_claimed_only_where_every_trial_had_them(
+    result: RunResult,
+) -> None:
+    *others, last = [trial for target in result.measured for trial in target.trials]
+    for trial in others:
+        trial.facts["links"] = "packets"
+    assert "led through a relay" in as_html(places_section(result).blocks)
+    last.facts["links"] = "packets"
+    assert "carried real packets" in as_html(places_section(result).blocks)
+
+
 def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert places_section(result).blocks == []

@@ -1,0 +1,274 @@
+"""Links that delay and lose real packets, between the kernel's own TCP at both ends.
+
+    wires = await Wires.open()              # OSError where there can be none
+    relay = wires.relay("a>b", host, port)
+    await relay.start()                     # `a` dials relay.port instead
+    relay.forth.way_s = relay.back.way_s = 0.04
+
+A `Relay` holds bytes back, and so knows nothing of slow start, windows or the recovery
+of losses. Here each connection is led on through a TCP connection within a network
+namespace of our own, whose only device (TUN) hands every packet to us: it is dropped or
+held for its way, and goes back in with its two addresses exchanged, which leaves all
+checksums right. Each link has an address. Nothing of the machine's network is touched,
+and the namespace ends with its last socket. The kernel needs no `netem` for it.
+
+Programs still speak to loopback, so what they set on their own sockets (keepalives, a
+timeout for connecting) meets no distance. It takes root, or user namespaces and a
+`/dev/net/tun` that everybody may open.
+
+Source: Linux, Documentation/networking/tuntap.rst; unshare(2), netdevice(7); RFC 791.
+"""
+
+import asyncio
+import ctypes
+import os
+import socket
+import struct
+import subprocess
+import sys
+import time
+from collections import deque
+from contextlib import suppress
+from ipaddress import IPv4Address
+
+from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.relay import (
+    Connections,
+    Direction,
+    Find,
+    Relay,
+    Streams,
+    dial,
+    join,
+)
+
+OWN, MASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
+PORT = 4000  # below those that the kernel hands out, so it tells a packet's direction
+PACKET_BYTES = 1500
+PACKETS_MAX = 4096  # on their way in one direction; more are dropped, as by a router
+TURN_PACKETS = 256  # read before others have the event loop again
+EARLY_S = 0.0005  # an event loop's timers count in milliseconds
+STOCK = 32  # sockets that are asked for at once
+ANSWER_S = 60.0
+CONGESTION = b"cubic"  # Linux's own choice, whatever this machine has made
+
+CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
+TUNSETIFF, IFF_TUN, IFF_NO_PI, IFF_UP = 0x400454CA, 0x1, 0x1000, 0x1
+SIOCSIFFLAGS, SIOCSIFADDR, SIOCSIFNETMASK, SIOCSIFTXQLEN = (
+    0x8914,
+    0x8916,
+    0x891C,
+    0x8943,
+)
+DEVICE = b"wires"
+
+
+class _Way:
+    """Packets under way in one direction of a link, in the order in which they left."""
+
+    def __init__(self, direction: Direction, device: int) -> None:
+        self._direction, self._device = direction, device
+        self._packets: deque[tuple[float, bytes]] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def carry(self, packet: bytes) -> None:
+        if self._direction.drops() or len(self._packets) >= PACKETS_MAX:
+            return
+        self._packets.append((time.monotonic() + self._direction.least_s, packet))
+        if self._timer is None:
+            self._deliver()
+
+    def _deliver(self) -> None:
+        self._timer, now_s = None, time.monotonic()
+        while self._packets and self._packets[0][0] <= now_s + EARLY_S:
+            os.write(self._device, self._packets.popleft()[1])
+        if self._packets:
+            wait_s = self._packets[0][0] - now_s
+            self._timer = asyncio.get_running_loop().call_later(wait_s, self._deliver)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class Wires:
+    """One namespace with all its links."""
+
+    def __init__(self, keeper: "_Keeper", device: int) -> None:
+        self._keeper, self._device = keeper, device
+        self._ways: dict[bytes, tuple[_Way, _Way]] = {}
+        self._servers: dict[tuple[str, int], tuple[str, int]] = {}
+        self._stock: list[int] = []
+        self._asking = asyncio.Lock()
+        self._far_ends = Connections(self._arrive)
+
+    @classmethod
+    async def open(cls) -> "Wires":
+        """OSError says why this machine, or this user, can have none."""
+        if sys.platform != "linux":
+            raise OSError("network namespaces are Linux's")
+        keeper = _Keeper()
+        try:
+            device, listener = await asyncio.to_thread(keeper.receive)
+        except BaseException:
+            keeper.close()
+            raise
+        found = cls(keeper, device)
+        os.set_blocking(device, False)
+        asyncio.get_running_loop().add_reader(device, found._read)
+        await found._far_ends.start(socket.socket(fileno=listener))
+        return found
+
+    def relay(self, name: str, host: str, port: int, find: Find | None = None) -> Relay:
+        """As `Relay`, with a link of packets. It counts no bytes."""
+        return _WiredRelay(self, name, host, port, find)
+
+    def lay(self, forth: Direction, back: Direction) -> str:
+        """A new link; returns its address."""
+        address = OWN + 1 + len(self._ways)
+        self._ways[address.packed] = _Way(forth, self._device), _Way(back, self._device)
+        return str(address)
+
+    async def dial(self, link: str, server: tuple[str, int]) -> Streams:
+        """A connection through this link, whose far end dials the server."""
+        near = await self._socket()
+        try:
+            near.bind((str(OWN), 0))
+            self._servers[link, near.getsockname()[1]] = server  # one for each port
+            await asyncio.get_running_loop().sock_connect(near, (link, PORT))
+            return await asyncio.open_connection(sock=near)
+        except BaseException:
+            near.close()
+            raise
+
+    async def close(self) -> None:
+        """End all connections, and the namespace."""
+        await self._far_ends.stop()
+        asyncio.get_running_loop().remove_reader(self._device)
+        for ways in self._ways.values():
+            for way in ways:
+                way.close()
+        for file in (self._device, *self._stock):
+            os.close(file)
+        self._keeper.close()
+
+    async def _socket(self) -> socket.socket:
+        async with self._asking:
+            if not self._stock:
+                await asyncio.shield(asyncio.to_thread(self._restock))
+            found = socket.socket(fileno=self._stock.pop())
+        found.setblocking(False)
+        return found
+
+    def _restock(self) -> None:
+        self._stock += self._keeper.sockets()
+
+    async def _arrive(self, far_end: Streams) -> None:
+        server = self._servers.pop(far_end[1].get_extra_info("peername"), None)
+        if server is not None:
+            await join(far_end, await dial(server))
+
+    def _read(self) -> None:
+        for _ in range(TURN_PACKETS):
+            try:
+                packet = os.read(self._device, PACKET_BYTES)
+            except BlockingIOError:
+                return
+            source, link = packet[12:16], packet[16:20]
+            if packet[0] == 0x45 and (ways := self._ways.get(link)):  # IPv4, no options
+                is_back = int.from_bytes(packet[22:24]) != PORT
+                ways[is_back].carry(packet[:12] + link + source + packet[20:])
+
+
+class _WiredRelay(Relay):
+    def __init__(
+        self, wires: Wires, name: str, host: str, port: int, find: Find | None = None
+    ) -> None:
+        super().__init__(name, host, port, find)
+        self._wires = wires
+        self._link = wires.lay(self.forth, self.back)
+
+    async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
+        await join(client, await self._wires.dial(self._link, server))
+
+
+class _Keeper:
+    """The process that lives in the namespace, where alone its sockets can be made. One
+    with threads could not enter a user namespace itself. Calls block."""
+
+    def __init__(self) -> None:
+        self._line, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._line.settimeout(ANSWER_S)
+        with theirs:
+            self._process = subprocess.Popen(
+                [*PYTHON_MODULE, __name__], stdin=theirs, start_new_session=True
+            )
+
+    def sockets(self) -> list[int]:
+        self._line.send(b"more")
+        return self.receive()
+
+    def receive(self) -> list[int]:
+        said, files, _, _ = socket.recv_fds(self._line, 1024, STOCK)
+        if not files:
+            raise OSError(said.decode().strip() or "no socket of the namespace came")
+        for file in files:
+            os.set_inheritable(file, False)
+        return files
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._line.close()
+
+
+def _enter_namespace() -> int:
+    """A network with nothing but the device; returns that."""
+    from fcntl import ioctl
+
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(CLONE_NEWNET) and libc.unshare(CLONE_NEWNET | CLONE_NEWUSER):
+        raise OSError(f"no network namespace: {os.strerror(ctypes.get_errno())}")
+    device = os.open("/dev/net/tun", os.O_RDWR)
+    ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE, IFF_TUN | IFF_NO_PI))
+    with socket.socket() as one:
+        for what, address in ((SIOCSIFADDR, OWN), (SIOCSIFNETMASK, MASK)):
+            told = struct.pack("16sH2x4s16x", DEVICE, socket.AF_INET, address.packed)
+            ioctl(one, what, told)
+        with suppress(PermissionError):  # it is for the machine's own root to say
+            ioctl(one, SIOCSIFTXQLEN, struct.pack("16si20x", DEVICE, PACKETS_MAX))
+        ioctl(one, SIOCSIFFLAGS, struct.pack("16sH22x", DEVICE, IFF_UP))
+    # What a connection learned while a link was short must not mislead later ones.
+    with suppress(OSError), open("/proc/sys/net/ipv4/tcp_no_metrics_save", "w") as file:
+        file.write("1")
+    return device
+
+
+def _new_socket() -> socket.socket:
+    found = socket.socket(proto=socket.IPPROTO_TCP)
+    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with suppress(OSError):
+        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION)
+    return found
+
+
+def _keep(line: socket.socket) -> None:
+    """Hand over the device and a listening socket, then sockets whenever asked, until
+    nobody is there."""
+    try:
+        device, listener = _enter_namespace(), _new_socket()
+        listener.bind((str(OWN), PORT))
+    except OSError as error:
+        line.send(str(error).encode())
+        return
+    socket.send_fds(line, [b" "], [device, listener.detach()])
+    while line.recv(16):
+        made = [_new_socket() for _ in range(STOCK)]
+        socket.send_fds(line, [b" "], [one.fileno() for one in made])
+        for one in made:
+            one.close()
+
+
+if __name__ == "__main__":
+    with suppress(ConnectionError):
+        _keep(socket.socket(fileno=sys.stdin.fileno()))

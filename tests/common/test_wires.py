@@ -1,0 +1,157 @@
+"""Links of real packets: what a relay shows, and what only TCP itself can."""
+
+import asyncio
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import psutil
+import pytest
+
+from chandlery.common import wires as module
+from chandlery.common.relay import FAIR, LinkConditions, Relay, Streams
+from chandlery.common.wires import Wires
+from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
+
+WAY_S = 0.03
+
+
+@pytest.fixture
+async def wires() -> AsyncIterator[Wires]:
+    try:
+        found = await Wires.open()
+    except OSError as error:
+        if not any(word in str(error) for word in ("namespace:", "/dev/net", "Linux")):
+            raise
+        pytest.skip(f"no links of packets on this machine: {error}")
+    yield found
+    await found.close()
+
+
+@asynccontextmanager
+async def wired(wires: Wires) -> AsyncIterator[tuple[Relay, Streams, list[bytes]]]:
+    """A link before an echo server, and a connection through it that has worked."""
+    async with echo() as (port, heard):
+        relay = wires.relay("a>b", "127.0.0.1", port)
+        relay.forth.way_s = relay.back.way_s = WAY_S
+        await relay.start()
+        streams = await asyncio.open_connection("127.0.0.1", relay.port)
+        try:
+            assert await ask(streams, b"first") == b"first"
+            yield relay, streams, heard
+        finally:
+            streams[1].close()
+            await relay.stop()
+
+
+async def round_trips(streams: Streams, data: bytes) -> float:
+    """How many its echo takes. A busy machine adds to that, and takes nothing away."""
+    began_s = time.monotonic()
+    assert await ask(streams, data) == data
+    return (time.monotonic() - began_s) / (2 * (WAY_S - module.EARLY_S))
+
+
+async def test_a_new_connection_shakes_hands_first(wires: Wires) -> None:
+    async with wired(wires) as (relay, streams, _):
+        assert await round_trips(streams, b"old") >= 0.95
+        another = await asyncio.open_connection("127.0.0.1", relay.port)
+        assert await round_trips(another, b"new") >= 1.5
+        another[1].close()
+
+
+async def test_a_long_message_waits_for_slow_start(wires: Wires) -> None:
+    """Ten packets are sent at first, and at most twice as many each round trip: 200
+    take five flights. A relay would pass them in one."""
+    async with wired(wires) as (_, streams, _):
+        assert await round_trips(streams, bytes(200 * 1448)) >= 4
+
+
+async def test_lost_packets_are_sent_again(wires: Wires) -> None:
+    data = random.Random(1).randbytes(60_000)
+    async with wired(wires) as (relay, streams, _):
+        lost = iter([False, True, False, True, True])
+        relay.forth.drops = lambda: next(lost, False)  # type: ignore[method-assign]
+        assert await ask(streams, data) == data
+        assert next(lost, None) is None
+
+
+async def test_nothing_passes_a_cut_and_all_arrives_after_it(wires: Wires) -> None:
+    async with wired(wires) as (relay, (reader, writer), heard):
+        relay.forth.weather = LinkConditions(cut=True)
+        writer.write(b"second")
+        assert await is_silent(reader)
+        assert heard == [b"first"]
+        relay.forth.weather = FAIR
+        async with asyncio.timeout(PATIENCE_S):
+            assert await reader.readexactly(6) == b"second"
+
+
+async def test_a_cut_has_a_direction_and_leaves_other_links_alone(wires: Wires) -> None:
+    async with wired(wires) as (relay, streams, heard), wired(wires) as (_, other, _):
+        relay.back.weather = LinkConditions(cut=True)
+        streams[1].write(b"second")
+        async with asyncio.timeout(PATIENCE_S):
+            while len(heard) < 2:
+                assert await ask(other, b"there") == b"there"
+        assert await is_silent(streams[0])
+
+
+async def test_what_was_sent_before_an_end_arrives_and_then_the_end(
+    wires: Wires,
+) -> None:
+    data = random.Random(2).randbytes(300_000)
+
+    async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(data)
+        writer.close()
+        await writer.wait_closed()
+
+    async with await asyncio.start_server(tell, "127.0.0.1", 0) as server:
+        relay = wires.relay("a>b", *server.sockets[0].getsockname())
+        relay.forth.way_s = relay.back.way_s = 0.005
+        await relay.start()
+        reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
+        async with asyncio.timeout(PATIENCE_S):
+            assert await reader.read() == data
+        writer.close()
+        await relay.stop()
+
+
+async def test_a_server_that_is_gone_ends_the_connection(wires: Wires) -> None:
+    async with echo() as (port, _):
+        relay = wires.relay("a>b", "127.0.0.1", port)
+    await relay.start()
+    reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
+    async with asyncio.timeout(PATIENCE_S):
+        assert await reader.read() == b""
+    writer.close()
+    await relay.stop()
+
+
+async def test_a_crowd_has_a_connection_each(wires: Wires) -> None:
+    async def visit(port: int, word: bytes) -> bytes:
+        streams = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            return await ask(streams, word)
+        finally:
+            streams[1].close()
+
+    words = [b"%d" % number for number in range(2 * module.STOCK + 1)]
+    async with wired(wires) as (relay, _, _):
+        assert await asyncio.gather(*(visit(relay.port, w) for w in words)) == words
+
+
+@pytest.mark.usefixtures("wires")
+async def test_the_machine_is_left_as_it_was() -> None:
+    own = psutil.Process()
+    before = own.num_fds(), own.children()
+    another = await Wires.open()
+    assert module.DEVICE.decode() not in psutil.net_if_addrs()
+    async with wired(another):
+        pass
+    await another.close()
+    async with asyncio.timeout(PATIENCE_S):
+        while own.num_fds() > before[0]:  # noqa: ASYNC110 - the echo server's end
+            await asyncio.sleep(0.01)
+    assert {*own.children()} <= {*before[1]}
