@@ -18,7 +18,7 @@ from dnslib import QTYPE, DNSError, DNSRecord
 TIMEOUT_S = 1.0
 
 
-class Answer(NamedTuple):
+class DnsAnswer(NamedTuple):
     """An address, and for how long it may be kept."""
 
     address: str
@@ -48,7 +48,7 @@ async def resolve(
     servers: Iterable[tuple[str, int]],
     source: str | None = None,
     timeout_s: float = TIMEOUT_S,
-) -> list[Answer] | None:
+) -> list[DnsAnswer] | None:
     """The IPv4 addresses of a name, as the first server says that answers in time;
     None when none does."""
     loop = asyncio.get_running_loop()
@@ -70,7 +70,7 @@ async def resolve(
             if transport is not None:
                 transport.close()
         return [
-            Answer(str(record.rdata), float(record.ttl))
+            DnsAnswer(str(record.rdata), float(record.ttl))
             for record in records
             if record.rtype == QTYPE.A
         ]

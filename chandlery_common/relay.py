@@ -1,7 +1,7 @@
 """A TCP relay that can cut, delay or lose traffic, for fault injection without
 privileges.
 
-    relay = Relay("a>b", host, port)
+    relay = TcpRelay("a>b", host, port)
     await relay.start()                     # `a` dials relay.port instead
     relay.forth.weather = LinkConditions(cut=True)
 
@@ -150,7 +150,7 @@ class Connections:
             await self._serve(client)
 
 
-class Relay(Connections):
+class TcpRelay(Connections):
     """Listens in place of a server and forwards to it, in both directions."""
 
     def __init__(

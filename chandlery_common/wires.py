@@ -5,7 +5,7 @@
     await relay.start()                     # `a` dials relay.port instead
     relay.forth.way_s = relay.back.way_s = 0.04
 
-A `Relay` holds bytes back, and so knows nothing of slow start, windows or the recovery
+A `TcpRelay` holds bytes back, and knows nothing of slow start, windows or the recovery
 of losses. Here each connection is led on through a TCP connection within a network
 namespace of our own, whose only device (TUN) hands every packet to us: it is dropped or
 held for its way, and goes back in with its two addresses exchanged, which leaves all
@@ -36,8 +36,8 @@ from chandlery.common.relay import (
     Connections,
     Direction,
     Find,
-    Relay,
     Streams,
+    TcpRelay,
     dial,
     join,
 )
@@ -119,8 +119,10 @@ class Wires:
         await found._far_ends.start(socket.socket(fileno=listener))
         return found
 
-    def relay(self, name: str, host: str, port: int, find: Find | None = None) -> Relay:
-        """As `Relay`, with a link of packets. It counts no bytes."""
+    def relay(
+        self, name: str, host: str, port: int, find: Find | None = None
+    ) -> TcpRelay:
+        """As `TcpRelay`, with a link of packets. It counts no bytes."""
         return _WiredRelay(self, name, host, port, find)
 
     def lay(self, forth: Direction, back: Direction) -> str:
@@ -180,7 +182,7 @@ class Wires:
                 ways[is_back].carry(packet[:12] + link + source + packet[20:])
 
 
-class _WiredRelay(Relay):
+class _WiredRelay(TcpRelay):
     def __init__(
         self, wires: Wires, name: str, host: str, port: int, find: Find | None = None
     ) -> None:
@@ -201,7 +203,9 @@ class _Keeper:
         self._line.settimeout(ANSWER_S)
         with theirs:
             self._process = subprocess.Popen(
-                [*PYTHON_MODULE, __name__], stdin=theirs, start_new_session=True
+                [*PYTHON_MODULE, __name__],
+                stdin=theirs.fileno(),
+                start_new_session=True,
             )
 
     def sockets(self) -> list[int]:

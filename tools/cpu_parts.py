@@ -132,7 +132,7 @@ class Reading:
     height: int
     threads: Counter[str]
     jobs: Counter[str]
-    """Of the threads named `loop`."""
+    """What the threads named `loop` spent, by job."""
     evm_s: float
 
 
@@ -161,7 +161,7 @@ class Network:
         return Reading(time.monotonic(), height, threads, jobs, evm_s)
 
     def height(self) -> int:
-        """Of the first node."""
+        """The newest block of the first node."""
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
 
     def close(self) -> None:
@@ -255,7 +255,7 @@ def between(
 
 
 def empty_block(directory: Path, seconds: float) -> Parts:
-    """Of a network that makes nothing but empty blocks."""
+    """What a block costs in a network that makes nothing but empty ones."""
     with running(directory, EMPTY) as network:
         wait_until(lambda: network.height() >= WARM_BLOCKS, "it is warm", START_S)
         before = network.read()
@@ -265,7 +265,7 @@ def empty_block(directory: Path, seconds: float) -> Parts:
 
 
 def one_order(directory: Path, seconds: float) -> Parts:
-    """Of a network where orders come one by one."""
+    """What an order costs in a network where they come one by one."""
     with running(directory, ConsensusConfig()) as network:
         url = network.places[0].rpc_url
         keys = str(directory / "accounts.json")

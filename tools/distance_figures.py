@@ -25,7 +25,7 @@ from statistics import median
 
 from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
 from chandlery.common.jsonrpc import call
-from chandlery.common.relay import FAIR, LinkConditions, Relay
+from chandlery.common.relay import FAIR, LinkConditions, TcpRelay
 
 PLACES = ("north", "east", "south", "west")
 """Nobody buys in the last."""
@@ -186,7 +186,7 @@ async def row(way_ms: float, seconds: int, folder: Path) -> str:
         )
 
 
-def _set(link: list[Relay], conditions: LinkConditions) -> None:
+def _set(link: list[TcpRelay], conditions: LinkConditions) -> None:
     for relay in link:
         relay.forth.weather = relay.back.weather = conditions
 

@@ -38,6 +38,7 @@ from chandlery.node.chain.genesis import (
     GenesisAccount,
     make_genesis,
 )
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
@@ -45,7 +46,6 @@ from chandlery.node.execution.executor import (
     Executor,
     StateSettings,
     TxError,
-    TxInfo,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -161,7 +161,6 @@ class NativeEngine:
         self.executor: Executor = self._native
 
     def spent_ns(self) -> dict[str, int]:
-        """See Engine."""
         import chandlery_native
 
         spent = dict(chandlery_native.phases())
@@ -169,7 +168,6 @@ class NativeEngine:
         return spent
 
     def flush(self) -> None:
-        """See Engine."""
         self._native.flush()
 
     @property
@@ -224,11 +222,9 @@ class PyEvmEngine:
         self.executor: Executor = Timed(folder, genesis, self._store)
 
     def spent_ns(self) -> dict[str, int]:
-        """See Engine."""
         return dict(self._spent)
 
     def flush(self) -> None:
-        """See Engine."""
         with self._spend("persist"):
             self._store.flush()
 

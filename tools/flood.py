@@ -69,7 +69,7 @@ class Row:
 
     @property
     def growth_mib(self) -> float:
-        """Of the node that grew most."""
+        """The memory gained by the node that grew most."""
         peaks = self.during.peak_mib
         return max(mib - self.before.peak_mib[name] for name, mib in peaks.items())
 

@@ -46,7 +46,7 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.transport import limits
 from chandlery.node.transport.certificates import client_context
-from chandlery.node.transport.frames import ConsensusIntake, Kind, decode, encode
+from chandlery.node.transport.frames import ConsensusIntake, FrameKind, decode, encode
 from chandlery.node.transport.handshake import (
     ChainIdentity,
     Hello,
@@ -318,8 +318,11 @@ def _junk_transactions(_: Flooder) -> bytes:
 
 
 STATUS = encode(Status(1, ZERO_HASH, 0))
-DEEP = bytes([0x92, Kind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
-BOMB = bytes([0x92, Kind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64]) + b"\x90" * 1_000_000
+DEEP = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
+BOMB = (
+    bytes([0x92, FrameKind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64])
+    + b"\x90" * 1_000_000
+)
 LARGE = b"x" * (limits.MAX_FRAME_BYTES + 1)
 DEEP_HELLO = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 512\r\n\r\n" + b"\x91" * 512

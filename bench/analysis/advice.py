@@ -307,7 +307,7 @@ def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
 
 
 def who_left(fault: FaultTimeline) -> tuple[int, int]:
-    """Of how many who came to buy, how many left without their order."""
+    """How many buyers left without their order, and how many had come."""
     if fault.impact is None:
         return fault.shoppers - fault.shoppers_served, fault.shoppers
     return fault.impact.left, fault.impact.buyers

@@ -574,7 +574,7 @@ FACTS = (
     "generators",
     "interrupted_s",
 )
-"""Of what is known of a trial, what a page tells."""
+"""The facts of a trial that a published page keeps."""
 
 
 def save_results(result: RunResult, folder: Path) -> None:

@@ -203,9 +203,9 @@ def with_loss(
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Of one fault: the longest time in vain for each kind of act, how often the
-    browser had no page to show, orders that are there beside those that the page named,
-    and named ones that are not there."""
+    """What people at the page met during one fault: the longest time in vain for each
+    kind of act, how often the browser had no page to show, orders that are there beside
+    those that the page named, and named ones that are not there."""
 
     without_s: dict[str, float]
     pages_lost: int = 0

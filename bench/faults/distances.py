@@ -12,7 +12,7 @@ within a site are left alone. Until `spread` nobody is far, so that a target sta
 is provisioned as quickly as ever.
 
 Where a network namespace can be made, relays lead on through links of real packets
-(`Wires`); elsewhere they hold bytes back, and see `Relay` for what that cannot show.
+(`Wires`); elsewhere they hold bytes back, which shows less (`TcpRelay`).
 Only TCP has a length, so names are resolved at once. Edges are told their relays by
 name, since an nginx without the C library's `connect` may be installed.
 """

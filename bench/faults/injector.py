@@ -40,7 +40,7 @@ from chandlery.bench.faults.devices import (
 from chandlery.bench.results.descriptor import Descriptor, Link
 from chandlery.bench.results.folder import PACKETS, RELAY
 from chandlery.common.ports import LOOPBACK
-from chandlery.common.relay import FAIR, Find, LinkConditions, Relay
+from chandlery.common.relay import FAIR, Find, LinkConditions, TcpRelay
 
 if TYPE_CHECKING:
     from chandlery.common.wires import Wires
@@ -76,7 +76,7 @@ class Relays:
         self._wires = wires
         if wires is not None:
             self.method = PACKETS
-        self._by_link: dict[tuple[str, str], Relay] = {}
+        self._by_link: dict[tuple[str, str], TcpRelay] = {}
         self._faults: list[tuple[object, LinkFault]] = []
 
     async def insert(
@@ -90,8 +90,8 @@ class Relays:
         is_far: bool = True,
     ) -> int:
         """Create a relay for one link; returns the port that `source` must dial
-        instead. `find` as in `Relay`. What is not far needs no wire."""
-        make = self._wires.relay if self._wires is not None and is_far else Relay
+        instead. `find` as in `TcpRelay`. What is not far needs no wire."""
+        make = self._wires.relay if self._wires is not None and is_far else TcpRelay
         relay = make(f"{source}>{target}", host, port, find)
         await relay.start()
         self._by_link[source, target] = relay
@@ -105,7 +105,7 @@ class Relays:
             for link, relay in zip(links, relays, strict=True)
         )
 
-    def between(self, one: str, other: str) -> list[Relay]:
+    def between(self, one: str, other: str) -> list[TcpRelay]:
         """The relays of a pair, whichever side dials."""
         pairs = ((one, other), (other, one))
         return [self._by_link[pair] for pair in pairs if pair in self._by_link]
@@ -156,7 +156,7 @@ class Relays:
         return sum(fault(*link) is not None for link in self._by_link)
 
     def _settle(self) -> None:
-        """Of several faults of a link the worst holds."""
+        """Give each link the worst of the faults that concern it."""
         for link, relay in self._by_link.items():
             found = [both for _, fault in self._faults if (both := fault(*link))]
             forth, back = zip((FAIR, FAIR), *found, strict=True)

@@ -28,7 +28,7 @@ OUTCOME_COLOURS = {"failed": HIT, "unknown": "#CC79A7"}
 NINES = (0.5, 0.9, 0.99, 0.999, 0.9999)
 TICKS = 6
 BEFORE_S, AFTER_S = 10, 45
-"""Of the moment a component was first hit, shown in the first chart."""
+"""Seconds before and after the first fault that the first chart shows."""
 Point = tuple[float, float]
 
 

@@ -98,7 +98,7 @@ OWN = "the load generator itself: "
 BRIEF_S = 5.0
 CORES = "cores"  # in a descriptor's `software`, where a rung tells it
 FEWER = {"single": "1", "database": "1 each for web and database"}
-"""Of small rungs that were measured before descriptors told it."""
+"""The cores of small rungs in runs whose descriptors do not name them."""
 Rule: TypeAlias = Callable[[TargetResult], bool | None]
 
 

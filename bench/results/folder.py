@@ -621,7 +621,7 @@ class _Columns:
         self.odd_orders: dict[int, str] = {}
         self.odd_references: dict[int, str] = {}
         self.attempts: dict[int, tuple[Attempt, ...]] = {}
-        """Of those that were not answered at once."""
+        """The attempts of operations that were not answered at once, by row."""
 
     def __len__(self) -> int:
         return len(self.orders)

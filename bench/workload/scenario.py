@@ -317,7 +317,7 @@ class Scenario:
     past_orders: int = 0
     sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[RatePoint, ...], ...] = ()
-    """Of each site by its own clock, where arrivals follow a day; else by share."""
+    """Each site's rates by its own clock; empty unless arrivals follow a day."""
 
     @property
     def requests_per_session(self) -> float:

@@ -40,7 +40,7 @@ from chandlery.central_baseline.servers.postgres import (
     create_database,
 )
 from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.component import Component, Server
+from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.showing import shown_error
 
 ONE_COPY = (
@@ -62,14 +62,14 @@ class Access:
     """How one app server reaches the database, and the servers it needs for that."""
 
     primary_dsn: str
-    beside: list[Server] = field(default_factory=list)
+    beside: list[ServerProcess] = field(default_factory=list)
 
 
 @dataclass(repr=False)
 class DatabasePart:
     """The interface between a rung's database and its other components."""
 
-    servers: list[Server]  # of a single database, in the order of their start
+    servers: list[ServerProcess]  # of a single database, in the order of their start
     components: list[Component]  # empty where the database is part of another one
     addresses: dict[str, str]  # by component, for the links
     audit_dsn: str

@@ -57,7 +57,7 @@ from chandlery.common.installed import PYTHON_MODULE
 from chandlery.common.keystore import delivery_key, public_bytes
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import Component, RunJob, Server
+from chandlery.common.processes.component import Component, RunJob, ServerProcess
 from chandlery.shop_contract.rules.catalogue import PAGE_FACTS
 
 
@@ -187,14 +187,14 @@ class WebTier:
     join: Join | None = None  # awaited by each app server after its start
     origins: tuple[str, ...] = ()  # of the shop, if it has several
 
-    def servers(self, name: str, port: int) -> list[Server]:
+    def servers(self, name: str, port: int) -> list[ServerProcess]:
         """The processes of one app server: its helpers, and its workers, which share
         the port."""
         access = self.database.access(name)
         size = self.rung.web
         durability, folder = self.database.durability, self.layout.folder
         page = page_facts(self.rung.name, durability, folder, self.origins)
-        found: list[Server] = list(access.beside)
+        found: list[ServerProcess] = list(access.beside)
         for worker, admin_port in enumerate(free_ports(size.workers), start=1):
             self.admin_urls.append(f"http://{LOOPBACK}:{admin_port}")
             settings = WebSettings(

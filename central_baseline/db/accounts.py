@@ -387,7 +387,7 @@ async def close_account(database: Database, account_id: int) -> None:
 
 
 def _code_digest(text: str) -> bytes:
-    """Of what people type: with or without dashes, perhaps in capitals."""
+    """The hash of a code as people type it: with or without dashes or capitals."""
     signs = "".join(filter(str.isalnum, login_of(text)))
     return hashlib.sha256(signs.encode()).digest()
 

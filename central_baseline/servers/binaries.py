@@ -29,7 +29,7 @@ from pathlib import Path
 
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import write_file
-from chandlery.common.processes.children import Account, Command
+from chandlery.common.processes.children import Command, SystemAccount
 from chandlery.common.processes.component import RunJob
 
 VERSION_TIMEOUT_S = 10
@@ -166,12 +166,12 @@ PROBE_TIMEOUT_S = 10
 
 
 @cache
-def server_account(program: Path) -> Account:
+def server_account(program: Path) -> SystemAccount:
     """The account for a server that must not be root and runs `program`. UsageError if
     this machine has no safe way."""
     if os.geteuid() != 0:
-        return Account()
-    for candidate in (_namespace(), Account(user=NOBODY, group=NOBODY)):
+        return SystemAccount()
+    for candidate in (_namespace(), SystemAccount(user=NOBODY, group=NOBODY)):
         if candidate is not None and _can_run(candidate, program):
             return candidate
     raise UsageError(
@@ -181,15 +181,15 @@ def server_account(program: Path) -> Account:
     )
 
 
-def _namespace() -> Account | None:
+def _namespace() -> SystemAccount | None:
     unshare = shutil.which("unshare")
     if unshare is None:
         return None
     ids = (f"--map-user={NOBODY}", f"--map-group={NOBODY}")
-    return Account(prefix=(unshare, "--user", *ids))
+    return SystemAccount(prefix=(unshare, "--user", *ids))
 
 
-def _can_run(account: Account, program: Path) -> bool:
+def _can_run(account: SystemAccount, program: Path) -> bool:
     try:
         probe = subprocess.run(
             [*account.prefix, "/bin/sh", "-c", 'test -r "$0" -a -x "$0"', program],

@@ -51,7 +51,7 @@ class StartError(SupervisionError):
 
 
 @dataclass(frozen=True)
-class Account:
+class SystemAccount:
     """How to run as another user: a command prefix, or user and group ids."""
 
     prefix: tuple[str, ...] = ()
@@ -71,7 +71,7 @@ class Command:
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)  # added to ours
     cwd: Path | None = None
-    account: Account = field(default_factory=Account)
+    account: SystemAccount = field(default_factory=SystemAccount)
     cores: frozenset[int] | None = None  # None: all
     log: Path | None = None  # stdout and stderr are appended there
     cgroup: Path | None = None  # cgroup2 folder, entered before anything else

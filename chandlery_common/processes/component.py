@@ -61,7 +61,7 @@ RunJob = Callable[[Command], Awaitable[str]]
 OnDead = Callable[["Component"], None]
 
 
-class Server(Protocol):
+class ServerProcess(Protocol):
     """One process, and its children, that the supervisor keeps running.
 
     On every start it calls `prepare`, `command`, `is_ready` until that is True, and
@@ -161,7 +161,7 @@ def _ignore(_: "Component") -> None:
     """Until somebody cares."""
 
 
-class State(StrEnum):
+class RunState(StrEnum):
     STOPPED = "stopped"
     STARTING = "starting"
     RUNNING = "running"
@@ -172,11 +172,11 @@ class State(StrEnum):
 class Component:
     """Starts, stops, kills, pauses its servers, and notices when they die."""
 
-    def __init__(self, name: str, role: str, servers: list[Server]) -> None:
+    def __init__(self, name: str, role: str, servers: list[ServerProcess]) -> None:
         self.name = name
         self.role = role
         self.servers = servers
-        self.state = State.STOPPED
+        self.state = RunState.STOPPED
         self.restarts = 0
         self.exit: str | None = None
         self.exit_code: int | None = None  # as of subprocess; None: it did not start
@@ -203,16 +203,16 @@ class Component:
 
     @property
     def uptime_s(self) -> float:
-        running = self.state in {State.RUNNING, State.PAUSED}
+        running = self.state in {RunState.RUNNING, RunState.PAUSED}
         return time.monotonic() - self._started_at if running else 0.0
 
     async def start(self) -> None:
         """Start all servers in order, each ready before the next; StartError on
         failure."""
         async with self._changing:
-            if self.state in {State.RUNNING, State.PAUSED}:
+            if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 return
-            self.state = State.STARTING
+            self.state = RunState.STARTING
             try:
                 for server in self.servers:
                     await self._start_server(server)
@@ -229,7 +229,7 @@ class Component:
                 self.failed_starts += 1
                 await self._bury()
                 raise StartError(f"{self.name}: a server died while starting")
-            self.state = State.RUNNING
+            self.state = RunState.RUNNING
             self.failed_starts = 0
             self._started_at = time.monotonic()
 
@@ -240,8 +240,8 @@ class Component:
         server with a `quit_signal` can skip draining or releasing a lease.
         """
         async with self._changing:
-            was_paused = self.state is State.PAUSED
-            self.state = State.STOPPED
+            was_paused = self.state is RunState.PAUSED
+            self.state = RunState.STOPPED
             if was_paused:
                 self._signal_tree(signal.SIGCONT)
             for server in reversed(self.servers):
@@ -256,7 +256,7 @@ class Component:
     async def kill(self) -> None:
         """SIGKILL all processes of the component at once."""
         async with self._changing:
-            if self.state in {State.STOPPED, State.DEAD}:
+            if self.state in {RunState.STOPPED, RunState.DEAD}:
                 return
             await self._kill_tree()
             self._become_dead(code=-signal.SIGKILL)
@@ -279,10 +279,10 @@ class Component:
         Returns when all have stopped, which may take a moment on a busy machine; a
         process blocked on its disk may take longer and is not awaited.
         """
-        if self.state is State.RUNNING:
+        if self.state is RunState.RUNNING:
             tree = self._meter.tree(self.name)
             _signal_all(tree, signal.SIGSTOP)
-            self.state = State.PAUSED
+            self.state = RunState.PAUSED
             for _ in range(PAUSE_POLLS):
                 if all(map(is_stopped, tree)):
                     break
@@ -290,11 +290,11 @@ class Component:
 
     def resume(self) -> None:
         """SIGCONT all processes."""
-        if self.state is State.PAUSED:
+        if self.state is RunState.PAUSED:
             self._signal_tree(signal.SIGCONT)
-            self.state = State.RUNNING
+            self.state = RunState.RUNNING
 
-    async def _start_server(self, server: Server) -> None:
+    async def _start_server(self, server: ServerProcess) -> None:
         await server.prepare(self._processes.run)
         command = server.command()
         env = {**command.env, MARK: self._meter.mark(self.name)}
@@ -327,13 +327,16 @@ class Component:
 
     def _on_exit(self, child: Child) -> None:
         """A server died: the component fails, unless it is being started or stopped."""
-        if self._changing.locked() or self.state not in {State.RUNNING, State.PAUSED}:
+        if self._changing.locked() or self.state not in {
+            RunState.RUNNING,
+            RunState.PAUSED,
+        }:
             return
         self._burial = asyncio.get_running_loop().create_task(self._die(child))
 
     async def _die(self, child: Child) -> None:
         async with self._changing:
-            if self.state in {State.RUNNING, State.PAUSED}:
+            if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 await self._bury()
 
     async def _bury(self) -> None:
@@ -349,7 +352,7 @@ class Component:
         self.exit = how if code is None else describe_exit(code)
         self.exit_code = code
         self.lived_s = self.uptime_s
-        self.state = State.DEAD
+        self.state = RunState.DEAD
         self.on_dead(self)
 
     async def _stop_child(self, child: Child, number: signal.Signals) -> None:

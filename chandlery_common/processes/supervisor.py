@@ -29,7 +29,7 @@ from chandlery.common.processes.component import (
     GONE_POLL_S,
     GONE_TIMEOUT_S,
     Component,
-    State,
+    RunState,
 )
 from chandlery.common.processes.control import ControlServer
 from chandlery.common.processes.meter import (
@@ -202,7 +202,7 @@ class ComponentSupervisor:
             self._forget_restart(name)
         done: list[str] = []
         for together in self.stop_order():
-            running = [c for c in together if c.state is not State.STOPPED]
+            running = [c for c in together if c.state is not RunState.STOPPED]
             await asyncio.gather(*(self.stop_one(component) for component in running))
             done += [component.name for component in running]
         return done
@@ -285,7 +285,7 @@ class ComponentSupervisor:
         if after_s is not None:
             self._wanted_after_s[component.name] = float(after_s)
         self._forget_restart(component.name)
-        if component.state is State.DEAD:
+        if component.state is RunState.DEAD:
             self._on_dead(component)
         await component.kill()
 

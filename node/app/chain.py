@@ -26,7 +26,7 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.execution.select import cpu_s
-from chandlery.node.gossip.records import Kind
+from chandlery.node.gossip.records import RecordKind
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain, Pending
 from chandlery.node.storage.system import name_thread
@@ -233,7 +233,7 @@ class NodeChain(Chain):
         disk = self._disk.status() if self._disk else None
         if self.why_silent:
             status["consensus"] |= {"signing": self.why_silent, "can_sign": False}
-        found = self._driver.book.get(self._own, Kind.PEERS)
+        found = self._driver.book.get(self._own, RecordKind.PEERS)
         told = {
             "endpoint": found.location if found else "",
             "certificate_days_left": self.certificate_days_left(),
@@ -267,7 +267,7 @@ class NodeChain(Chain):
                 else Role.FOLLOWER,
             }
             for record in known
-            if record.kind is Kind.PUBLIC and record.location
+            if record.kind is RecordKind.PUBLIC and record.location
         ][:MAX_PUBLIC_NODES]
 
     def validators(self, number: int) -> tuple[Address, ...]:

@@ -60,7 +60,7 @@ from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import Executor, StateSettings
 from chandlery.node.execution.select import open_executor
 from chandlery.node.gossip.gossip import Gossip
-from chandlery.node.gossip.records import Kind, is_location
+from chandlery.node.gossip.records import RecordKind, is_location
 from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
@@ -404,13 +404,13 @@ def _state_settings(config: NodeConfig) -> StateSettings:
 def _settings(config: NodeConfig) -> DriverSettings:
     """Where others find this node. Raises ConfigError."""
     endpoint, url = config.p2p.address, config.public.url
-    if not is_location(Kind.PUBLIC, url):
+    if not is_location(RecordKind.PUBLIC, url):
         raise ConfigError(
             f"[public] url is '{url}': expected one such as https://anna.example"
         )
     if endpoint == AUTO:
         endpoint = ""
-    if not is_location(Kind.PEERS, endpoint):
+    if not is_location(RecordKind.PEERS, endpoint):
         log.warning("[p2p] address is no HOST:PORT, and is not told to others")
         endpoint = ""
     finder = endpoint_finder(config.p2p)

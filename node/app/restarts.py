@@ -33,7 +33,7 @@ WHY_SILENT = (
 )
 
 
-class Status(Protocol):
+class ObservedStatus(Protocol):
     """What is looked at of a `DriverStatus`."""
 
     @property
@@ -58,7 +58,7 @@ class Returning:
         self._found: int | None = None
         """The highest block that anybody had when enough of them were here."""
 
-    def safe_height(self, status: Status) -> int | None:
+    def safe_height(self, status: ObservedStatus) -> int | None:
         """Above which height to sign; None while that is not known."""
         if self._found is None:
             self._found = self._highest(status)
@@ -68,7 +68,7 @@ class Returning:
             return None
         return status.height + 1
 
-    def _highest(self, status: Status) -> int | None:
+    def _highest(self, status: ObservedStatus) -> int | None:
         others = set(status.validators) - {self._own}
         heights = [peer.height for peer in status.peers if peer.address in others]
         is_enough = len(heights) + 1 >= quorum(len(status.validators))

@@ -6,6 +6,7 @@ along when a transaction is sent, are no part of it.
 """
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.hardforks import GAS_PER_BLOB
@@ -81,6 +82,22 @@ class Transaction:
     def effective_gas_price(self, base_fee: int) -> int:
         """The price per gas in a block with this base fee."""
         return min(self.max_fee, base_fee + self.priority_fee)
+
+
+class TxInfo(NamedTuple):
+    """The data that a pool needs of one transaction, besides its raw bytes.
+
+    `max_cost` is value + gas limit * max fee, in wei. Legacy transactions have max fee
+    = priority fee = gas price.
+    """
+
+    hash: Hash32
+    sender: Address
+    nonce: int
+    gas_limit: int
+    max_fee: int
+    priority_fee: int
+    max_cost: int
 
 
 def decode_transaction(raw: bytes) -> Transaction:

@@ -19,7 +19,7 @@ from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
-    from chandlery.node.networks.repair import Place
+    from chandlery.node.networks.repair import NodeAddresses
 
 
 TIMEOUT_S = 10.0
@@ -137,7 +137,7 @@ def _default_directory() -> Path:
 def _make(
     arguments: argparse.Namespace,
     directory: Path,
-    place: "Place | None",
+    place: "NodeAddresses | None",
     peers: "list[Founder]",
 ) -> None:
     """A new node; ports that nobody asked for are free ones."""

@@ -415,7 +415,7 @@ class Rounds:
             self._propose(block, justification)
 
     def _expected_justification(self) -> Justification | None:
-        """Of the proposal in the making; None when the round needs none of us."""
+        """What justifies our proposal in the making; None when we make none."""
         state = self._state
         return state.justification if state.phase is Phase.PROPOSAL else None
 

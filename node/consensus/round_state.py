@@ -306,7 +306,7 @@ class HeightState:
     failed_live: int = 0
     """Rounds in a row that failed although a quorum was present, or the PROPOSAL."""
     doublings: int = 0
-    """Of this round's timer, beside those of `patience`."""
+    """How often this round's timeout is doubled, besides `patience`."""
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1
@@ -386,7 +386,7 @@ class Outbox:
         self.relay = Relay()
         self.now_ms = 0
         self.deadlines: dict[TimerKind, int] = {}
-        """Of the timers that are set, in monotonic milliseconds."""
+        """When each timer that is set expires, in monotonic milliseconds."""
         self._effects: list[Effect] = []
 
     def take(self) -> list[Effect]:

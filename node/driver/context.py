@@ -38,7 +38,7 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Dropped, DropReason
 
 
-class Background:
+class DriverTasks:
     """The tasks and alarms of one driver. The first exception of any task stops the
     node."""
 
@@ -376,7 +376,7 @@ class Context:
     ports: DriverPorts
     settings: DriverSettings
     pool: TxPool
-    tasks: Background
+    tasks: DriverTasks
     head: FinalBlock
     """The newest final block."""
     post: Callable[[Event], None] = _unheard

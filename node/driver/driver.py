@@ -29,18 +29,18 @@ from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.commits import Commits, Pacing, recover
 from chandlery.node.driver.context import (
-    Background,
     Context,
     DriverPorts,
     DriverSettings,
+    DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
-from chandlery.node.driver.measures import Report
+from chandlery.node.driver.measures import SigningReport
 from chandlery.node.driver.peers import Peers
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.driver.proposals import Fetching, Proposals
-from chandlery.node.driver.transactions import Admission, GossipRunner
+from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
@@ -81,7 +81,7 @@ class DriverStatus:
     """Transactions that left the pool without being included, by reason."""
     evidence: int
     """Double signatures on record."""
-    participation: Report
+    participation: SigningReport
     lost_logs: tuple[Address, ...]
     """Validators that report to have no safety log, and sign nothing."""
     was_validator: bool
@@ -145,7 +145,7 @@ class Driver:
             ports=ports,
             settings=settings or DriverSettings(),
             pool=pool,
-            tasks=Background(self._fail),
+            tasks=DriverTasks(self._fail),
             head=FinalBlock.of_genesis(genesis),
         )
         spreading = GossipRunner(context, gossip)
@@ -153,7 +153,9 @@ class Driver:
         self._fetching = fetching = Fetching(context)
         self._proposals = Proposals(context, fetching)
         self._commits = commits = Commits(context, pacing, self._on_head)
-        self._admission = admission = Admission(context, spreading, fetching, pacing)
+        self._admission = admission = TransactionIntake(
+            context, spreading, fetching, pacing
+        )
         self.inbox = Peers(
             context,
             spreading=spreading,

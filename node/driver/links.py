@@ -10,8 +10,8 @@ from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import RECORDS_SINCE, NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
     RENEW_MS,
-    Kind,
     NodeRecord,
+    RecordKind,
     ip_of,
     is_location,
     is_near,
@@ -137,7 +137,7 @@ class PeerExchange:
         if not endpoint and seen:
             return self._context.settings.endpoint_at(seen[0][0])
         if not endpoint:  # nobody has told it yet, or all peers dial this node
-            known = self._book.get(self._own, Kind.PEERS)
+            known = self._book.get(self._own, RecordKind.PEERS)
             return known.location if known else ""
         if not host or is_near(host) or not seen or seen[0][1] < MIN_WITNESSES:
             return endpoint
@@ -145,16 +145,16 @@ class PeerExchange:
         also = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
         both = f"{endpoint} {also}"
         is_other = not is_near(address) and also not in endpoint.split()
-        return both if is_other and is_location(Kind.PEERS, both) else endpoint
+        return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
 
-    def _says(self) -> dict[Kind, str]:
+    def _says(self) -> dict[RecordKind, str]:
         """What is true of this node now."""
         url = self._context.settings.public_url
-        return {Kind.PEERS: self._endpoints(), Kind.PUBLIC: url}
+        return {RecordKind.PEERS: self._endpoints(), RecordKind.PUBLIC: url}
 
     def _is_true(self) -> bool:
         """Whether others find in its newest records what is true."""
-        known = {kind: self._book.get(self._own, kind) for kind in Kind}
+        known = {kind: self._book.get(self._own, kind) for kind in RecordKind}
         said = {
             kind: record.location if record else "" for kind, record in known.items()
         }

@@ -134,7 +134,7 @@ class LastSigned:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SigningReport:
     """Which validators sign, this node left out."""
 
     last_signed: dict[Address, tuple[int, int]]
@@ -179,13 +179,13 @@ class Participation:
             for validator in context.head.validators.addresses:
                 self.on_disconnected(validator, context.head)
 
-    def report(self, context: "Context") -> Report:
+    def report(self, context: "Context") -> SigningReport:
         """For the status."""
         own, head = context.ports.signer.address, context.head
         connected = {peer.address for peer in context.ports.network.peers()}
         others = [a for a in head.validators.addresses if a != own]
         now_ms, last = self._now_ms(), self._last
-        return Report(
+        return SigningReport(
             {a: (last[a].height, now_ms - last[a].at_ms) for a in others if a in last},
             tuple(a for a in others if not self.signs(a, head, a in connected)),
         )

@@ -25,7 +25,7 @@ from chandlery.node.driver.signatures import (
     ObservedSignatures,
     OwnSignatures,
 )
-from chandlery.node.driver.transactions import Admission, GossipRunner
+from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.catch_up import (
     Apply,
     Ask,
@@ -245,7 +245,7 @@ class Peers:
         self,
         context: Context,
         spreading: GossipRunner,
-        admission: Admission,
+        admission: TransactionIntake,
         fetching: Fetching,
         commits: Commits,
         on_confirmed: Callable[[], None],

@@ -9,19 +9,18 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.executor import (
     ErrorKind,
     Executor,
     ExecutorFailed,
     TxError,
-    TxInfo,
 )
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import Admission as PoolAnswer
-from chandlery.node.txpool.queues import Refusal
+from chandlery.node.txpool.queues import Admission, Refusal
 
 if TYPE_CHECKING:  # a dev chain has pool answers, but no consensus
     from chandlery.node.driver.commits import Pacing
@@ -156,7 +155,7 @@ class _Waiting:
     answer: "asyncio.Future[list[Answer]] | None"
 
 
-class Admission:
+class TransactionIntake:
     """Admits transactions to the pool in batches, recovering their senders in bulk.
 
     What arrives in one turn of the loop is one batch. A larger one is processed on a
@@ -349,7 +348,7 @@ class Admission:
 
 
 def answers_of(
-    infos: Sequence[TxInfo | TxError], admissions: Sequence[PoolAnswer]
+    infos: Sequence[TxInfo | TxError], admissions: Sequence[Admission]
 ) -> list[Answer]:
     """What recovering and the pool said of each; the pool saw only whole ones."""
     said = iter(admissions)

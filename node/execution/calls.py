@@ -34,7 +34,6 @@ class BaseView:
     """What all views do in the same way, each time on a new scratch state."""
 
     def scratch(self, env: BlockEnv) -> Scratch:
-        """See StateView."""
         raise NotImplementedError
 
     def _edited(self, env: BlockEnv, overrides: Overrides) -> Scratch:

@@ -18,10 +18,11 @@ chain), so the requests hash is always that of the empty list.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from chandlery.node.chain.block import Header, HeaderRules, prev_randao_of
 from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_PENDING_BLOCKS = 16
@@ -73,22 +74,6 @@ class TxError:
     kind: StrEnum | None
     """An ErrorKind if no block can have it; a pool's own; None if another node says."""
     message: str
-
-
-class TxInfo(NamedTuple):
-    """The data that a pool needs of one transaction, besides its raw bytes.
-
-    `max_cost` is value + gas limit * max fee, in wei. Legacy transactions have max fee
-    = priority fee = gas price.
-    """
-
-    hash: Hash32
-    sender: Address
-    nonce: int
-    gas_limit: int
-    max_fee: int
-    priority_fee: int
-    max_cost: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +242,7 @@ class CallResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class AccountProof:
     """eth_getProof of one account: nodes from the root downwards, RLP each."""
 
     balance: int
@@ -338,7 +323,7 @@ class StateView(Protocol):
         """(nonce, balance) of many accounts in one call."""
         ...
 
-    def proof(self, account: Address, slots: Sequence[int]) -> Proof: ...
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof: ...
 
     def scratch(self, env: BlockEnv) -> Scratch:
         """This state to write to, in the given block."""
@@ -391,7 +376,7 @@ class TracerConfig:
 
 
 class Executor(Protocol):
-    """See the module's docstring. `name` is "pyevm" or "native"."""
+    """Builds, executes and commits blocks. `name` is "pyevm" or "native"."""
 
     name: str
 

@@ -17,11 +17,13 @@ import chandlery_native
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.calls import BaseView
 from chandlery.node.execution.dev import Known, Missing
 from chandlery.node.execution.executor import (
     AccessList,
     AccountOverride,
+    AccountProof,
     BlockEnv,
     BlockInvalid,
     BuildLimits,
@@ -33,13 +35,11 @@ from chandlery.node.execution.executor import (
     ExecutionTimeout,
     ExecutorFailed,
     Overrides,
-    Proof,
     StateSettings,
     StateTooDistant,
     TraceError,
     TracerConfig,
     TxError,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.primitives.types import Address, Hash32
@@ -54,7 +54,7 @@ sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
 
 
 class NativeExecutor:
-    """See `node.execution.executor.Executor`."""
+    """The `Executor` on revm, in Rust."""
 
     name = "native"
     newest_fork = Hardfork(min(chandlery_native.NEWEST_FORK, max(Hardfork)))
@@ -86,7 +86,7 @@ class NativeExecutor:
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """See Executor: what would survive a crash now."""
+        """The newest block that would survive a crash now."""
         height, digest = self._native.durable
         return height, digest
 
@@ -103,7 +103,6 @@ class NativeExecutor:
         return resident_bytes, loads
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """See Executor."""
         found = self._native.recover(raws)
         make = TxInfo._make
         return [make(item) if len(item) > 3 else _error(item) for item in found]
@@ -111,13 +110,13 @@ class NativeExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """See Executor. Gas bounds how long one transaction runs; the time limit ends
+        """Gas bounds how long one transaction runs; the time limit ends
         the block after the transaction that passed it."""
         asked = _to_build(parent, env, raws, limits)
         return _built(_told(lambda: self._native.build(*asked)))
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """See Executor. The time is looked at between transactions, and within those
+        """The time is looked at between transactions, and within those
         that may use more gas than a second takes."""
         try:
             return _executed(self._native.execute(block, time_ms))
@@ -131,7 +130,7 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def commit(self, digest: Hash32) -> None:
-        """See Executor. Raises UnknownState for a block that is not held."""
+        """Raises UnknownState for a block that is not held."""
         try:
             self._native.commit(digest)
         except chandlery_native.Unknown as error:
@@ -140,11 +139,10 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def discard(self, digest: Hash32) -> None:
-        """See Executor."""
         self._native.discard(digest)
 
     def view(self, digest: Hash32) -> "NativeView":
-        """See Executor. Going back beyond the newest states takes time that follows
+        """Going back beyond the newest states takes time that follows
         what the blocks since then changed: StateTooDistant."""
         try:
             return NativeView(self._native.view(digest))
@@ -163,7 +161,6 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def close(self) -> None:
-        """See Executor."""
         try:
             self._native.close()
         except chandlery_native.Broken as error:
@@ -171,7 +168,7 @@ class NativeExecutor:
 
 
 class NativeView(BaseView):
-    """See `node.execution.executor.StateView`."""
+    """A `StateView` of the native executor."""
 
     def __init__(self, native: Any) -> None:
         self._native = native
@@ -197,22 +194,19 @@ class NativeView(BaseView):
         found: list[tuple[int, int]] = self._native.accounts(accounts)
         return found
 
-    def proof(self, account: Address, slots: Sequence[int]) -> Proof:
-        """See StateView."""
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         balance, nonce, code_hash, root, nodes, storage = self._native.proof(
             account, slots
         )
         proofs = tuple((slot, value, tuple(path)) for slot, value, path in storage)
-        return Proof(balance, nonce, code_hash, root, tuple(nodes), proofs)
+        return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
     def scratch(self, env: BlockEnv) -> "NativeScratch":
-        """See StateView."""
         return NativeScratch(self._native.scratch(_env(env)))
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "NativeView"]:
-        """See StateView."""
         asked = _to_build(parent, env, raws, limits)
         found, after = _told(lambda: self._native.build(*asked))
         return _built(found), NativeView(after)
@@ -220,7 +214,6 @@ class NativeView(BaseView):
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
-        """See StateView."""
         scratch = self._native.scratch(_env(env))
         if not hasattr(scratch, "access_list"):  # of an older build of the package
             return super().access_list(call, env, overrides)
@@ -234,7 +227,7 @@ class NativeView(BaseView):
     def trace_block(
         self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """See StateView. Raises TraceError and BlockInvalid."""
+        """Raises TraceError and BlockInvalid."""
         try:
             texts = self._native.trace_block(block, only, _tracer(tracer))
         except chandlery_native.Usage as error:
@@ -245,7 +238,7 @@ class NativeView(BaseView):
 
 
 class NativeScratch:
-    """See `node.execution.executor.Scratch`."""
+    """A `Scratch` of the native executor."""
 
     __slots__ = ("_native",)
 
@@ -270,15 +263,12 @@ class NativeScratch:
 
     @property
     def max_gas(self) -> int:
-        """See Scratch."""
         return int(self._native.max_gas)
 
     def edit(self, changes: Overrides) -> None:
-        """See Scratch."""
         self._native.edit(native_overrides(changes))
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
-        """See Scratch."""
         asked = _call(call), tracer and _tracer(tracer), *_blobs(call)
         try:
             return _result(self._native.run(*asked))
@@ -286,19 +276,15 @@ class NativeScratch:
             raise TraceError(str(error)) from error
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        """See Scratch."""
         self._native.begin_block(_env(env), parent, beacon_root)
 
     def end_block(self) -> None:
-        """See Scratch."""
         self._native.end_block()
 
     def root(self) -> Hash32:
-        """See Scratch."""
         return Hash32(self._native.root())
 
     def copy(self) -> "NativeScratch":
-        """See Scratch."""
         return NativeScratch(self._native.copy())
 
 
@@ -409,8 +395,8 @@ def _tracer(tracer: TracerConfig) -> tuple[str, str]:
 
 
 class NativeDevExecutor(NativeExecutor):
-    """See `node.execution.dev.DevExecutor`. Each block and edit is a layer; rolling
-    back removes layers."""
+    """The native `DevExecutor`. Each block and edit is a layer; rolling back removes
+    layers."""
 
     def __init__(self, genesis: Genesis) -> None:
         """Begin in memory. Raises ExecutorFailed."""
@@ -422,18 +408,16 @@ class NativeDevExecutor(NativeExecutor):
             raise ExecutorFailed(str(error)) from error
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """See DevExecutor."""
         try:
             self._native.edit(native_overrides(changes))
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
     def mark(self) -> int:
-        """See DevExecutor."""
         return int(self._native.mark())
 
     def rewind(self, mark: int) -> None:
-        """See DevExecutor. Free for the newest thousand states; further back the time
+        """Free for the newest thousand states; further back the time
         follows what was changed since."""
         try:
             self._native.rewind(mark)
@@ -447,7 +431,6 @@ class NativeDevExecutor(NativeExecutor):
         return layers, names, codes
 
     def dump(self) -> dict[Address, GenesisAccount]:
-        """See DevExecutor."""
         try:
             found = self._native.dump()
         except chandlery_native.Broken as error:
@@ -458,12 +441,11 @@ class NativeDevExecutor(NativeExecutor):
         }
 
     def set_chain_id(self, chain_id: int) -> None:
-        """See DevExecutor."""
         self._native.set_chain_id(chain_id)
 
 
 class ForkedNativeExecutor(NativeDevExecutor):
-    """See `node.execution.dev.ForkedExecutor`."""
+    """The native `ForkedExecutor`: a dev chain's, over the state of another chain."""
 
     def __init__(self, genesis: Genesis, first: Header, number_ahead: int = 0) -> None:
         """Begin in memory. Raises ExecutorFailed."""
@@ -478,12 +460,10 @@ class ForkedNativeExecutor(NativeDevExecutor):
             raise ExecutorFailed(str(error)) from error
 
     def missing(self) -> Missing:
-        """See ForkedExecutor."""
         accounts, slots, digests = self._native.missing()
         return Missing(tuple(accounts), tuple(slots), tuple(digests))
 
     def learn(self, known: Known) -> None:
-        """See ForkedExecutor."""
         self._native.learn(
             [(at, *account) for at, account in known.accounts.items()],
             [(at, slot, word) for (at, slot), word in known.slots.items()],

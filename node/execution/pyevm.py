@@ -25,6 +25,7 @@ from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.dev import Known, Missing, decode_marked, is_marked
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
@@ -38,18 +39,17 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
     StateSettings,
     TxError,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.execution.reference.blocks import (
-    Execution,
+    BlockExecution,
     Roots,
     Uncommitted,
     context_of,
     differences,
     executed_of,
 )
-from chandlery.node.execution.reference.store import Head, StateStore
+from chandlery.node.execution.reference.store import StateStore, StoredHead
 from chandlery.node.execution.reference.view import ReferenceView, override
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
@@ -57,8 +57,8 @@ from chandlery.node.execution.reference.world import (
     Account,
     ForkedWorld,
     Remote,
-    Sealed,
-    World,
+    StoreAdditions,
+    WorldState,
     remove_nothings,
 )
 from chandlery.node.execution.validation import (
@@ -79,7 +79,7 @@ again."""
 
 
 class PyEvmExecutor:
-    """See the module's docstring, and `node.execution.executor` for the contract."""
+    """The `Executor` on py-evm: the reference, which needs no Rust."""
 
     name = "pyevm"
     newest_fork = Hardfork.OSAKA
@@ -105,20 +105,18 @@ class PyEvmExecutor:
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """See Executor."""
         head = self._store.durable
         if head is None:
             raise ExecutorFailed("the state has no genesis")
         return head.height, head.digest
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """See Executor."""
         return [self._recover(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """See Executor. One transaction may run for `limits.time_ms`, or is refused: a
+        """One transaction may run for `limits.time_ms`, or is refused: a
         build ends within twice that."""
         head = self._readable(parent.digest)
         built, waiting = self._build(head, parent, env, raws, limits)
@@ -127,7 +125,7 @@ class PyEvmExecutor:
 
     def _build(
         self,
-        head: Head,
+        head: StoredHead,
         parent: Header,
         env: BlockEnv,
         raws: Sequence[bytes],
@@ -165,7 +163,6 @@ class PyEvmExecutor:
         return built, Uncommitted(block, sealed, execution.world, executed)
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """See Executor."""
         try:
             decoded = Block.decode(block)
         except (RlpError, ValueError) as error:
@@ -193,7 +190,7 @@ class PyEvmExecutor:
         return executed
 
     def commit(self, digest: Hash32) -> None:
-        """See Executor. Raises UnknownState for a block that is not held."""
+        """Raises UnknownState for a block that is not held."""
         entry = self._pending.get(digest)
         if entry is None:
             self._at(digest)
@@ -212,18 +209,15 @@ class PyEvmExecutor:
         self._store.add(entry.head, entry.sealed.nodes, dict(entry.sealed.codes))
 
     def discard(self, digest: Hash32) -> None:
-        """See Executor."""
         self._pending.pop(digest, None)
 
     def view(self, digest: Hash32) -> ReferenceView:
-        """See Executor."""
         head = self._readable(digest)
         return ReferenceView(
             self._store, head, self._chain_id, self._admit, self._build
         )
 
     def close(self) -> None:
-        """See Executor."""
         self._store.close()
 
     # -- inside
@@ -233,17 +227,17 @@ class PyEvmExecutor:
         header = genesis.header
         if sealed.root != header.state_root:
             raise ExecutorFailed("the genesis state does not have its header's root")
-        head = Head(0, header.digest, sealed.root, header.extra_data)
+        head = StoredHead(0, header.digest, sealed.root, header.extra_data)
         self._store.add(head, sealed.nodes, dict(sealed.codes))
         self._store.flush()
 
-    def _at(self, digest: Hash32) -> Head:
+    def _at(self, digest: Hash32) -> StoredHead:
         try:
             return self._store.at_digest(digest)
         except KeyError:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
-    def _readable(self, digest: Hash32) -> Head:
+    def _readable(self, digest: Hash32) -> StoredHead:
         """A committed state within the window. Raises UnknownState."""
         head = self._at(digest)
         newest = self._store.newest or head
@@ -266,7 +260,7 @@ class PyEvmExecutor:
                 self._admitted[raw] = admitted
         return admitted
 
-    def _admit_to(self, execution: Execution, raw: bytes) -> Admitted:
+    def _admit_to(self, execution: BlockExecution, raw: bytes) -> Admitted:
         """As `_admit`, by the rules of a block: a later fork may refuse more than the
         first one did. Raises TransactionError."""
         admitted, rules = self._admit(raw), execution.context.rules
@@ -274,7 +268,7 @@ class PyEvmExecutor:
             validate_stateless(admitted.tx, rules)
         return admitted
 
-    def _begin_block(self, head: Head, env: BlockEnv) -> Execution:
+    def _begin_block(self, head: StoredHead, env: BlockEnv) -> BlockExecution:
         world = self._store.world(head.root)
         for record in self._continued:
             if record.parent == head.digest:
@@ -282,9 +276,11 @@ class PyEvmExecutor:
                     world.set_slot(VALIDATOR_CONTRACT, slot, word)
                 world.settle()
         context = context_of(env, self._chain_id, self._store, head.root)
-        return Execution(world, context, head.digest)
+        return BlockExecution(world, context, head.digest)
 
-    def _execute_one(self, execution: Execution, position: int, raw: bytes) -> None:
+    def _execute_one(
+        self, execution: BlockExecution, position: int, raw: bytes
+    ) -> None:
         try:
             admitted = self._admit_to(execution, raw)
             execution.validate(admitted)
@@ -305,9 +301,11 @@ class PyEvmExecutor:
         self._pending[entry.head.digest] = entry
 
 
-def genesis_state(store: StateStore, alloc: Mapping[Address, GenesisAccount]) -> Sealed:
+def genesis_state(
+    store: StateStore, alloc: Mapping[Address, GenesisAccount]
+) -> StoreAdditions:
     """The first state, from nothing."""
-    world = World(store, EMPTY_TRIE_ROOT)
+    world = WorldState(store, EMPTY_TRIE_ROOT)
     for at, account in alloc.items():
         world.set(at, Account(account.nonce, account.balance))
         if account.code:
@@ -356,7 +354,7 @@ Name = tuple[Address, int | None]
 class _Layer:
     """A state, and what its making added to the store."""
 
-    head: Head
+    head: StoredHead
     nodes: tuple[bytes, ...]
     codes: tuple[bytes, ...]
     names: tuple[Name, ...]
@@ -374,18 +372,18 @@ class MemoryStore(StateStore):
     def __init__(self) -> None:
         self._all_nodes: MutableMapping[bytes, Node] = {}
         self._all_codes: dict[bytes, bytes] = {}
-        self._heads: dict[int, Head] = {}
+        self._heads: dict[int, StoredHead] = {}
         self._heights: dict[Hash32, int] = {}
         self._layers: list[_Layer] = []
         self.names: dict[Name, None] = {}
 
     @property
-    def durable(self) -> Head | None:
+    def durable(self) -> StoredHead | None:
         """The newest head: nothing outlives the process, nothing is behind."""
         return self.newest
 
     @property
-    def newest(self) -> Head | None:
+    def newest(self) -> StoredHead | None:
         """The newest committed head."""
         return self._layers[-1].head if self._layers else None
 
@@ -400,7 +398,7 @@ class MemoryStore(StateStore):
         """The code of a hash. Raises KeyError."""
         return b"" if digest == EMPTY_CODE_HASH else self._all_codes[digest]
 
-    def at_digest(self, digest: Hash32) -> Head:
+    def at_digest(self, digest: Hash32) -> StoredHead:
         """The head of a committed block. Raises KeyError."""
         return self._heads[self._heights[digest]]
 
@@ -413,14 +411,14 @@ class MemoryStore(StateStore):
         return self.rules
 
     def add(
-        self, head: Head, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+        self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
     ) -> None:
         """Commit a block's, or an edit's, new nodes and code."""
         self.add_named(head, nodes, codes, iter(()))
 
     def add_named(
         self,
-        head: Head,
+        head: StoredHead,
         nodes: dict[bytes, Node],
         codes: Mapping[bytes, bytes],
         names: Iterator[Name],
@@ -439,8 +437,7 @@ class MemoryStore(StateStore):
         self._heads[head.height] = head
         self._heights[head.digest] = head.height
 
-    def with_block(self, head: Head, sealed: Sealed) -> Self:
-        """See StateStore."""
+    def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
         other = copy(self)
         other._all_nodes = ChainMap(sealed.nodes, self._all_nodes)
         other._all_codes = {**self._all_codes, **sealed.codes}
@@ -491,12 +488,10 @@ class ForkedStore(MemoryStore):
         self.remote = Remote()
         self._all_nodes.update(WIPED_NODES)
 
-    def world(self, root: Hash32) -> World:
-        """See StateStore."""
+    def world(self, root: Hash32) -> WorldState:
         return ForkedWorld(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
-        """See StateStore."""
         return self.world(root).find(at)
 
     def code(self, digest: bytes) -> bytes:
@@ -512,7 +507,7 @@ class ForkedStore(MemoryStore):
 
 
 class PyEvmDevExecutor(PyEvmExecutor):
-    """See `node.execution.dev.DevExecutor`."""
+    """The `DevExecutor` on py-evm: its states are in memory, and can be edited."""
 
     def __init__(self, genesis: Genesis, memory: MemoryStore | None = None) -> None:
         self._memory = memory or MemoryStore()
@@ -520,7 +515,6 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._memory.rules = replace(self._memory.rules, has_blobs=True)
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """See DevExecutor."""
         newest = self._newest()
         world = self._memory.world(newest.root)
         override(world, changes)
@@ -531,11 +525,9 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._pending.clear()
 
     def mark(self) -> int:
-        """See DevExecutor."""
         return self._memory.depth()
 
     def rewind(self, mark: int) -> None:
-        """See DevExecutor."""
         self._memory.cut(mark)
         self._pending.clear()
         self._admitted.clear()
@@ -546,7 +538,6 @@ class PyEvmDevExecutor(PyEvmExecutor):
         return self._memory.held
 
     def dump(self) -> dict[Address, GenesisAccount]:
-        """See DevExecutor."""
         root = self._newest().root
         world = self._memory.world(root)
         storages: dict[Address, dict[int, int]] = {}
@@ -566,7 +557,6 @@ class PyEvmDevExecutor(PyEvmExecutor):
         return found
 
     def set_chain_id(self, chain_id: int) -> None:
-        """See DevExecutor."""
         self._chain_id = chain_id
         self._admitted.clear()
 
@@ -582,7 +572,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
             self._memory.names[at, None] = None
             self._memory.names.update(dict.fromkeys((at, s) for s in account.storage))
 
-    def _newest(self) -> Head:
+    def _newest(self) -> StoredHead:
         newest = self._memory.newest
         if newest is None:
             raise ExecutorFailed("the state has no genesis")
@@ -607,7 +597,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
 
 class ForkedPyEvmExecutor(PyEvmDevExecutor):
-    """See `node.execution.dev.ForkedExecutor`."""
+    """The `ForkedExecutor` on py-evm: a dev chain's, over the state of another."""
 
     def __init__(self, genesis: Genesis, first: Header, number_ahead: int = 0) -> None:
         self._first = first
@@ -616,20 +606,18 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         super().__init__(genesis, self._forked)
 
     def missing(self) -> Missing:
-        """See ForkedExecutor."""
         return self._forked.remote.missing()
 
     def learn(self, known: Known) -> None:
-        """See ForkedExecutor."""
         self._forked.remote.learn(known)
 
     def _begin(self, genesis: Genesis) -> None:
         first = self._first
-        head = Head(first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data)
+        head = StoredHead(first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data)
         self._forked.add(head, {}, {})
 
 
-def _changed(world: World) -> Iterator[Name]:
+def _changed(world: WorldState) -> Iterator[Name]:
     """The accounts and slots that differ from the state below."""
     for at, account in world.accounts.items():
         if account != world.base.get(at):

@@ -23,6 +23,7 @@ from chandlery.node.chain.transaction import (
     LEGACY,
     SET_CODE,
     Transaction,
+    TxInfo,
     UnsupportedType,
     decode_transaction,
 )
@@ -30,7 +31,6 @@ from chandlery.node.execution.executor import (
     MAX_TRANSACTION_BYTES,
     ErrorKind,
     TxError,
-    TxInfo,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (

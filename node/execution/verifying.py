@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -22,7 +23,6 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
     StateView,
     TxError,
-    TxInfo,
 )
 from chandlery.node.primitives.types import Hash32
 
@@ -39,7 +39,7 @@ class ExecutorsDisagree(ExecutorFailed):
 
 
 class VerifyingExecutor:
-    """See the module's docstring."""
+    """An `Executor` that answers by the first of two, and checks it by the second."""
 
     def __init__(self, first: Executor, second: Executor) -> None:
         self._first = first
@@ -54,7 +54,7 @@ class VerifyingExecutor:
         return min(self._first.head, self._second.head)
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """See Executor. Raises ExecutorsDisagree."""
+        """Raises ExecutorsDisagree."""
         answers = self._first.recover(raws)
         others = self._second.recover(raws)
         for raw, ours, theirs in zip(raws, answers, others, strict=True):
@@ -65,7 +65,7 @@ class VerifyingExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """See Executor. Raises ExecutorsDisagree, and ExecutionTimeout for a block that
+        """Raises ExecutorsDisagree, and ExecutionTimeout for a block that
         takes the second one much longer than a build may: offer it less."""
         built = self._first.build(parent, env, raws, limits)
         time_ms = VERIFYING_FACTOR * limits.time_ms
@@ -74,7 +74,7 @@ class VerifyingExecutor:
         return built
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """See Executor: each has the time. Raises ExecutorsDisagree."""
+        """Each executor has the whole time. Raises ExecutorsDisagree."""
         number = _number_of(block)
         if number <= self._heights[0]:
             return self._second.execute(block, time_ms)
@@ -87,12 +87,10 @@ class VerifyingExecutor:
         return ours
 
     def commit(self, digest: Hash32) -> None:
-        """See Executor."""
         self._first.commit(digest)
         self._second.commit(digest)
 
     def discard(self, digest: Hash32) -> None:
-        """See Executor."""
         self._first.discard(digest)
         self._second.discard(digest)
 

@@ -37,7 +37,7 @@ _ENDPOINT = re.compile(rf"{_HOST}:([0-9]{{1,5}})", re.ASCII)
 _URL = re.compile(rf"https?://{_HOST}(?::([0-9]{{1,5}}))?(?:/[\w.~/-]*)?", re.ASCII)
 
 
-class Kind(IntEnum):
+class RecordKind(IntEnum):
     """What a record tells; the numbers are part of the protocol and never change."""
 
     PEERS = 1
@@ -51,7 +51,7 @@ class NodeRecord:
     """One record; `at_ms` is in milliseconds since 1970."""
 
     address: Address
-    kind: Kind
+    kind: RecordKind
     at_ms: int
     location: str
     signature: Signature
@@ -59,12 +59,12 @@ class NodeRecord:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """Where peers dial it."""
-        return tuple(self.location.split()) if self.kind is Kind.PEERS else ()
+        return tuple(self.location.split()) if self.kind is RecordKind.PEERS else ()
 
     @property
     def is_near(self) -> bool:
         """Whether only programs on the same machine find it there."""
-        form = _ENDPOINT if self.kind is Kind.PEERS else _URL
+        form = _ENDPOINT if self.kind is RecordKind.PEERS else _URL
         found = map(form.fullmatch, self.location.split())
         return any(match is not None and is_near(match[1]) for match in found)
 
@@ -88,7 +88,7 @@ def decode_record(raw: bytes) -> NodeRecord:
     fields = list(map(rlp.to_bytes, rlp.to_list(rlp.decode(raw))))
     if len(fields) != 5 or len(fields[4]) != 65:
         raise ValueError("expected five fields, the last one a signature")
-    kind, at_ms = Kind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
+    kind, at_ms = RecordKind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
     location = fields[3].decode("ascii")
     if not is_location(kind, location) or at_ms >= MAX_MS:
         raise ValueError("no node is found there")
@@ -114,20 +114,20 @@ def read_ip(raw: bytes) -> str:
 
 
 def sign_record(
-    signer: Signer, domain: SigningDomain, kind: Kind, at_ms: int, location: str
+    signer: Signer, domain: SigningDomain, kind: RecordKind, at_ms: int, location: str
 ) -> NodeRecord:
     """A record of the signer itself."""
     signature = signer.sign(_digest(domain, kind, at_ms, location))
     return NodeRecord(signer.address, kind, at_ms, location, signature)
 
 
-def is_location(kind: Kind, text: str) -> bool:
+def is_location(kind: RecordKind, text: str) -> bool:
     """Whether a record of this kind may say so; nobody dials or shows other texts."""
     if len(text) > MAX_LOCATION_BYTES:
         return False
     if not text:
         return True
-    if kind is Kind.PUBLIC:
+    if kind is RecordKind.PUBLIC:
         return _is_reachable(_URL.fullmatch(text))
     parts = text.split(" ")
     found = map(_ENDPOINT.fullmatch, parts)
@@ -157,7 +157,9 @@ def _is_reachable(found: re.Match[str] | None) -> bool:
     return True
 
 
-def _digest(domain: SigningDomain, kind: Kind, at_ms: int, location: str) -> Hash32:
+def _digest(
+    domain: SigningDomain, kind: RecordKind, at_ms: int, location: str
+) -> Hash32:
     chain = [rlp.from_int(domain.chain_id), domain.genesis_hash]
     says = [rlp.from_int(at_ms), location.encode()]
     return keccak256(rlp.encode([DOMAIN, *chain, rlp.from_int(kind), says]))
@@ -173,7 +175,7 @@ TELL_MS = 200
 """News are gathered for so long."""
 AGAIN_MS = 10_000
 
-Key = tuple[Address, Kind]
+Key = tuple[Address, RecordKind]
 
 
 class AddressBook:
@@ -217,7 +219,7 @@ class AddressBook:
         """Whether it is a validator or candidate."""
         return address in self._members
 
-    def get(self, address: Address, kind: Kind) -> NodeRecord | None:
+    def get(self, address: Address, kind: RecordKind) -> NodeRecord | None:
         """The newest record of a node."""
         return self._records.get((address, kind))
 
@@ -236,7 +238,7 @@ class AddressBook:
             return record.at_ms > known.at_ms or known.at_ms > latest_ms
         return self.is_member(record.address) or self._has_room(wall_ms)
 
-    def next_ms(self, address: Address, kind: Kind, wall_ms: int) -> int:
+    def next_ms(self, address: Address, kind: RecordKind, wall_ms: int) -> int:
         """The date of a node's next record, also if its clock was set back."""
         known = self._records.get((address, kind))
         if known is None or known.at_ms > wall_ms + MAX_AHEAD_MS:

@@ -115,7 +115,7 @@ def _settings_like(other: NodeConfig, own: NodePlace) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NodeAddresses:
     """Where a node is among the others."""
 
     peers: tuple[str, ...]
@@ -125,7 +125,7 @@ class Place:
     rpc_port: int
 
 
-def place_in(network: Path, directory: Path) -> Place | None:
+def place_in(network: Path, directory: Path) -> NodeAddresses | None:
     """The place of `directory` in the network of a folder; a lost node's has its
     addresses, which the others know."""
     if not network.is_dir() or not any(map(_is_node, network.iterdir())):
@@ -134,8 +134,8 @@ def place_in(network: Path, directory: Path) -> Place | None:
     peers = tuple(f"0x{place.address.hex()}@{place.p2p_address}" for place in others)
     lost = described_places(network).get(directory.name)
     if lost is None or directory.parent.resolve() != network.resolve():
-        return Place(peers, "127.0.0.1:0", 0)
-    return Place(peers, lost.p2p_address, int(lost.rpc_url.rpartition(":")[2]))
+        return NodeAddresses(peers, "127.0.0.1:0", 0)
+    return NodeAddresses(peers, lost.p2p_address, int(lost.rpc_url.rpartition(":")[2]))
 
 
 def start_in(network: Path, directory: Path) -> bool:

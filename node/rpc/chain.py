@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
 from chandlery.node.chain.hardforks import BlobRules, ForkAt, fork_at
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
 from chandlery.node.execution.executor import (
     BlockEnv,
@@ -32,7 +33,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import RpcError, server_error
 from chandlery.node.rpc.params import PENDING, BlockId
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Entry, TxInfo
+from chandlery.node.txpool.queues import Entry
 
 MAX_RUN_FIRST = 50
 """Waiting transactions that are run to estimate the gas of another one. Whoever sends

@@ -21,7 +21,7 @@ from chandlery.node.rpc.chain import Chain, PooledTransaction
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class PositionInBlock:
     """The position of a transaction or log in a final block; pending ones have no
     digest."""
 
@@ -31,7 +31,7 @@ class Place:
     timestamp: int | None = None
 
 
-WAITING = Place()
+WAITING = PositionInBlock()
 
 
 def header_json(header: Header) -> dict[str, Any]:
@@ -83,18 +83,21 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
     }
 
 
-def places_of(block: Block) -> list[Place]:
+def places_of(block: Block) -> list[PositionInBlock]:
     """The position of every transaction of a block."""
     return [place_of(block.header, at) for at in range(len(block.transactions))]
 
 
-def place_of(header: Header, position: int) -> Place:
+def place_of(header: Header, position: int) -> PositionInBlock:
     """The position of one transaction of a final block."""
-    return Place(header.digest, header.number, position, header.timestamp)
+    return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
 
 def transaction_json(
-    transaction: Transaction, sender: Address, place: Place, header: Header | None
+    transaction: Transaction,
+    sender: Address,
+    place: PositionInBlock,
+    header: Header | None,
 ) -> dict[str, Any]:
     """A transaction; without a header it is pending."""
     base_fee = header.base_fee_per_gas if header else None
@@ -226,7 +229,7 @@ def receipt_json(
 
 
 def _receipt_of(
-    transaction: Transaction, sender: Address, place: Place, header: Header
+    transaction: Transaction, sender: Address, place: PositionInBlock, header: Header
 ) -> dict[str, Any]:
     created = None
     if transaction.to is None:
@@ -255,7 +258,7 @@ def _outcome(receipt: Receipt, gas_used: int) -> dict[str, Any]:
 
 
 def log_json(
-    log: Log, transaction_hash: Hash32, place: Place, log_index: int
+    log: Log, transaction_hash: Hash32, place: PositionInBlock, log_index: int
 ) -> dict[str, Any]:
     """One log of a final block."""
     return {

@@ -29,7 +29,7 @@ from chandlery.node.rpc.errors import (
     LIMIT_EXCEEDED,
     error_answer,
 )
-from chandlery.node.rpc.turns import Turns, is_order, is_receipt, start
+from chandlery.node.rpc.turns import ClientTurns, is_order, is_receipt, start
 
 JSON = "application/json"
 BODILESS = (204, 304)
@@ -295,7 +295,7 @@ class HeadTooLarge(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class RequestHead:
     """What comes before a body, and how long that is."""
 
     method: str
@@ -304,7 +304,7 @@ class Head:
     length: int
 
 
-class KnownHeads(dict[bytes, Head]):
+class KnownHeads(dict[bytes, RequestHead]):
     """Heads of ordinary small requests, as they were sent, at most MAX_KNOWN."""
 
     def learn(self, sent: bytes, request: Request) -> None:
@@ -319,7 +319,7 @@ class KnownHeads(dict[bytes, Head]):
         if is_ordinary and end + length == len(sent) and end <= MAX_KNOWN_BYTES:
             if len(self) >= MAX_KNOWN:
                 self.clear()
-            head = Head(request.method, request.target, fields, length)
+            head = RequestHead(request.method, request.target, fields, length)
             self[sent[:end]] = head
 
 
@@ -419,7 +419,7 @@ class RequestReader:
         finally:
             self._alone = b""
 
-    def _on_known(self, head: Head, body: bytes) -> None:
+    def _on_known(self, head: RequestHead, body: bytes) -> None:
         request = Request(head.method, head.target, head.fields, self._remote, body)
         refused = self._limits.refuse(request)
         self._limits.bodies.begin(len(body))
@@ -587,7 +587,7 @@ class Upgraded(Protocol):
 class Site(Limits, Protocol):
     """What is served on a port."""
 
-    turns: Turns
+    turns: ClientTurns
     answers: UnreadResponses
     connections: set["HttpConnection"]
 

@@ -45,7 +45,7 @@ from chandlery.node.rpc.http import (
 )
 from chandlery.node.rpc.pages import Pages
 from chandlery.node.rpc.params import shown
-from chandlery.node.rpc.turns import Turns
+from chandlery.node.rpc.turns import ClientTurns
 from chandlery.node.rpc.websocket import SocketClient, WebSocket
 
 MAX_CONNECTIONS = 4_000
@@ -146,7 +146,7 @@ class RpcServer:
         self.port = config.port
         # What connections need; see `http.Site`. Each port has its own line, so
         # that a crowd at the public one gets nothing refused to the operator.
-        self.turns = Turns()
+        self.turns = ClientTurns()
         self.heads = KnownHeads()
         self.bodies = PendingRequests()
         self.answers = UnreadResponses()

@@ -58,7 +58,7 @@ from chandlery.node.rpc.errors import (
     server_error,
 )
 from chandlery.node.rpc.formats import (
-    Place,
+    PositionInBlock,
     block_json,
     hex_data,
     log_json,
@@ -535,8 +535,8 @@ def _calls_json(
     return answers
 
 
-def _place(header: Header, position: int) -> Place:
-    return Place(header.digest, header.number, position, header.timestamp)
+def _place(header: Header, position: int) -> PositionInBlock:
+    return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
 
 class SimulationMethods:

@@ -56,7 +56,7 @@ def is_receipt(body: bytes) -> bool:
     return RECEIPTS in body[:LOOKED_AT_BYTES]
 
 
-class Turns:
+class ClientTurns:
     """One line for all connections of an event loop."""
 
     def __init__(self) -> None:

@@ -37,7 +37,7 @@ from chandlery.node.rpc.http import (
     refusal,
 )
 from chandlery.node.rpc.params import Params, shown
-from chandlery.node.rpc.turns import Turns, is_order, is_receipt, start
+from chandlery.node.rpc.turns import ClientTurns, is_order, is_receipt, start
 
 HEARTBEAT_S = 30.0
 """A client that says nothing for so long is asked whether it is there."""
@@ -191,7 +191,7 @@ ROOM_BYTES = 4_000_000
 """With as many unread, a client has to read before its next request is answered."""
 
 
-class Outbox:
+class SendQueue:
     """The send queue of one WebSocket client, limited in messages and bytes.
 
     Responses are never dropped: a client that does not read gets no further ones
@@ -458,7 +458,7 @@ class SocketClient:
         self,
         socket: WebSocket,
         dispatcher: Dispatcher,
-        turns: Turns,
+        turns: ClientTurns,
         counted: tuple[PendingRequests, UnreadResponses],
     ) -> None:
         """`counted` are the shared counters of requests and responses."""
@@ -467,7 +467,7 @@ class SocketClient:
         self._socket = socket
         self._dispatcher = dispatcher
         self._bodies, self._answers = counted
-        self._outbox = Outbox(self._answers)
+        self._outbox = SendQueue(self._answers)
         self._in_flight = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
         self._tasks: set[asyncio.Task[None]] = set()
         self._one_at_a_time = asyncio.Lock()

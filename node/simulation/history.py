@@ -29,7 +29,7 @@ KINDS = tuple(code.name for code in MessageCode)
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class FirstSent:
     """A host sent a new message of its own, for the first time since it started."""
 
     at_ms: int
@@ -86,7 +86,7 @@ class History:
 
     now_ms: Callable[[], int]
     lines: list[str] = field(default_factory=list)
-    signed: list[Signed] = field(default_factory=list)
+    signed: list[FirstSent] = field(default_factory=list)
     finals: list[Final] = field(default_factory=list)
     ended: list[Ended] = field(default_factory=list)
     recovered: list[Recovered] = field(default_factory=list)

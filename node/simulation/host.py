@@ -47,7 +47,7 @@ POOL_LIFETIMES_MS = 8_000, 3_000
 SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
 DISK_S, EXECUTOR_S, BACKGROUND_S = 0.004, 0.003, 0.006
 QUICK_SHARE = 0.5
-"""Of the starts, those after which the disk needs no time, and small work no thread."""
+"""The share of starts after which the disk needs no time, and small work no thread."""
 
 
 @dataclass(frozen=True, slots=True)

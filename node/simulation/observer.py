@@ -37,7 +37,7 @@ from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
 )
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.simulation.history import CONSENSUS, History, Signed
+from chandlery.node.simulation.history import CONSENSUS, FirstSent, History
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.plan import liars_survived
 from chandlery.node.storage.safety_log import (
@@ -241,7 +241,7 @@ class Observer:
         if isinstance(message, RoundChangeMessage):
             self._note_lag()
         self._history.signed.append(
-            Signed(
+            FirstSent(
                 self._history.now_ms(),
                 self._name,
                 message,

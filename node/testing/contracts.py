@@ -404,12 +404,12 @@ class Deploying(ABC):
     @contextmanager
     def reverts(
         self, reason: str | re.Pattern[str] | None = None, *arguments: Any
-    ) -> Iterator["Refusal"]:
+    ) -> Iterator["CaughtRevert"]:
         """A block in which a contract has to revert: for this reason, with this custom
         error and, if named, its arguments, or for any reason. Transactions sent with
         web3.py count, too. Raises AssertionError."""
         __tracebackhide__ = True
-        height, refusal = int(self.request("eth_blockNumber"), 16), Refusal()
+        height, refusal = int(self.request("eth_blockNumber"), 16), CaughtRevert()
         found: Reverted | None = None
         try:
             yield refusal
@@ -445,7 +445,7 @@ class Deploying(ABC):
         return None
 
 
-class Refusal:
+class CaughtRevert:
     """What `reverts` found, once its block has ended."""
 
     value: Reverted

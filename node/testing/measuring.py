@@ -43,7 +43,7 @@ class Branch(NamedTuple):
     is_jump: bool
 
 
-class Function(NamedTuple):
+class CoveredFunction(NamedTuple):
     """Where it begins, and how many calls ran its busiest line."""
 
     line: int
@@ -74,7 +74,7 @@ def taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
     return found
 
 
-def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[Function]:
+def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunction]:
     """Those of a file whose lines ran so often; what has no code is left out."""
     found = find_source(path, Path("x"))
     try:
@@ -91,7 +91,7 @@ def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[Function]:
         counts = [count for line, count in lines.items() if start <= line < end]
         if counts:
             name = next(name for name in match.groups() if name)
-            yield Function(start, name, max(counts))
+            yield CoveredFunction(start, name, max(counts))
 
 
 CREATION = "(deployment)"

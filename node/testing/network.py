@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from chandlery.common.endpoints import PAST_PROXIES
 from chandlery.common.installed import PYTHON_MODULE
 from chandlery.common.jsonrpc import RpcAnswerError, call
-from chandlery.common.relay import Relay
+from chandlery.common.relay import TcpRelay
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.networks.devchain.accounts import BALANCE_WEI, derive_accounts
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
     from web3 import AsyncWeb3, Web3
 
-    from chandlery.node.testing.web3_clients import Signer
+    from chandlery.node.testing.web3_clients import AccountSigner
 
 
 DEADLINE_S = 60.0
@@ -219,7 +219,7 @@ class Validator:
             return []
 
 
-class Link(Relay):
+class Link(TcpRelay):
     """The link from the dialling node to another one at `host:target_port`.
 
     Each node dials every other through its own relay, so each pair has two. A cut link
@@ -227,8 +227,8 @@ class Link(Relay):
     it closes them, so that the nodes reconnect.
     """
 
-    open = Relay.start
-    close = Relay.stop
+    open = TcpRelay.start
+    close = TcpRelay.stop
 
     def __init__(self, dialler: int, target: int, host: str, target_port: int) -> None:
         super().__init__(f"{dialler}>{target}", host, target_port)
@@ -300,7 +300,7 @@ class QbftNetwork:
         self.nodes: list[Validator] = []
         self._links: list[Link] = []
         self._background: Background | None = None
-        self._signer: Signer | None = None
+        self._signer: AccountSigner | None = None
 
     # -- life
 
@@ -397,11 +397,11 @@ class QbftNetwork:
         return client
 
     def _let_sign(self, client: "Web3 | AsyncWeb3[Any]", node: int) -> None:
-        from chandlery.node.testing.web3_clients import Signer
+        from chandlery.node.testing.web3_clients import AccountSigner
 
         accounts: Any = self.accounts
         if self._signer is None:
-            self._signer = Signer(accounts)
+            self._signer = AccountSigner(accounts)
         signing: Any = self._signer.middleware(self.nodes[node].url)
         client.middleware_onion.inject(signing, layer=0)
         client.eth.default_account = accounts[0].address

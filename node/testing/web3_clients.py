@@ -90,7 +90,7 @@ Submit = Callable[[Any], "Future[Any] | None"]
 """From a transaction's fields to the answer; None for an account that is not ours."""
 
 
-class Signer:
+class AccountSigner:
     """Signs and sends transactions for a network's accounts, also concurrently.
 
     Real nodes hold no keys, so clients must sign. web3.py's own middleware reads the

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol, TypeVar
 
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.gossip.records import AddressBook, Kind, is_near
+from chandlery.node.gossip.records import AddressBook, RecordKind, is_near
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.handshake import Full
@@ -34,7 +34,7 @@ from chandlery.node.transport.settings import (
 T = TypeVar("T")
 
 
-class Admission:
+class PeerAdmission:
     """Its memory is bounded: all its addresses were admitted by the chain or the
     operator, except MAX_STRANGERS of an open network."""
 
@@ -115,7 +115,7 @@ ENOUGH = 2
 """Links that a follower dials."""
 
 
-class Link(Protocol):
+class PeerLink(Protocol):
     """What matters of a connected peer."""
 
     @property
@@ -138,9 +138,9 @@ class FollowerSlots:
         self,
         own: Address,
         settings: MeshSettings,
-        admission: Admission,
+        admission: PeerAdmission,
         book: AddressBook,
-        links: Mapping[Address, Link],
+        links: Mapping[Address, PeerLink],
         block_period_s: float,
     ) -> None:
         """`block_period_s` is how often there is a new block at least."""
@@ -286,11 +286,11 @@ class FollowerSlots:
         if not self._admission.is_open:
             return []  # each admits only whom its owner invited
         known = self._book.all(time.time_ns() // 1_000_000)
-        others = [r.address for r in known if r.location and r.kind is Kind.PEERS]
+        others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]
         return [a for a in others if not self._is_member(a) and a != self._own]
 
     def _is_told(self, address: Address) -> bool:
-        record = self._book.get(address, Kind.PEERS)
+        record = self._book.get(address, RecordKind.PEERS)
         return bool(record and record.location)
 
     def _target(self, address: Address) -> DialTarget:
@@ -307,7 +307,7 @@ def stale_s(block_period_s: float) -> float:
 
 def endpoints_of(book: AddressBook, target: DialTarget) -> list[DialTarget]:
     """Where a peer may be: as the operator says, then as it says itself."""
-    record = book.get(target.address, Kind.PEERS)
+    record = book.get(target.address, RecordKind.PEERS)
     said = record.endpoints if record else ()
     lines = [f"0x{target.address.hex()}@{endpoint}" for endpoint in said]
     found = [target] if target.port else []

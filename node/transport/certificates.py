@@ -22,7 +22,7 @@ KEY_FILE = "key.pem"
 LIFETIME = timedelta(days=36_500)
 
 
-class CertificateError(Exception):
+class TlsCertificateError(Exception):
     """The certificate cannot be used; says why and what to do."""
 
     exit_code = 3
@@ -79,7 +79,7 @@ def fingerprint_of(directory: Path) -> bytes:
         pem = (directory / CERTIFICATE_FILE).read_text("ascii")
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest()
     except (OSError, ValueError) as error:
-        raise CertificateError(_advice(directory, error)) from error
+        raise TlsCertificateError(_advice(directory, error)) from error
 
 
 def server_context(directory: Path) -> ssl.SSLContext:
@@ -88,7 +88,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
     try:
         mode = key_file.stat().st_mode
         if mode & (stat.S_IRWXG | stat.S_IRWXO):
-            raise CertificateError(
+            raise TlsCertificateError(
                 f"{key_file} can be read by others: run `chmod 600 {key_file}`"
             )
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -96,7 +96,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
         context.load_cert_chain(directory / CERTIFICATE_FILE, key_file)
         context.num_tickets = 0  # sessions are never resumed, so skip the tickets
     except (OSError, ValueError) as error:
-        raise CertificateError(_advice(directory, error)) from error
+        raise TlsCertificateError(_advice(directory, error)) from error
     return context
 
 

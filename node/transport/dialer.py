@@ -26,10 +26,10 @@ from chandlery.node.transport.handshake import (
     OTHERS,
     SPARE,
     ChainIdentity,
+    ClientProof,
     Full,
     HandshakeRefused,
     Hello,
-    Proof,
     decode_challenge,
     prove,
     wire_version_of,
@@ -190,7 +190,7 @@ class Dialer:
                 Peer(target.address, target.endpoint, False, websocket, wire_version)
             )
 
-    async def _authenticate(self, target: DialTarget) -> tuple[Proof, bytes]:
+    async def _authenticate(self, target: DialTarget) -> tuple[ClientProof, bytes]:
         """Exchange hello and challenge: (our proof, the certificate fingerprint to
         require)."""
         scheme = "https" if self._context else "http"

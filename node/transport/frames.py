@@ -159,7 +159,7 @@ class Reader:
             raise FrameError(f"malformed msgpack: {error}") from error
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """Message kinds; the numbers are part of the protocol and never change."""
 
     CONSENSUS = 0
@@ -188,7 +188,7 @@ SINCE: dict[type, int] = {
 """Kinds that not every release knows, and the wire version that brought them."""
 
 
-class Lane(IntEnum):
+class FramePriority(IntEnum):
     """The priority of a frame when a peer cannot take everything at once."""
 
     NORMAL = 0
@@ -198,10 +198,10 @@ class Lane(IntEnum):
     """Large answers to peers that are behind: they give way to everything else."""
 
 
-LANES: dict[type, Lane] = {
-    TransactionBatch: Lane.DROPPABLE,
-    Blocks: Lane.BULK,
-    BlockByDigest: Lane.BULK,
+LANES: dict[type, FramePriority] = {
+    TransactionBatch: FramePriority.DROPPABLE,
+    Blocks: FramePriority.BULK,
+    BlockByDigest: FramePriority.BULK,
 }
 
 
@@ -256,9 +256,9 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
         length = reader.count(MAX_FIELDS)
         kind = reader.number(MAX_KIND)
         if length != 1 + FIELDS[kind]:
-            raise FrameError(f"a {Kind(kind).name} frame of {length} fields")
+            raise FrameError(f"a {FrameKind(kind).name} frame of {length} fields")
         message: WireMessage
-        if kind == Kind.CONSENSUS:
+        if kind == FrameKind.CONSENSUS:
             raw = reader.binary(MAX_MESSAGE_BYTES)
             message, cost = _consensus(raw, consensus)
         else:
@@ -318,38 +318,44 @@ def _consensus(raw: bytes, consensus: ConsensusDecoder) -> tuple[Message, int]:
 def _fields(message: WireMessage) -> tuple[Any, ...]:
     match message:
         case TransactionBatch(transactions):
-            return (Kind.TRANSACTION_BATCH, transactions)
+            return (FrameKind.TRANSACTION_BATCH, transactions)
         case GetTransactions(request_id, hashes):
-            return (Kind.GET_TRANSACTIONS, request_id, b"".join(hashes))
+            return (FrameKind.GET_TRANSACTIONS, request_id, b"".join(hashes))
         case Transactions(request_id, transactions):
-            return (Kind.TRANSACTIONS, request_id, transactions)
+            return (FrameKind.TRANSACTIONS, request_id, transactions)
         case Status(height, digest, pool_size, has_log):
-            return (Kind.STATUS, height, digest, pool_size, int(has_log))
+            return (FrameKind.STATUS, height, digest, pool_size, int(has_log))
         case GetBlocks(request_id, first, count):
-            return (Kind.GET_BLOCKS, request_id, first, count)
+            return (FrameKind.GET_BLOCKS, request_id, first, count)
         case Blocks(request_id, blocks):
-            return (Kind.BLOCKS, request_id, blocks)
+            return (FrameKind.BLOCKS, request_id, blocks)
         case GetBlockByDigest(request_id, height, digest):
-            return (Kind.GET_BLOCK_BY_DIGEST, request_id, height, digest)
+            return (FrameKind.GET_BLOCK_BY_DIGEST, request_id, height, digest)
         case BlockByDigest(request_id, block):
-            return (Kind.BLOCK_BY_DIGEST, request_id, block)
+            return (FrameKind.BLOCK_BY_DIGEST, request_id, block)
         case GetSignatures(request_id, validator):
-            return (Kind.GET_SIGNATURES, request_id, validator)
+            return (FrameKind.GET_SIGNATURES, request_id, validator)
         case Signatures(request_id, messages):
-            return (Kind.SIGNATURES, request_id, messages)
+            return (FrameKind.SIGNATURES, request_id, messages)
         case Unlinked(validators):
-            return (Kind.UNLINKED, b"".join(validators))
+            return (FrameKind.UNLINKED, b"".join(validators))
         case CollectSignatures(request_id, validator, asked, wait_ms):
             joined = b"".join(asked)
-            return (Kind.COLLECT_SIGNATURES, request_id, validator, joined, wait_ms)
+            return (
+                FrameKind.COLLECT_SIGNATURES,
+                request_id,
+                validator,
+                joined,
+                wait_ms,
+            )
         case CollectedSignatures(request_id, witnesses, messages):
             joined = b"".join(witnesses)
-            return (Kind.COLLECTED_SIGNATURES, request_id, joined, messages)
+            return (FrameKind.COLLECTED_SIGNATURES, request_id, joined, messages)
         case NodeRecords(seen_as, records):
             encoded = [record.encode() for record in records]
-            return (Kind.NODE_RECORDS, seen_as.encode(), encoded)
+            return (FrameKind.NODE_RECORDS, seen_as.encode(), encoded)
         case _:
-            return (Kind.CONSENSUS, encode_message(message))
+            return (FrameKind.CONSENSUS, encode_message(message))
 
 
 def _hashes(joined: bytes) -> Iterable[Hash32]:
@@ -447,39 +453,39 @@ def _node_records(reader: Reader) -> NodeRecords:
 
 
 FIELDS: dict[int, int] = {
-    Kind.CONSENSUS: 1,
-    Kind.TRANSACTION_BATCH: 1,
-    Kind.GET_TRANSACTIONS: 2,
-    Kind.TRANSACTIONS: 2,
-    Kind.STATUS: 4,
-    Kind.GET_BLOCKS: 3,
-    Kind.BLOCKS: 2,
-    Kind.GET_BLOCK_BY_DIGEST: 3,
-    Kind.BLOCK_BY_DIGEST: 2,
-    Kind.GET_SIGNATURES: 2,
-    Kind.SIGNATURES: 2,
-    Kind.UNLINKED: 1,
-    Kind.COLLECT_SIGNATURES: 4,
-    Kind.COLLECTED_SIGNATURES: 3,
-    Kind.NODE_RECORDS: 2,
+    FrameKind.CONSENSUS: 1,
+    FrameKind.TRANSACTION_BATCH: 1,
+    FrameKind.GET_TRANSACTIONS: 2,
+    FrameKind.TRANSACTIONS: 2,
+    FrameKind.STATUS: 4,
+    FrameKind.GET_BLOCKS: 3,
+    FrameKind.BLOCKS: 2,
+    FrameKind.GET_BLOCK_BY_DIGEST: 3,
+    FrameKind.BLOCK_BY_DIGEST: 2,
+    FrameKind.GET_SIGNATURES: 2,
+    FrameKind.SIGNATURES: 2,
+    FrameKind.UNLINKED: 1,
+    FrameKind.COLLECT_SIGNATURES: 4,
+    FrameKind.COLLECTED_SIGNATURES: 3,
+    FrameKind.NODE_RECORDS: 2,
 }
 MAX_FIELDS = 1 + max(FIELDS.values())
 MAX_KIND = int(max(FIELDS))
 DECODERS: dict[int, Callable[[Reader], WireMessage]] = {
-    Kind.TRANSACTION_BATCH: _transaction_batch,
-    Kind.GET_TRANSACTIONS: _get_transactions,
-    Kind.TRANSACTIONS: _transactions,
-    Kind.STATUS: _status,
-    Kind.GET_BLOCKS: _get_blocks,
-    Kind.BLOCKS: _blocks,
-    Kind.GET_BLOCK_BY_DIGEST: _get_block_by_digest,
-    Kind.BLOCK_BY_DIGEST: _block_by_digest,
-    Kind.GET_SIGNATURES: _get_signatures,
-    Kind.SIGNATURES: _signatures,
-    Kind.UNLINKED: _unlinked,
-    Kind.COLLECT_SIGNATURES: _collect_signatures,
-    Kind.COLLECTED_SIGNATURES: _collected_signatures,
-    Kind.NODE_RECORDS: _node_records,
+    FrameKind.TRANSACTION_BATCH: _transaction_batch,
+    FrameKind.GET_TRANSACTIONS: _get_transactions,
+    FrameKind.TRANSACTIONS: _transactions,
+    FrameKind.STATUS: _status,
+    FrameKind.GET_BLOCKS: _get_blocks,
+    FrameKind.BLOCKS: _blocks,
+    FrameKind.GET_BLOCK_BY_DIGEST: _get_block_by_digest,
+    FrameKind.BLOCK_BY_DIGEST: _block_by_digest,
+    FrameKind.GET_SIGNATURES: _get_signatures,
+    FrameKind.SIGNATURES: _signatures,
+    FrameKind.UNLINKED: _unlinked,
+    FrameKind.COLLECT_SIGNATURES: _collect_signatures,
+    FrameKind.COLLECTED_SIGNATURES: _collected_signatures,
+    FrameKind.NODE_RECORDS: _node_records,
 }
 
 

@@ -143,7 +143,7 @@ class Challenge:
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class ClientProof:
     """The client's proof, sent with the WebSocket upgrade."""
 
     hello: Hello
@@ -186,7 +186,7 @@ def decode_challenge(data: bytes) -> Challenge:
     return challenge
 
 
-def decode_proof(header: str) -> Proof:
+def decode_proof(header: str) -> ClientProof:
     """Parse the header's value. Raises HandshakeRefused."""
     if not header.startswith(SCHEME) or len(header) > MAX_HEADER_BYTES:
         raise HandshakeRefused("no proof: POST /hello comes first")
@@ -196,7 +196,7 @@ def decode_proof(header: str) -> Proof:
         reader.exactly(HELLO_FIELDS + 2)
         hello = _read_hello(reader)
         nonce = reader.fixed(NONCE_BYTES)
-        proof = Proof(hello, nonce, Signature(reader.fixed(65)))
+        proof = ClientProof(hello, nonce, Signature(reader.fixed(65)))
         _expect_end(reader)
     except (FrameError, binascii.Error, ValueError) as error:
         text = f"malformed proof: {error}"
@@ -262,7 +262,7 @@ class ServerSide:
         signature = self._signer.sign(digest)
         return Challenge(self._signer.address, nonce, self._fingerprint, signature)
 
-    def verify(self, proof: Proof, at_ms: int) -> Address:
+    def verify(self, proof: ClientProof, at_ms: int) -> Address:
         """The authenticated client. Raises HandshakeRefused.
 
         Used nonces are remembered for their lifetime. Only holders of a peer's key can
@@ -315,7 +315,7 @@ def prove(
     expected: Address,
     signer: Signer,
     verifier: Verifier,
-) -> Proof:
+) -> ClientProof:
     """The client's answer to a server with the expected key.
 
     Raises HandshakeRefused if the server has another key or an invalid signature.
@@ -331,7 +331,7 @@ def prove(
     digest = _digest(SERVER, fingerprint, hello, nonce, challenge.address)
     _validate_signature(verifier, digest, challenge.signature, expected)
     digest = _digest(CLIENT, fingerprint, hello, nonce, challenge.address)
-    return Proof(hello, nonce, signer.sign(digest))
+    return ClientProof(hello, nonce, signer.sign(digest))
 
 
 def _validate_signature(

@@ -47,10 +47,14 @@ from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status
-from chandlery.node.gossip.records import AddressBook, Kind
+from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import Admission, FollowerSlots, endpoints_of
+from chandlery.node.transport.admission import (
+    FollowerSlots,
+    PeerAdmission,
+    endpoints_of,
+)
 from chandlery.node.transport.certificates import fingerprint_of, server_context
 from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
@@ -58,7 +62,7 @@ from chandlery.node.transport.frames import (
     SINCE,
     ConsensusIntake,
     FrameError,
-    Lane,
+    FramePriority,
     decode,
     encode,
 )
@@ -190,7 +194,7 @@ class Mesh:
         self._verifier = verifier or Secp256k1Verifier()
         self._votes = VoteDecoder(self._domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
-        self._admission = Admission(self.settings.observers, is_open)
+        self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited = invited
         self._peers: dict[Address, Peer] = {}
         self.book = AddressBook()
@@ -283,7 +287,7 @@ class Mesh:
             )
         listed = {target.address for target in self.settings.targets}
         for address in self._admission.members - listed - {self._signer.address}:
-            if address not in found and not self.book.get(address, Kind.PEERS):
+            if address not in found and not self.book.get(address, RecordKind.PEERS):
                 found[address] = PeerDetails(unreachable=UNTOLD)
         if any(map(self._cut_short.is_often, self._cut_short.at_s)):
             found[self._signer.address] = PeerDetails(is_doubled=True)
@@ -434,7 +438,7 @@ class Mesh:
         """Members changed, or it became known where some node is."""
         if self._inbox is not None:
             for address in sorted(self._admission.members - {self._signer.address}):
-                if self.book.get(address, Kind.PEERS) and not self.slots.follows:
+                if self.book.get(address, RecordKind.PEERS) and not self.slots.follows:
                     self._dialer.aim(DialTarget(address, "", 0))
         self._notify()
 
@@ -492,7 +496,7 @@ class Mesh:
         if since := SINCE.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)
-        lane = LANES.get(type(message), Lane.NORMAL)
+        lane = LANES.get(type(message), FramePriority.NORMAL)
         copies = sum([peer.enqueue(frame, lane) for peer in peers])
         self.count.sent(message, len(frame), copies)
 

@@ -34,7 +34,7 @@ from chandlery.common.timing import TokenBucket
 from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.frames import FrameError, Lane
+from chandlery.node.transport.frames import FrameError, FramePriority
 
 Socket: TypeAlias = "InboundSocket | OutboundSocket"
 
@@ -89,7 +89,7 @@ class Peer:
         self._received: deque[bytes] = deque()
         """Messages that wait, and nothing more is read."""
         self._costs: Iterator[int] = iter(())
-        """Of the message that is being processed."""
+        """What the frames of the message that is being processed cost."""
         self._resuming: asyncio.Handle | None = None
         """When to process what waits."""
         self._end = asyncio.Event()
@@ -102,15 +102,16 @@ class Peer:
         """What is below the WebSocket. Raises ConnectionError if it has ended."""
         return self._socket.stream
 
-    def enqueue(self, frame: bytes, lane: Lane) -> bool:
+    def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
         """Queue a frame; a peer that cannot keep up is disconnected. False: not
         queued."""
         if self.ended_by:
             return False
-        if lane is Lane.DROPPABLE and self._queued_bytes > limits.DROP_BYTES:
+        if lane is FramePriority.DROPPABLE and self._queued_bytes > limits.DROP_BYTES:
             return False
-        gives_way = lane is Lane.BULK or (
-            lane is Lane.DROPPABLE and self._queued_bytes > limits.COALESCE_BYTES
+        gives_way = lane is FramePriority.BULK or (
+            lane is FramePriority.DROPPABLE
+            and self._queued_bytes > limits.COALESCE_BYTES
         )
         self._queued_bytes += len(frame)
         (self._bulk if gives_way else self._queue).append(frame)

@@ -10,6 +10,7 @@ entries, and the caller passes nonces and balances. Rules are in `selection`,
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import (
     ADMITTED,
@@ -27,7 +28,6 @@ from chandlery.node.txpool.queues import (
     ReplacementRule,
     Selection,
     SenderQueue,
-    TxInfo,
     best,
     gives_way,
     is_payable,

@@ -8,33 +8,11 @@ import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from chandlery.node.chain.block import LOWEST_BASE_FEE
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
-
-
-class TxInfo(Protocol):
-    """The fields of a recovered transaction that the pool uses (as in the executor's
-    TxInfo).
-
-    `max_cost` is value + gas limit * max fee, in wei.
-    """
-
-    @property
-    def hash(self) -> Hash32: ...
-    @property
-    def sender(self) -> Address: ...
-    @property
-    def nonce(self) -> int: ...
-    @property
-    def gas_limit(self) -> int: ...
-    @property
-    def max_fee(self) -> int: ...
-    @property
-    def priority_fee(self) -> int: ...
-    @property
-    def max_cost(self) -> int: ...
 
 
 class Entry(NamedTuple):

@@ -14,8 +14,8 @@ from chandlery.common.relay import (
     RETRANSMISSION_S,
     Direction,
     LinkConditions,
-    Relay,
     Streams,
+    TcpRelay,
 )
 
 PATIENCE_S = 10.0
@@ -45,10 +45,10 @@ async def echo() -> AsyncIterator[tuple[int, list[bytes]]]:
 
 
 @asynccontextmanager
-async def relayed() -> AsyncIterator[tuple[Relay, Streams, list[bytes]]]:
+async def relayed() -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
     """A relay before an echo server, and a connection through it that has worked."""
     async with echo() as (port, heard):
-        relay = Relay("a>b", "127.0.0.1", port)
+        relay = TcpRelay("a>b", "127.0.0.1", port)
         await relay.start()
         streams = await asyncio.open_connection("127.0.0.1", relay.port)
         try:
@@ -132,7 +132,7 @@ async def test_a_long_way_costs_a_new_connection_a_round_trip_more() -> None:
 async def test_a_connection_may_have_a_server_of_its_own() -> None:
     async with echo() as (port, heard):
         meant: dict[int, tuple[str, int]] = {}
-        relay = Relay("a>b", "", 0, meant.get)
+        relay = TcpRelay("a>b", "", 0, meant.get)
         await relay.start()
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         async with asyncio.timeout(PATIENCE_S):
@@ -160,7 +160,7 @@ async def test_an_end_is_passed_on() -> None:
 
 async def test_a_server_that_is_gone_ends_the_connection() -> None:
     async with echo() as (port, _):
-        relay = Relay("a>b", "127.0.0.1", port)
+        relay = TcpRelay("a>b", "127.0.0.1", port)
     await relay.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
     async with asyncio.timeout(PATIENCE_S):

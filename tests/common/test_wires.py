@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from chandlery.common import wires as module
-from chandlery.common.relay import FAIR, LinkConditions, Relay, Streams
+from chandlery.common.relay import FAIR, LinkConditions, Streams, TcpRelay
 from chandlery.common.wires import Wires
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
@@ -30,7 +30,7 @@ async def wires() -> AsyncIterator[Wires]:
 
 
 @asynccontextmanager
-async def wired(wires: Wires) -> AsyncIterator[tuple[Relay, Streams, list[bytes]]]:
+async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
     """A link before an echo server, and a connection through it that has worked."""
     async with echo() as (port, heard):
         relay = wires.relay("a>b", "127.0.0.1", port)

@@ -1,7 +1,7 @@
 """Executes one block: system calls, transactions, receipts, roots.
 
-`Execution` is used by proposers, to find out which transactions fit, and by validators,
-for whom one that does not fit makes the block invalid.
+`BlockExecution` is used by proposers, to find out which transactions fit, and by
+validators, for whom one that does not fit makes the block invalid.
 
 Transactions follow execution-specs (London to Prague): fees by EIP-1559, authorizations
 by EIP-7702, refunds by EIP-3529, the floor by EIP-7623, empty accounts by EIP-161.
@@ -55,8 +55,8 @@ from chandlery.node.execution.reference.machine import (
     TimeLimit,
 )
 from chandlery.node.execution.reference.opcodes import Message
-from chandlery.node.execution.reference.store import Head, StateStore
-from chandlery.node.execution.reference.world import Sealed, World
+from chandlery.node.execution.reference.store import StateStore, StoredHead
+from chandlery.node.execution.reference.world import StoreAdditions, WorldState
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
@@ -92,7 +92,7 @@ REASONS: dict[type[Exception], str] = {
 }
 
 
-class Outcome(NamedTuple):
+class TransactionOutcome(NamedTuple):
     """What one transaction did."""
 
     gas_used: int
@@ -105,13 +105,13 @@ class Outcome(NamedTuple):
     frame: Any
 
 
-def run_transaction(state: ReferenceState, admitted: Admitted) -> Outcome:
+def run_transaction(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
     """Execute a valid transaction and make its changes final in the world."""
     with DEEP_RECURSION:
         return _run(state, admitted)
 
 
-def _run(state: ReferenceState, admitted: Admitted) -> Outcome:
+def _run(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
     tx, sender = admitted.tx, admitted.sender
     world = state.world
     base_fee = state.execution_context.base_fee_per_gas
@@ -129,7 +129,7 @@ def _run(state: ReferenceState, admitted: Admitted) -> Outcome:
     return outcome_of(frame, gas_used)
 
 
-def _credit(world: World, at: Address, amount: int) -> None:
+def _credit(world: WorldState, at: Address, amount: int) -> None:
     world.add_balance(at, min(amount, MAX_WORD - world.get(at).balance))
 
 
@@ -153,7 +153,7 @@ def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
     return state.computation_class.apply_create_message(state, message, context)
 
 
-def outcome_of(frame: Any, gas_used: int) -> Outcome:
+def outcome_of(frame: Any, gas_used: int) -> TransactionOutcome:
     """Read a finished frame."""
     error = ""
     if frame._error is not None:
@@ -165,7 +165,7 @@ def outcome_of(frame: Any, gas_used: int) -> Outcome:
         Log(at, tuple(Hash32(topic.to_bytes(32, "big")) for topic in topics), data)
         for at, topics, data in frame.get_log_entries()
     )
-    return Outcome(gas_used, logs, created, frame.output, error, frame)
+    return TransactionOutcome(gas_used, logs, created, frame.output, error, frame)
 
 
 def gas_used_by(tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE) -> int:
@@ -266,10 +266,10 @@ class Roots(NamedTuple):
 
 
 @dataclass
-class Execution:
+class BlockExecution:
     """A block in the making on the world of its parent."""
 
-    world: World
+    world: WorldState
     context: BlockContext
     parent_hash: Hash32
     raws: list[bytes] = field(default_factory=list)
@@ -313,7 +313,7 @@ class Execution:
             return False
         return self.total_gas + tx.gas_limit <= self.context.gas_limit
 
-    def run(self, raw: bytes, admitted: Admitted) -> Outcome:
+    def run(self, raw: bytes, admitted: Admitted) -> TransactionOutcome:
         """Execute a transaction that `validate` and `has_room` let pass."""
         outcome = run_transaction(self.state, admitted)
         self.total_gas += outcome.gas_used
@@ -369,7 +369,7 @@ class Execution:
         finally:
             self.state.deadline = inf
 
-    def finish(self, parent_extra: bytes) -> tuple[Roots, Sealed, "Finished"]:
+    def finish(self, parent_extra: bytes) -> tuple[Roots, StoreAdditions, "Finished"]:
         """The closing system calls, and the roots."""
         self._system_call(WITHDRAWALS, b"")
         self._system_call(CONSOLIDATIONS, b"")
@@ -418,7 +418,7 @@ def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | 
     return frame.error if frame.is_error else None
 
 
-def state_root_of(world: World, sealed: Sealed) -> Hash32:
+def state_root_of(world: WorldState, sealed: StoreAdditions) -> Hash32:
     """What a header says of a sealed state: a fork's root is not known, so it is
     zero."""
     return ZERO_HASH if world.is_forked else sealed.root
@@ -435,15 +435,17 @@ class Uncommitted(NamedTuple):
     """An executed block, and what its state adds to that of its parent."""
 
     block: Block
-    sealed: Sealed
-    world: World
+    sealed: StoreAdditions
+    world: WorldState
     executed: Executed
 
     @property
-    def head(self) -> Head:
+    def head(self) -> StoredHead:
         """The block as the store lists it once it is committed."""
         header = self.block.header
-        return Head(header.number, header.digest, self.sealed.root, header.extra_data)
+        return StoredHead(
+            header.number, header.digest, self.sealed.root, header.extra_data
+        )
 
 
 def context_of(
@@ -472,7 +474,7 @@ def context_of(
 
 
 def executed_of(
-    digest: Hash32, root: Hash32, execution: Execution, finished: Finished
+    digest: Hash32, root: Hash32, execution: BlockExecution, finished: Finished
 ) -> Executed:
     """The result in the protocol's form."""
     return Executed(

@@ -25,7 +25,7 @@ from eth.vm.memory import Memory
 
 from chandlery.node.chain.hardforks import BlobRules, Rules
 from chandlery.node.execution.reference.opcodes import (
-    Code,
+    FrameCode,
     GasMeter,
     Message,
     Stack,
@@ -33,7 +33,7 @@ from chandlery.node.execution.reference.opcodes import (
     precompiles_of,
     seconds_of,
 )
-from chandlery.node.execution.reference.world import EMPTY_CODE_HASH, World
+from chandlery.node.execution.reference.world import EMPTY_CODE_HASH, WorldState
 from chandlery.node.execution.validation import PRAGUE
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
@@ -65,13 +65,13 @@ class BlockContext:
 
 
 class ReferenceState(PragueState):
-    """The state of one block in the making: `World` as py-evm's opcodes ask for it.
+    """One block's `WorldState` in the making, as py-evm's opcodes ask for it.
 
     The checks of types and lengths in py-evm's own classes are omitted, because all
     callers are py-evm itself and `node.execution.validation`.
     """
 
-    def __init__(self, world: World, context: BlockContext) -> None:
+    def __init__(self, world: WorldState, context: BlockContext) -> None:
         self.world = world
         self.execution_context = context
         self.deadline = inf
@@ -259,7 +259,7 @@ class ReferenceComputation(PragueComputation):
         self.state = state
         self.msg = message
         self.transaction_context = transaction_context
-        self.code = Code(message.code)
+        self.code = FrameCode(message.code)
         self.opcodes = state.opcodes
         self.children: list[Any] = []
         self.accounts_to_delete: list[Any] = []

@@ -123,7 +123,7 @@ class Message:
         return self.data
 
 
-class Code:
+class FrameCode:
     """The code of a frame and where it stands; under py-evm's names."""
 
     __slots__ = ("padded", "program_counter", "raw", "targets")
@@ -159,7 +159,7 @@ class Code:
         return position in self.targets
 
     @contextmanager
-    def seek(self, program_counter: int) -> Iterator["Code"]:
+    def seek(self, program_counter: int) -> Iterator["FrameCode"]:
         """Read from elsewhere for a while (CODECOPY)."""
         kept = self.program_counter
         self.program_counter = program_counter

@@ -32,8 +32,8 @@ from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     Account,
-    Sealed,
-    World,
+    StoreAdditions,
+    WorldState,
     load_account,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -62,7 +62,7 @@ CREATE TABLE chain (genesis BLOB NOT NULL);
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class StoredHead:
     """A committed block, its state root and its header's extra data."""
 
     height: int
@@ -76,7 +76,7 @@ class StateDiskFull(ExecutorFailed):
 
 
 class StateStore:
-    """See the module's docstring. Raises ExecutorFailed when the disk fails."""
+    """Trie nodes, code and heads on disk. Raises ExecutorFailed when that fails."""
 
     rules = Rules()
     """The rules that the chain began with."""
@@ -93,8 +93,8 @@ class StateStore:
         self._codes: LRU[bytes, bytes] = LRU(CACHED_CODES)
         self._pending_nodes: dict[bytes, Node] = {}
         self._pending_codes: dict[bytes, bytes] = {}
-        self._pending_heads: dict[int, Head] = {}
-        self._by_digest: LRU[bytes, Head] = LRU(CACHED_CODES)
+        self._pending_heads: dict[int, StoredHead] = {}
+        self._by_digest: LRU[bytes, StoredHead] = LRU(CACHED_CODES)
         with ExitStack() as opened:
             try:
                 self._db = sqlite3.connect(self._path, check_same_thread=False)
@@ -106,12 +106,12 @@ class StateStore:
             opened.pop_all()
 
     @property
-    def durable(self) -> Head | None:
+    def durable(self) -> StoredHead | None:
         """The newest head on disk, None before the genesis state."""
         return self._durable
 
     @property
-    def newest(self) -> Head | None:
+    def newest(self) -> StoredHead | None:
         """The newest committed head, on disk or not yet."""
         with self._lock:
             if self._pending_heads:
@@ -141,9 +141,9 @@ class StateStore:
             self._codes[digest] = code
         return code
 
-    def world(self, root: Hash32) -> World:
+    def world(self, root: Hash32) -> WorldState:
         """The state of a root, to be changed."""
-        return World(self, root)
+        return WorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
         """An account in the state of a root."""
@@ -162,7 +162,7 @@ class StateStore:
             raise ExecutorFailed(str(error)) from error
         return self.rules if fork is None else replace(self.rules, fork=fork)
 
-    def at_digest(self, digest: Hash32) -> Head:
+    def at_digest(self, digest: Hash32) -> StoredHead:
         """The head of a committed block. Raises KeyError."""
         head = self._by_digest.get(digest)
         if head is None:
@@ -183,7 +183,7 @@ class StateStore:
         return Hash32(self._read("SELECT digest FROM heads WHERE height = ?", height))
 
     def add(
-        self, head: Head, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+        self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
     ) -> None:
         """Commit a block's new nodes and code; durable after the next flush."""
         with self._lock:
@@ -202,7 +202,7 @@ class StateStore:
                 if len(self._pending_nodes) > MAX_PENDING_NODES:
                     raise
 
-    def with_block(self, head: Head, sealed: Sealed) -> Self:
+    def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
         """This to read from, with one block more that is not committed."""
         other = copy(self)
         other._pending_nodes = sealed.nodes | self._pending_nodes
@@ -268,7 +268,7 @@ class StateStore:
                 "or remove the file to rebuild the state"
             )
 
-    def _read_head(self) -> Head | None:
+    def _read_head(self) -> StoredHead | None:
         row = self._db.execute(
             "SELECT * FROM heads ORDER BY height DESC LIMIT 1"
         ).fetchone()
@@ -308,6 +308,6 @@ class StateStore:
         )
 
 
-def _head(row: Sequence[Any]) -> Head:
+def _head(row: Sequence[Any]) -> StoredHead:
     height, digest, root, extra = row
-    return Head(height, Hash32(digest), Hash32(root), extra)
+    return StoredHead(height, Hash32(digest), Hash32(root), extra)

@@ -21,7 +21,11 @@ from chandlery.node.execution.executor import (
     TraceError,
     TracerConfig,
 )
-from chandlery.node.execution.reference.blocks import Outcome, authority_of, reason_of
+from chandlery.node.execution.reference.blocks import (
+    TransactionOutcome,
+    authority_of,
+    reason_of,
+)
 from chandlery.node.execution.reference.machine import (
     ReferenceComputation,
     ReferenceState,
@@ -71,7 +75,7 @@ class Tracer(Protocol):
         """The transaction is about to run; nothing is paid yet."""
         ...
 
-    def answer(self, outcome: Outcome) -> dict[str, Any]:
+    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """What the tracer has to say; the state is that after the transaction."""
         ...
 
@@ -80,7 +84,7 @@ class PlainTracer:
     """What needs no look at the state before the run."""
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """See Tracer."""
+        """Nothing is noted."""
 
 
 Step = Callable[[Any, int, Opcode], None]
@@ -129,7 +133,7 @@ class StructLogger(PlainTracer):
         self._steps: list[dict[str, Any]] = []
         self.machine = stepping(self._step)
 
-    def answer(self, outcome: Outcome) -> dict[str, Any]:
+    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """The trace as geth returns it."""
         return {
             "gas": outcome.gas_used,
@@ -238,7 +242,7 @@ class CallTracer(PlainTracer):
         self._root: dict[str, Any] = {}
         self.machine = _calling(self)
 
-    def answer(self, outcome: Outcome) -> dict[str, Any]:
+    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """The trace as geth returns it."""
         root = self._root
         root["gas"] = hex(self._gas_limit)
@@ -465,8 +469,7 @@ class TouchTracer:
         added = list(self._before)[known:]
         return lambda: _drop(self._before, added)
 
-    def answer(self, outcome: Outcome) -> dict[str, Any]:
-        """See Tracer."""
+    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
         state = outcome.frame.state
         gas = self._gas_limit - outcome.frame._gas_meter.gas_remaining
         accounts = {
@@ -555,7 +558,7 @@ class AccessTracer:
             self._slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))
         execute(frame)
 
-    def answer(self, _: Outcome) -> dict[str, Any]:
+    def answer(self, _: TransactionOutcome) -> dict[str, Any]:
         """{address: [slot]}"""
         return {
             "0x" + at.hex(): list(map(hex, slots))

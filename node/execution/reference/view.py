@@ -32,19 +32,19 @@ from chandlery.node.execution.executor import (
     HISTORY,
     WITHDRAWALS,
     AccountOverride,
+    AccountProof,
     BlockEnv,
     BuildLimits,
     BuiltBlock,
     Call,
     CallResult,
     Overrides,
-    Proof,
     TraceError,
     TracerConfig,
 )
 from chandlery.node.execution.reference.blocks import (
-    Execution,
-    Outcome,
+    BlockExecution,
+    TransactionOutcome,
     Uncommitted,
     call_system,
     context_of,
@@ -57,12 +57,12 @@ from chandlery.node.execution.reference.machine import (
     ReferenceState,
     TimeLimit,
 )
-from chandlery.node.execution.reference.store import Head, StateStore
+from chandlery.node.execution.reference.store import StateStore, StoredHead
 from chandlery.node.execution.reference.tracers import Budget, tracer_for
 from chandlery.node.execution.reference.world import (
     NOTHING,
     Account,
-    World,
+    WorldState,
     hash_address,
     hash_slot,
     remove_nothings,
@@ -80,9 +80,9 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 @dataclass(slots=True)
 class ReferenceScratch:
-    """See `node.execution.executor.Scratch`."""
+    """A `Scratch` of the reference executor."""
 
-    world: World
+    world: WorldState
     context: BlockContext
     context_of: Callable[[BlockEnv], BlockContext]
     height: int
@@ -94,7 +94,6 @@ class ReferenceScratch:
 
     @property
     def max_gas(self) -> int:
-        """See Scratch."""
         return min(self.context.gas_limit, self.context.rules.max_gas)
 
     def balance(self, account: Address) -> int:
@@ -114,7 +113,6 @@ class ReferenceScratch:
         return self.world.slot(account, slot)
 
     def edit(self, changes: Overrides) -> None:
-        """See Scratch."""
         override(self.world, changes)
         self.edited |= changes.keys()
         self.precompile_at = {
@@ -124,7 +122,6 @@ class ReferenceScratch:
         }
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
-        """See Scratch."""
         trace = None if tracer is None else tracer_for(tracer, call.gas, Budget())
         context = self.context
         if not call.gas_price:
@@ -158,7 +155,6 @@ class ReferenceScratch:
         return _result_of(outcome, call, answer)
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        """See Scratch."""
         if env.number > self.height + len(self.simulated) + 1:
             self.simulated += (parent,)
         self.context = self.context_of(env)
@@ -167,7 +163,6 @@ class ReferenceScratch:
         self._call_system(HISTORY, parent)
 
     def end_block(self) -> None:
-        """See Scratch."""
         self._call_system(WITHDRAWALS, b"")
         self._call_system(CONSOLIDATIONS, b"")
 
@@ -188,16 +183,14 @@ class ReferenceScratch:
         return ancestor if simulated else known
 
     def root(self) -> Hash32:
-        """See Scratch."""
         remove_nothings(self.world, self.edited)
         return state_root_of(self.world, self.world.seal())
 
     def copy(self) -> "ReferenceScratch":
-        """See Scratch."""
         return replace(self, world=self.world.copy())
 
 
-def override(world: World, overrides: Mapping[Address, AccountOverride]) -> None:
+def override(world: WorldState, overrides: Mapping[Address, AccountOverride]) -> None:
     """Lay overrides over the state, as if they had been there before."""
     for at, change in overrides.items():
         nonce, balance, root, code_hash = world.get(at)
@@ -247,7 +240,7 @@ def transaction_of(call: Call, chain_id: int) -> Transaction:
     )
 
 
-def _result_of(outcome: Outcome, call: Call, trace: object) -> CallResult:
+def _result_of(outcome: TransactionOutcome, call: Call, trace: object) -> CallResult:
     return CallResult(
         output=outcome.output,
         gas_used=outcome.gas_used,
@@ -258,7 +251,9 @@ def _result_of(outcome: Outcome, call: Call, trace: object) -> CallResult:
     )
 
 
-def _problem(world: World, call: Call, tx: Transaction, context: BlockContext) -> str:
+def _problem(
+    world: WorldState, call: Call, tx: Transaction, context: BlockContext
+) -> str:
     """Why the call cannot even begin; empty when it can."""
     if call.gas_price and call.gas_price < context.base_fee_per_gas:
         return (
@@ -291,7 +286,7 @@ def _failed(error: str) -> CallResult:
 
 
 Build = Callable[
-    [Head, Header, BlockEnv, Sequence[bytes], BuildLimits],
+    [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
     tuple[BuiltBlock, Uncommitted],
 ]
 """Builds a block on the state of the first argument, and keeps nothing."""
@@ -300,12 +295,12 @@ TRACE_TIME_S = 30.0
 
 
 class ReferenceView(BaseView):
-    """See `node.execution.executor.StateView`."""
+    """A `StateView` of the reference executor."""
 
     def __init__(
         self,
         store: StateStore,
-        head: Head,
+        head: StoredHead,
         chain_id: int,
         admit: Callable[[bytes], Admitted],
         build: Build,
@@ -337,12 +332,11 @@ class ReferenceView(BaseView):
         found = [self._account(at) for at in accounts]
         return [(account.nonce, account.balance) for account in found]
 
-    def proof(self, account: Address, slots: Sequence[int]) -> Proof:
-        """See StateView."""
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node
         found = self._account(account)
         root = found.storage_root
-        return Proof(
+        return AccountProof(
             balance=found.balance,
             nonce=found.nonce,
             code_hash=found.code_hash,
@@ -361,7 +355,6 @@ class ReferenceView(BaseView):
         )
 
     def scratch(self, env: BlockEnv) -> ReferenceScratch:
-        """See StateView."""
         context = self._context(env)
         return ReferenceScratch(
             self._world(), context, self._context, self._head.height
@@ -370,7 +363,6 @@ class ReferenceView(BaseView):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "ReferenceView"]:
-        """See StateView."""
         built, made = self._build(self._head, parent, env, raws, limits)
         store, head = self._store.with_block(made.head, made.sealed), made.head
         return built, ReferenceView(
@@ -380,10 +372,10 @@ class ReferenceView(BaseView):
     def trace_block(
         self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """See StateView. Raises TraceError."""
+        """Raises TraceError."""
         decoded = Block.decode(block)
         context = self._context(BlockEnv.of(decoded.header))
-        execution = Execution(self._world(), context, self._head.digest)
+        execution = BlockExecution(self._world(), context, self._head.digest)
         execution.state.deadline = time.monotonic() + TRACE_TIME_S
         answers, budget = [], Budget()
         last = len(decoded.transactions) - 1 if only is None else only
@@ -406,7 +398,7 @@ class ReferenceView(BaseView):
     def _account(self, at: Address) -> Account:
         return self._store.account(self._head.root, at) or NOTHING
 
-    def _world(self) -> World:
+    def _world(self) -> WorldState:
         return self._store.world(self._head.root)
 
     def _context(self, env: BlockEnv) -> BlockContext:

@@ -58,7 +58,7 @@ class Storage:
         self.base: dict[int, int] = {}
         """Before the block."""
         self.originals: dict[int, int] = {}
-        """Before the transaction (EIP-2200); cleared by `World.end_transaction`."""
+        """Before the transaction (EIP-2200); cleared by `end_transaction`."""
 
     def copy(self) -> "Storage":
         """The same content, between transactions."""
@@ -67,7 +67,7 @@ class Storage:
         return other
 
 
-class World:
+class WorldState:
     """Mutable state on top of a state root."""
 
     wiped_root = EMPTY_TRIE_ROOT
@@ -241,7 +241,7 @@ class World:
 
     # -- the end of the block
 
-    def seal(self) -> "Sealed":
+    def seal(self) -> "StoreAdditions":
         """The new state root with the nodes and codes that it needs. Changes nothing:
         it may be called again after more transactions."""
         nodes: dict[bytes, Node] = {}
@@ -255,7 +255,7 @@ class World:
             if final is not None and final.code_hash in self.codes:
                 used_codes[final.code_hash] = self.codes[final.code_hash]
         root = trie.update(self.source.node, self.root, changes, nodes)
-        return Sealed(root, nodes, used_codes)
+        return StoreAdditions(root, nodes, used_codes)
 
     def _final(
         self, at: Address, account: Account | None, nodes: dict[bytes, Node]
@@ -290,14 +290,14 @@ class World:
         return rlp.to_int(rlp.decode(raw)) if raw else 0
 
 
-def remove_nothings(world: World, accounts: Iterable[Address]) -> None:
+def remove_nothings(world: WorldState, accounts: Iterable[Address]) -> None:
     """Delete those that a state edit left without nonce, balance, code and storage."""
     for at in accounts:
         if world.get(at).is_empty and not _has_storage(world, at):
             world.delete(at)
 
 
-def _has_storage(world: World, at: Address) -> bool:
+def _has_storage(world: WorldState, at: Address) -> bool:
     """Whether a slot is set: a test may write one where nothing else is."""
     storage = world.storage(at)
     is_empty = storage.root in (EMPTY_TRIE_ROOT, world.wiped_root)
@@ -308,7 +308,7 @@ def _has_storage(world: World, at: Address) -> bool:
     return root != EMPTY_TRIE_ROOT
 
 
-class Sealed(NamedTuple):
+class StoreAdditions(NamedTuple):
     """What a block adds to the store."""
 
     root: Hash32
@@ -430,8 +430,8 @@ class ForkedSource(Source, Protocol):
     remote: Remote
 
 
-class ForkedWorld(World):
-    """A `World` over the state of a forked chain's origin.
+class ForkedWorld(WorldState):
+    """A `WorldState` over the state of a forked chain's origin.
 
     The trie holds what was changed since the fork, zeros and removed accounts included.
     An account whose storage is all its own has an entry at OWN_STORAGE, where no slot

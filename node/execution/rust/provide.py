@@ -55,7 +55,7 @@ class Record:
     wheels: str = ""
     """Where the user said that there are some."""
     toolchain: str = ""
-    """Of a build that failed."""
+    """The toolchain with which a build failed."""
     wheel: str = ""
     """Ready to be installed, or installed."""
     is_installed: bool = False
@@ -167,7 +167,7 @@ class Provider:
 
 
 def digest_of(folder: Path) -> str:
-    """Of everything that the executor is made from."""
+    """A hash of all files that the executor is made from."""
     names = ("Cargo.toml", "src/**/*.rs")
     patterns = ["Cargo.lock", "pyproject.toml"]
     patterns += [f"{part}/{name}" for part in PARTS for name in names]

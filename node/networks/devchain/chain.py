@@ -25,7 +25,7 @@ from chandlery.node.chain.hardforks import (
     ForkAt,
     Hardfork,
 )
-from chandlery.node.chain.transaction import decode_transaction
+from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -43,7 +43,6 @@ from chandlery.node.execution.executor import (
     BuiltBlock,
     ErrorKind,
     TxError,
-    TxInfo,
 )
 from chandlery.node.networks.devchain.blobs import has_blobs, without_blobs
 from chandlery.node.networks.devchain.clock import ClockState, DevClock
@@ -113,7 +112,7 @@ class Sealed(BlockAndReceipts):
         return cls(block, receipts, hashes, senders, mark)
 
 
-class Blocks(list[Sealed]):
+class MinedBlocks(list[Sealed]):
     """All blocks from the first to the newest, by height, hash and transaction.
 
     The first is the genesis, or the block of another chain that was forked. Change the
@@ -228,7 +227,7 @@ class DevRules(HeaderRules):
         return excess
 
 
-class Place(NamedTuple):
+class ChainPosition(NamedTuple):
     """A position in the chain: its height, the mark of its state, and the chain id."""
 
     height: int
@@ -244,8 +243,8 @@ class ForkBase(NamedTuple):
     executor: DevExecutor
     forked: Header | None
     """Stands in for the block of another chain that this one goes on from."""
-    sealed: Blocks
-    first: Place
+    sealed: MinedBlocks
+    first: ChainPosition
     first_environment: Environment
 
     @classmethod
@@ -259,7 +258,7 @@ class ForkBase(NamedTuple):
         """`replayed` follows the forked block, where the chain begins at a transaction
         of the other one."""
         block = Block(forked or genesis.header, ())
-        sealed = Blocks([Sealed(block, (), (), (), executor.mark())])
+        sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])
         if replayed is not None:
             sealed.add(replayed)
         environment = Environment(
@@ -268,11 +267,11 @@ class ForkBase(NamedTuple):
             chain_id=genesis.chain_id,
         )
         height = sealed[-1].block.header.number
-        first = Place(height, executor.mark(), genesis.chain_id)
+        first = ChainPosition(height, executor.mark(), genesis.chain_id)
         return cls(genesis, executor, forked, sealed, first, environment)
 
 
-class DevChain(Chain):
+class MiningChain(Chain):
     """The chain and its state. All methods must be called on the owning loop."""
 
     def __init__(
@@ -436,9 +435,9 @@ class DevChain(Chain):
         }
 
     @property
-    def place(self) -> Place:
+    def place(self) -> ChainPosition:
         """Where the chain is now."""
-        return Place(self.head.number, self.executor.mark(), self.chain_id)
+        return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
         if self.forked is None:
@@ -798,7 +797,7 @@ class Intake:
     executable yet is answered while it is pending.
     """
 
-    def __init__(self, chain: DevChain) -> None:
+    def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
         self._arrived = _Group()
         self._groups: list[_Group] = []
@@ -910,7 +909,7 @@ class _Group:
 class Sealer:
     """Interval mining; `set_interval(0)` disables it."""
 
-    def __init__(self, chain: DevChain) -> None:
+    def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
         self._task: asyncio.Task[None] | None = None
         self.interval_s = 0.0

@@ -40,7 +40,7 @@ def clock_from(start_s: int | None) -> Callable[[], int]:
 
 
 class DevClock:
-    """See the module's docstring; `now` is injected."""
+    """Gives the timestamp of the next block; `now` is the wall clock."""
 
     def __init__(
         self, now: Callable[[], int] = wall_s, is_shared: bool = False

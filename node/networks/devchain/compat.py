@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any
 
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.networks.devchain.chain import DevChain
+from chandlery.node.networks.devchain.chain import MiningChain
 from chandlery.node.networks.devchain.cheats import PREFIXES
 from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
 from chandlery.node.rpc.errors import invalid_params
@@ -50,7 +50,7 @@ EPOCHS = {"safe": 1, "finalized": 2}
 EARLIEST = "earliest"
 
 
-def add_tags(chain: DevChain, dispatcher: Dispatcher, slots: int) -> None:
+def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
     """Have every method that may name a block know what the tags mean here.
 
     `earliest` is the first block, also where `--number` begins with a later one than 0.

@@ -21,7 +21,7 @@ from chandlery.common.documents import parse_json, read_bytes
 from chandlery.common.showing import shown_error
 from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.execution.executor import AccountOverride
-from chandlery.node.networks.devchain.chain import DevChain
+from chandlery.node.networks.devchain.chain import MiningChain
 from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64, MAX_UINT256
 
@@ -50,7 +50,7 @@ class StateFileError(Exception):
     exit_code = 2
 
 
-def dump_state(chain: DevChain) -> bytes:
+def dump_state(chain: MiningChain) -> bytes:
     """The newest state. Raises DumpTooLarge."""
     head, rules = chain.head, chain.rules
     # Genesis accounts that were deleted must be deleted where this is loaded, too.
@@ -102,7 +102,7 @@ class Dump(NamedTuple):
     timestamp_s: int
 
 
-async def lay_over(chain: DevChain, dump: Dump) -> None:
+async def lay_over(chain: MiningChain, dump: Dump) -> None:
     """Merge the accounts of a dump into the newest state, at the dump's height: empty
     blocks are mined to reach it, if it is not too far. The clock advances to the dump's
     time if that is later."""
@@ -114,7 +114,7 @@ async def lay_over(chain: DevChain, dump: Dump) -> None:
         chain.clock.set_time(dump.timestamp_s + 1)
 
 
-async def load_file(chain: DevChain, path: Path) -> None:
+async def load_file(chain: MiningChain, path: Path) -> None:
     """Lay the accounts of a file over the state. Raises StateFileError."""
     try:
         dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
@@ -123,7 +123,7 @@ async def load_file(chain: DevChain, path: Path) -> None:
     await lay_over(chain, dump)
 
 
-async def dump_file(chain: DevChain, path: Path) -> None:
+async def dump_file(chain: MiningChain, path: Path) -> None:
     """Write the accounts as anvil reads them: JSON that is not packed. A file that is
     there is whole at every moment. Raises StateFileError."""
     beside = path.with_name(f"{path.name}.new")

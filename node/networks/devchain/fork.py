@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.transaction import decode_transaction
+from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.execution.dev import (
     DevExecutor,
     ForkedExecutor,
@@ -33,19 +33,18 @@ from chandlery.node.execution.executor import (
     HISTORY,
     WITHDRAWALS,
     AccountOverride,
+    AccountProof,
     BlockEnv,
     BuildLimits,
     BuiltBlock,
     Call,
     Executed,
-    Proof,
     Scratch,
     StateView,
-    TxInfo,
 )
 from chandlery.node.execution.select import open_forked_executor
 from chandlery.node.networks.devchain.chain import ForkBase
-from chandlery.node.networks.devchain.fork_client import Client, Failure, Question
+from chandlery.node.networks.devchain.fork_client import Failure, OriginClient, Question
 from chandlery.node.networks.devchain.fork_origin import Origin
 from chandlery.node.networks.devchain.fork_settings import ForkSettings
 from chandlery.node.primitives.types import Address, Hash32
@@ -234,7 +233,7 @@ class FetchingView:
 
         return settled
 
-    def proof(self, account: Address, slots: Sequence[int]) -> Proof:
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """What is here can prove nothing that anybody could check."""
         raise RemoteFailed(
             "a fork has no proofs of its own blocks, only of earlier ones"
@@ -349,7 +348,7 @@ async def open_fork(
     are delegated to (EIP-7702) is gone: everyone has their keys. `number_ahead` is that
     of ForkedExecutor, by itself as on the origin. Raises RemoteFailed, ForkRefused and
     ExecutorUnavailable."""
-    client = Client(settings)
+    client = OriginClient(settings)
     work = partial(_opened, client, kind, make_genesis, accounts, number_ahead)
     try:
         return await asyncio.to_thread(work)
@@ -359,7 +358,7 @@ async def open_fork(
 
 
 def _opened(
-    client: Client,
+    client: OriginClient,
     kind: str,
     make_genesis: MakeGenesis,
     accounts: Mapping[Address, int],

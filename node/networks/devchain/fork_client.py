@@ -97,7 +97,7 @@ class _TooMany(Exception):
     """The node does not take a batch of this size."""
 
 
-class Client:
+class OriginClient:
     """A connection to one node; it is made with the first question."""
 
     def __init__(self, settings: ForkSettings) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.networks.devchain.chain import DevChain
+from chandlery.node.networks.devchain.chain import MiningChain
 from chandlery.node.networks.devchain.fork import FetchingExecutor
 from chandlery.node.networks.devchain.fork_client import Failure
 from chandlery.node.networks.devchain.fork_origin import Origin
@@ -151,10 +151,10 @@ HERE = object()
 """Not from before the fork."""
 
 
-class History:
+class ForkHistory:
     """Wraps the methods of one dev chain; without a fork they are as they were."""
 
-    def __init__(self, chain: DevChain, dispatcher: Dispatcher) -> None:
+    def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
         self._filters: dict[str, Mapping[str, Any]] = {}
         chain.on_closing.append(self._stop_waiting)

@@ -34,9 +34,9 @@ from chandlery.node.execution.dev import (
 from chandlery.node.execution.executor import BlockInvalid
 from chandlery.node.networks.devchain.chain import Sealed
 from chandlery.node.networks.devchain.fork_client import (
-    Client,
     Failure,
     NodeUnreachable,
+    OriginClient,
     Question,
     has_restarted,
 )
@@ -313,7 +313,7 @@ LATEST = "latest"
 class Origin:
     """The forked block, its state and its past; make it with `open`."""
 
-    def __init__(self, client: Client, cache: Cache) -> None:
+    def __init__(self, client: OriginClient, cache: Cache) -> None:
         self.client = client
         self._cache = cache
         self._is_certain = False
@@ -323,7 +323,7 @@ class Origin:
         self.header = stand_in({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: Client) -> "Origin":
+    def open(cls, client: OriginClient) -> "Origin":
         """Find the block. Raises RemoteFailed."""
         settings = client.settings
         cache = Cache(file_of(settings.url) if settings.caches else None)

@@ -33,10 +33,10 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.networks.devchain.chain import (
-    DevChain,
+    ChainPosition,
     Environment,
     ForkBase,
-    Place,
+    MiningChain,
     Sealed,
     Step,
 )
@@ -68,7 +68,7 @@ class Snapshot:
 class Snapshots:
     """The snapshots of one chain, and the operations that revert it."""
 
-    def __init__(self, chain: DevChain) -> None:
+    def __init__(self, chain: MiningChain) -> None:
         self.chain = chain
         self.kept: dict[int, Snapshot] = {}
         """Snapshots that can be reverted to, by number."""
@@ -167,7 +167,7 @@ class _Made(NamedTuple):
 
     before: "_Made | None"
     step: Step
-    place: Place
+    place: ChainPosition
     depth: int
 
 
@@ -187,7 +187,7 @@ class Checkpoints:
         self._snapshots, self._chain = snapshots, snapshots.chain
         self._first = self._chain.place
         self._newest: _Made | None = None
-        self._left: tuple[Place, _Made | None] = self._first, None
+        self._left: tuple[ChainPosition, _Made | None] = self._first, None
         """Where the chain was when it left its home for another base."""
         self._chain.on_step.subscribe(self._remember)
 
@@ -252,7 +252,7 @@ class Checkpoints:
             self._snapshots.kept = dict(kept.numbered)
         self._newest = kept.newest  # those made again are the same
 
-    async def _replay(self, place: Place, steps: Sequence[Step]) -> None:
+    async def _replay(self, place: ChainPosition, steps: Sequence[Step]) -> None:
         """Go back to a position, and do these steps from there."""
         chain = self._chain
         chain.do(("rewind", (place.height, place.mark)))
@@ -285,7 +285,7 @@ class Made(NamedTuple):
     receipts: tuple[bytes, ...]
 
 
-def made_by(chain: DevChain, steps: Sequence[Step]) -> list[Made]:
+def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
     """The chain's newest steps with what came of them."""
     found = []
     for kind, content in steps:
@@ -311,7 +311,7 @@ def remade(
     return Sealed.of(executor, block, built.executed.receipts, mark)
 
 
-async def repeat(chain: DevChain, made: Sequence[Made]) -> bool:
+async def repeat(chain: MiningChain, made: Sequence[Made]) -> bool:
     """Do steps again on the newest state. False, with nothing changed, if a transaction
     has another receipt now, as one that needs what was undone."""
     async with chain.lock:
@@ -327,7 +327,7 @@ async def repeat(chain: DevChain, made: Sequence[Made]) -> bool:
         return True
 
 
-async def _repeat_one(chain: DevChain, made: Made) -> None:
+async def _repeat_one(chain: MiningChain, made: Made) -> None:
     kind, content = made.step
     if kind != "block":
         await chain.on_thread(partial(chain.redo, made.step))
@@ -349,7 +349,7 @@ async def _repeat_one(chain: DevChain, made: Made) -> None:
 
 
 async def _add(
-    chain: DevChain, like: Header, raws: Sequence[bytes]
+    chain: MiningChain, like: Header, raws: Sequence[bytes]
 ) -> tuple[bytes, ...]:
     work = partial(remade, chain.executor, chain.head, like, raws)
     sealed = await chain.on_thread(work)
@@ -359,7 +359,7 @@ async def _add(
 
 
 def _nonces_before(
-    chain: DevChain, raws: Sequence[bytes]
+    chain: MiningChain, raws: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
     """What senders lack whose earlier transactions were undone."""
     first: dict[Address, int] = {}

@@ -22,7 +22,7 @@ from chandlery.node.execution.executor import (
     BlockInvalid,
     ExecutorFailed,
 )
-from chandlery.node.networks.devchain.chain import DevChain, Step, numbered
+from chandlery.node.networks.devchain.chain import MiningChain, Step, numbered
 from chandlery.node.networks.devchain.fork_settings import ForkRefused, ForkSettings
 from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64
@@ -122,7 +122,7 @@ class Journal:
             return None
         return int(self._steps[0].get("forked", {}).get("number_ahead", 0))
 
-    def restore(self, chain: DevChain) -> None:
+    def restore(self, chain: MiningChain) -> None:
         """Replay all steps, then record new ones. Raises JournalError."""
         first = _first(chain)
         if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
@@ -147,7 +147,7 @@ class Journal:
         chain.on_close.append(file.close)
 
 
-def _first(chain: DevChain) -> dict[str, Any]:
+def _first(chain: MiningChain) -> dict[str, Any]:
     """The first line."""
     line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
     if chain.genesis.header.number:
@@ -171,7 +171,7 @@ def _forked_hash(first: Mapping[str, Any]) -> Any:
     return first.get("forked", {}).get("hash")
 
 
-def _redo(chain: DevChain, step: Mapping[str, Any]) -> None:
+def _redo(chain: MiningChain, step: Mapping[str, Any]) -> None:
     if "block" in step:
         chain.redo(("block", Block.decode(bytes.fromhex(step["block"]))))
     elif "edit" in step:

@@ -31,8 +31,8 @@ from chandlery.node.networks.devchain.accounts import (
 )
 from chandlery.node.networks.devchain.chain import (
     VALIDATOR,
-    DevChain,
     ForkBase,
+    MiningChain,
     Sealer,
     numbered,
 )
@@ -56,8 +56,8 @@ from chandlery.node.networks.devchain.journal import Journal
 from chandlery.node.networks.devchain.output import (
     EXPLAINED,
     TRACE,
+    ChainLog,
     ExplainedCalls,
-    Report,
     print_traces,
 )
 from chandlery.node.networks.devchain.sources.project import Sources
@@ -147,7 +147,7 @@ class DevNode:
     """A running dev chain; create it with `open` on its event loop."""
 
     def __init__(
-        self, chain: DevChain, keys: list[PrivateKey], settings: DevSettings
+        self, chain: MiningChain, keys: list[PrivateKey], settings: DevSettings
     ) -> None:
         self.chain = chain
         self.keys = keys
@@ -156,7 +156,7 @@ class DevNode:
         self.snapshots = Snapshots(chain)
         self.sealer = Sealer(chain)
         self._cheats = cheats = CheatMethods(self.snapshots)
-        self.report = Report(self.chain, cheats, settings.sources)
+        self.report = ChainLog(self.chain, cheats, settings.sources)
         self.rpc = RpcService(self.chain, settings.rpc)
         self.dispatcher = self.rpc.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
@@ -225,9 +225,9 @@ class DevNode:
     def _on_forked(self, fork: ForkSettings) -> None:
         self._cheats.fork_url = shown_url(fork.url)
         if not self._has_history:
-            from chandlery.node.networks.devchain.fork_history import History
+            from chandlery.node.networks.devchain.fork_history import ForkHistory
 
-            History(self.chain, self.dispatcher)
+            ForkHistory(self.chain, self.dispatcher)
             self._has_history = True
 
     @classmethod
@@ -249,7 +249,7 @@ class DevNode:
             base = await fork_for(settings, keys, forks, genesis, ahead)
         else:
             base = plain_base(settings, keys, genesis)
-        chain = DevChain(base, clock, settings.automine, settings.compat)
+        chain = MiningChain(base, clock, settings.automine, settings.compat)
         if journal is not None:
             await asyncio.to_thread(journal.restore, chain)
         return cls(chain, keys, settings)

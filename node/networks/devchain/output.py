@@ -19,7 +19,7 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
-from chandlery.node.networks.devchain.chain import DevChain, Step
+from chandlery.node.networks.devchain.chain import MiningChain, Step
 from chandlery.node.networks.devchain.cheats import CheatMethods
 from chandlery.node.networks.devchain.sources.interfaces import Interface, address_of
 from chandlery.node.networks.devchain.sources.project import Sources, last_counters
@@ -62,7 +62,7 @@ class Traced(NamedTuple):
 class Explainer:
     """Traces blocks; `prints` says whether any contract of the chain may print."""
 
-    def __init__(self, chain: DevChain, sources: Sources) -> None:
+    def __init__(self, chain: MiningChain, sources: Sources) -> None:
         self._chain = chain
         self._sources = sources
         self._on_traced: Callable[[Traced], None] | None = None
@@ -222,7 +222,7 @@ def _selector(output: bytes) -> str:
 log = logging.getLogger("chandlery.dev")
 
 
-def print_traces(chain: DevChain, explainer: Explainer, sources: Sources) -> None:
+def print_traces(chain: MiningChain, explainer: Explainer, sources: Sources) -> None:
     """Log the tree of calls of every transaction from now on, as `chandlery trace`
     shows one."""
 
@@ -253,11 +253,13 @@ WRITE_EVERY_S = 0.02
 sixth of a transaction."""
 
 
-class Report:
+class ChainLog:
     """Logs the chain's events while logging is enabled. Topic of `on_explained`
     always receive the contracts' output."""
 
-    def __init__(self, chain: DevChain, cheats: CheatMethods, sources: Sources) -> None:
+    def __init__(
+        self, chain: MiningChain, cheats: CheatMethods, sources: Sources
+    ) -> None:
         self._chain = chain
         self._cheats = cheats
         self.explainer = Explainer(chain, sources)
@@ -349,7 +351,7 @@ class ExplainedCalls:
     unchanged."""
 
     def __init__(
-        self, report: Report, methods: Mapping[str, Handler], sender: str
+        self, report: ChainLog, methods: Mapping[str, Handler], sender: str
     ) -> None:
         """`methods` has the methods to wrap, and the one that traces a call; `sender`
         is the default sender of transactions."""

@@ -20,7 +20,7 @@ from chandlery.node.chain.transaction import (
 from chandlery.node.execution.dev import MARK_S
 from chandlery.node.execution.executor import TxError
 from chandlery.node.networks.devchain.blobs import Sidecar
-from chandlery.node.networks.devchain.chain import DevChain
+from chandlery.node.networks.devchain.chain import MiningChain
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
@@ -218,7 +218,7 @@ class WalletMethods:
     """eth_accounts, eth_sendTransaction and related methods, signatures."""
 
     def __init__(
-        self, chain: DevChain, keys: Sequence[PrivateKey], gas_cap: int
+        self, chain: MiningChain, keys: Sequence[PrivateKey], gas_cap: int
     ) -> None:
         self._chain = chain
         self._keys = {key.address: key for key in keys}

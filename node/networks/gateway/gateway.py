@@ -33,6 +33,7 @@ from chandlery.node.chain.changes import (
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.hardforks import ForkAt, Hardfork
 from chandlery.node.chain.proofs import ProofInvalid
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.config import RpcConfig
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import (
@@ -44,12 +45,11 @@ from chandlery.node.execution.dev import (
 )
 from chandlery.node.execution.executor import (
     AccountOverride,
+    AccountProof,
     BlockEnv,
     Executor,
-    Proof,
     StateView,
     TxError,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.execution.select import open_forked_executor
@@ -393,7 +393,7 @@ class ProvenState:
 
         return run
 
-    def proof(self, account: Address, slots: Sequence[int]) -> Proof:
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Checked, and passed on."""
         return self._origin.prove({account: slots})[account][0]
 
@@ -404,7 +404,7 @@ class ProvenState:
 
 def proven_account(
     header: Header, account: Address, answer: Mapping[str, Any], code: bytes
-) -> Proof:
+) -> AccountProof:
     """What eth_getProof says, if it follows from the state root. Raises ProofInvalid
     and what malformed answers cause."""
     nodes = tuple(map(bytes_of, answer["accountProof"]))
@@ -422,7 +422,7 @@ def proven_account(
         slot, found = int(row["key"], 16), tuple(map(bytes_of, row["proof"]))
         word = _proven(root, keccak256(slot.to_bytes(32, "big")), found)
         slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, found))
-    return Proof(balance, nonce, code_hash, root, nodes, tuple(slots))
+    return AccountProof(balance, nonce, code_hash, root, nodes, tuple(slots))
 
 
 def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
@@ -467,7 +467,7 @@ class ProvenOrigin:
 
     def prove(
         self, wanted: Mapping[Address, Sequence[int]]
-    ) -> dict[Address, tuple[Proof, bytes]]:
+    ) -> dict[Address, tuple[AccountProof, bytes]]:
         """Proof and code of accounts, with these slots of each."""
         if not wanted:
             return {}
@@ -479,7 +479,7 @@ class ProvenOrigin:
             questions.append(("eth_getProof", [address, keys, block]))
             questions.append(("eth_getCode", [address, block]))
 
-        def check(answers: list[Any]) -> dict[Address, tuple[Proof, bytes]]:
+        def check(answers: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
             found = {}
             for at, proof, text in zip(
                 wanted, answers[::2], answers[1::2], strict=True

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.proofs import NotAccepted, ProofInvalid
 from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.networks.devchain.fork_client import Client, Failure, Question
+from chandlery.node.networks.devchain.fork_client import Failure, OriginClient, Question
 from chandlery.node.networks.devchain.fork_settings import ForkSettings
 
 T = TypeVar("T")
@@ -43,9 +43,9 @@ class Nodes:
 
     def __init__(self, urls: Sequence[str]) -> None:
         settings = [ForkSettings(url, timeout_ms=TIMEOUT_MS, retries=0) for url in urls]
-        self._order = [Client(one) for one in settings]
+        self._order = [OriginClient(one) for one in settings]
         self._turn = threading.Lock()
-        self._silent: set[Client] = set()
+        self._silent: set[OriginClient] = set()
 
     def close(self) -> None:
         """Close all connections."""
@@ -92,13 +92,13 @@ class Nodes:
             if not awaited:
                 return
 
-    def _heard(self, client: Client, answer: "Future[list[Any]]") -> None:
+    def _heard(self, client: OriginClient, answer: "Future[list[Any]]") -> None:
         if answer.cancelled() or answer.exception() is not None:
             self._silent.add(client)
         else:
             self._silent.discard(client)
 
-    def _demote(self, client: Client, why: str) -> None:
+    def _demote(self, client: OriginClient, why: str) -> None:
         with self._turn:
             if len(self._order) > 1 and self._order[0] is client:
                 self._order = [*self._order[1:], client]
@@ -106,7 +106,7 @@ class Nodes:
                     log.warning("%s; going on with %s", why, self._order[0].shown)
 
 
-def _told(client: Client, questions: Sequence[Question]) -> list[Any]:
+def _told(client: OriginClient, questions: Sequence[Question]) -> list[Any]:
     answers = client.ask(questions)
     for (method, _), answer in zip(questions, answers, strict=True):
         if isinstance(answer, Failure):

@@ -162,7 +162,7 @@ class StateMethods:
     async def _some_outputs(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
-        """Of the first calls, as many as one turn allows."""
+        """The outputs of the first calls, as many as one turn allows."""
         try:
             return await self._chain.blocking(partial(_outputs_of, calls))
         except RpcError as error:  # such as another chain that does not answer

@@ -16,7 +16,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import History, Recovered, Signed
+from chandlery.node.simulation.history import FirstSent, History, Recovered
 from chandlery.node.simulation.plan import quorum_of
 
 HIGHEST_ROUND = 100_000
@@ -26,8 +26,8 @@ Sets = Mapping[int, tuple[Address, ...]]
 
 
 def not_forgiven(
-    signed: Sequence[Signed], recovered: Sequence[Recovered]
-) -> list[Signed]:
+    signed: Sequence[FirstSent], recovered: Sequence[Recovered]
+) -> list[FirstSent]:
     """Exclude older signatures above the height that an operator named in `recover`,
     who takes responsibility for them."""
     return [
@@ -42,7 +42,7 @@ def not_forgiven(
     ]
 
 
-def contradictions(signed: Sequence[Signed]) -> Iterator[str]:
+def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
     """At most one payload for each (validator, height, round, kind), across crashes."""
     first: dict[tuple[str, int, int, str], object] = {}
     for fact in signed:
@@ -52,7 +52,7 @@ def contradictions(signed: Sequence[Signed]) -> Iterator[str]:
             yield f"contradiction: {key[0]} signed two {key[3]} at {key[1]}/{key[2]}"
 
 
-def locks(signed: Sequence[Signed]) -> Iterator[str]:
+def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
     """After a COMMIT, every ROUND_CHANGE of the height names that round or a later
     one."""
     committed: dict[tuple[str, int], int] = {}
@@ -69,7 +69,7 @@ def locks(signed: Sequence[Signed]) -> Iterator[str]:
                 yield f"lock: {fact.host} forgot its COMMIT in the ROUND_CHANGE {place}"
 
 
-def durability(signed: Sequence[Signed]) -> Iterator[str]:
+def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
     """The safety record, and for a COMMIT the body, are durable before sending."""
     for fact in signed:
         payload = fact.message.signed.payload
@@ -80,7 +80,7 @@ def durability(signed: Sequence[Signed]) -> Iterator[str]:
             yield f"durability: {place} left before its block's body was on disk"
 
 
-def rounds(signed: Sequence[Signed]) -> Iterator[str]:
+def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
     """Nobody is carried far away by a liar."""
     for fact in signed:
         payload = fact.message.signed.payload
@@ -90,7 +90,7 @@ def rounds(signed: Sequence[Signed]) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Chain:
+class AgreedChain:
     """The agreed chain, against which justifications are checked."""
 
     sets: Sets
@@ -106,7 +106,7 @@ class Chain:
         return is_justified(message, members, self.headers[height - 1])
 
 
-def proposals(signed: Sequence[Signed], chain: Chain) -> Iterator[str]:
+def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
     """An honest host's own PROPOSAL is justified; liars are not the only ones."""
     for fact in signed:
         message = fact.message
@@ -118,7 +118,9 @@ def proposals(signed: Sequence[Signed], chain: Chain) -> Iterator[str]:
             yield f"justification: {fact.host} sent an unjustified PROPOSAL {place}"
 
 
-def prepares(history: History, signed: Sequence[Signed], chain: Chain) -> Iterator[str]:
+def prepares(
+    history: History, signed: Sequence[FirstSent], chain: AgreedChain
+) -> Iterator[str]:
     """Every PREPARE follows a justified PROPOSAL that its host had received."""
     for fact in signed:
         payload = fact.message.signed.payload

@@ -46,7 +46,7 @@ def _findings(world: World) -> Iterator[str]:
     yield from signatures.locks(signed)
     yield from signatures.durability(signed)
     yield from signatures.rounds(signed)
-    chain = signatures.Chain(
+    chain = signatures.AgreedChain(
         agreement.validators_by_height(genesis, finals),
         {0: genesis.header, **{f.block.header.number: f.block.header for f in finals}},
     )

@@ -25,6 +25,7 @@ from chandlery.node.chain.changes import CHANGES_CONTRACT, Change
 from chandlery.node.chain.contracts import changes_code
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
@@ -36,7 +37,6 @@ from chandlery.node.execution.executor import (
     Executed,
     ExecutorFailed,
     TxError,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.primitives.keccak import keccak256

@@ -18,7 +18,7 @@ from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import Message, ProposalMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import RECORDS_SINCE, NodeRecords
-from chandlery.node.gossip.records import AddressBook, Kind
+from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import CONSENSUS, History, describe
 from chandlery.node.simulation.machine.keys import (
@@ -410,7 +410,7 @@ class Addresses:
 
     def finds(self, one: "Port", other: "Port") -> bool:
         """Whether one of the places where the first would dial leads to the other."""
-        record = one.book.get(other.address, Kind.PEERS)
+        record = one.book.get(other.address, RecordKind.PEERS)
         said = record.endpoints if record else ()
         here = {f"{self.ip(other.name)}:{PORT}"}
         if other.name in self._named:

@@ -9,7 +9,7 @@ import pytest
 
 from chandlery.central_baseline.errors import StartError
 from chandlery.common.processes.children import Processes
-from chandlery.common.processes.component import Component, State
+from chandlery.common.processes.component import Component, RunState
 from chandlery.common.processes.meter import Meter
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import (
@@ -42,7 +42,7 @@ async def test_kill_takes_the_whole_tree_sessions_or_not(
     tree = [psutil.Process(pid) for pid in meter.tree("unit")]
     await unit.kill()
     assert not any(process.is_running() for process in tree)
-    assert (unit.state, unit.exit) == (State.DEAD, "signal 9")
+    assert (unit.state, unit.exit) == (RunState.DEAD, "signal 9")
 
 
 async def test_when_one_server_dies_the_others_follow(
@@ -54,7 +54,7 @@ async def test_when_one_server_dies_the_others_follow(
     await unit.start()
     tree = meter.tree("unit")
     os.kill(tree[-1], signal.SIGKILL)
-    await until(lambda: unit.state is State.DEAD)
+    await until(lambda: unit.state is RunState.DEAD)
     assert not any(psutil.pid_exists(pid) for pid in tree)
     assert unit.exit == "signal 9"
 
@@ -66,7 +66,7 @@ async def test_a_server_that_cannot_start_is_told_with_its_log(
     unit = component(processes, meter, server)
     with pytest.raises(StartError, match=r"(?s)code 3.*no disk today"):
         await unit.start()
-    assert unit.state is State.DEAD
+    assert unit.state is RunState.DEAD
 
 
 async def test_a_paused_component_uses_no_cpu_until_it_is_resumed(
@@ -81,7 +81,7 @@ async def test_a_paused_component_uses_no_cpu_until_it_is_resumed(
     unit.resume()
     await until(lambda: process.cpu_times().user > before)
     await unit.stop()
-    assert unit.state is State.STOPPED
+    assert unit.state is RunState.STOPPED
     assert not process.is_running()
 
 

@@ -14,7 +14,7 @@ from chandlery.node.app.journals import (
     KnownNodes,
 )
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.gossip.records import Kind, sign_record
+from chandlery.node.gossip.records import RecordKind, sign_record
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
@@ -111,7 +111,9 @@ def test_a_disk_that_fails_is_logged_and_made_good(
 DOMAIN = SigningDomain(7_001, ZERO_HASH)
 VERIFIER = Secp256k1Verifier()
 RECORDS = [
-    sign_record(PrivateKey(bytes([n]) * 32), DOMAIN, Kind.PEERS, n, f"10.0.0.{n}:1")
+    sign_record(
+        PrivateKey(bytes([n]) * 32), DOMAIN, RecordKind.PEERS, n, f"10.0.0.{n}:1"
+    )
     for n in range(1, 4)
 ]
 

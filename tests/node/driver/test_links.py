@@ -13,10 +13,10 @@ from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus.events import Event, RoutesChanged
 from chandlery.node.driver.context import (
     Alarm,
-    Background,
     Context,
     DriverPorts,
     DriverSettings,
+    DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.links import CORRECTION_MS, PeerExchange, Routes
@@ -27,8 +27,8 @@ from chandlery.node.gossip.records import (
     RENEW_MS,
     TELL_MS,
     AddressBook,
-    Kind,
     NodeRecord,
+    RecordKind,
     sign_record,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -119,12 +119,12 @@ class Node:
         self.exchange.on_records(peer.address, NodeRecords(seen_as, records))
 
     def place_of(self, key: PrivateKey) -> str:
-        found = self.book.get(key.address, Kind.PEERS)
+        found = self.book.get(key.address, RecordKind.PEERS)
         return found.location if found else ""
 
 
 def says(key: PrivateKey, location: str, at_s: int = WALL_S) -> NodeRecord:
-    return sign_record(key, DOMAIN, Kind.PEERS, at_s * 1000, location)
+    return sign_record(key, DOMAIN, RecordKind.PEERS, at_s * 1000, location)
 
 
 async def test_who_connects_gets_all_that_is_known_and_others_get_news() -> None:
@@ -225,7 +225,7 @@ async def test_a_node_corrects_what_an_earlier_life_said_of_it() -> None:
     node.hear(ANNA, says(OWN, "old.example:1", WALL_S + 3_600))
     assert node.place_of(OWN) == "old.example:1"
     node.pass_ms(CORRECTION_MS)
-    found = node.book.get(OWN.address, Kind.PEERS)
+    found = node.book.get(OWN.address, RecordKind.PEERS)
     assert found
     assert found.location == "new.example:1"
     assert found.at_ms == (WALL_S + 3_600) * 1000 + 1
@@ -244,11 +244,13 @@ async def test_a_node_without_an_address_of_its_own_keeps_the_one_others_know() 
 
 async def test_who_publishes_no_url_any_more_takes_it_back() -> None:
     node = Node()
-    former = sign_record(OWN, DOMAIN, Kind.PUBLIC, WALL_S * 1000, "https://own.example")
+    former = sign_record(
+        OWN, DOMAIN, RecordKind.PUBLIC, WALL_S * 1000, "https://own.example"
+    )
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, former)
     node.pass_ms(CORRECTION_MS)
-    found = node.book.get(OWN.address, Kind.PUBLIC)
+    found = node.book.get(OWN.address, RecordKind.PUBLIC)
     assert found
     assert found.location == ""
 
@@ -329,7 +331,7 @@ class Neighbourhood:
             ports=ports,
             settings=DriverSettings(),
             pool=pool,
-            tasks=Background(unused),
+            tasks=DriverTasks(unused),
             post=self.events.append,
             head=FinalBlock.of_genesis(genesis),
         )

@@ -45,11 +45,11 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.consensus.safety import SafetyRecord, SafetyState
 from chandlery.node.driver import loop as loop_module
 from chandlery.node.driver.context import (
-    Background,
     Body,
     Context,
     DriverPorts,
     DriverSettings,
+    DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop, RefusedForSafety
@@ -121,7 +121,7 @@ class World:
             ports=ports,
             settings=settings,
             pool=TxPool(),
-            tasks=Background(self.fail),
+            tasks=DriverTasks(self.fail),
             post=self.post,
             head=FinalBlock(
                 Block(GENESIS.header, ()), (), ValidatorSet((KEY.address,))

@@ -27,10 +27,10 @@ from chandlery.node.driver.commits import (
     hold_ms,
 )
 from chandlery.node.driver.context import (
-    Background,
     Context,
     DriverPorts,
     DriverSettings,
+    DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import Lanes
@@ -142,7 +142,7 @@ class Ground:
             ports=ports,
             settings=DriverSettings(),
             pool=TxPool(),
-            tasks=Background(_fail),
+            tasks=DriverTasks(_fail),
             post=self._post,
             head=FinalBlock.of_genesis(genesis),
         )

@@ -19,10 +19,10 @@ from chandlery.node.consensus.messages import (
     RoundChangeDraft,
 )
 from chandlery.node.driver.context import (
-    Background,
     Context,
     DriverPorts,
     DriverSettings,
+    DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import Lanes, PeerInfo, WireMessage
@@ -118,7 +118,7 @@ class Asking:
             ports=ports,
             settings=DriverSettings(),
             pool=TxPool(),
-            tasks=Background(unused),
+            tasks=DriverTasks(unused),
             post=unused,
             head=FinalBlock.of_genesis(genesis),
         )

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.journals import POOL_FILE, FilePoolJournal
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.driver import transactions as admission
-from chandlery.node.execution.executor import ErrorKind, TxError, TxInfo
+from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.messages import TransactionBatch
 from chandlery.node.primitives.keccak import keccak256

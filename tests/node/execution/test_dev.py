@@ -6,12 +6,12 @@ import pytest
 
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
     ExecutorFailed,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.execution.select import open_dev_executor

@@ -9,6 +9,7 @@ import pytest
 from chandlery.node.chain.block import Block, decode_receipt
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import state_root_of
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
     BlockInvalid,
@@ -17,7 +18,6 @@ from chandlery.node.execution.executor import (
     ExecutionTimeout,
     ExecutorFailed,
     TxError,
-    TxInfo,
     UnknownState,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor

@@ -12,7 +12,11 @@ from chandlery.node.chain.hardforks import Hardfork, Rules
 from chandlery.node.execution import validation
 from chandlery.node.execution.reference import blocks as runner
 from chandlery.node.execution.reference.machine import BlockContext, ReferenceState
-from chandlery.node.execution.reference.world import EMPTY_CODE_HASH, Account, World
+from chandlery.node.execution.reference.world import (
+    EMPTY_CODE_HASH,
+    Account,
+    WorldState,
+)
 from chandlery.node.execution.validation import Admitted, TransactionError
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from tests.node.execution.state_vectors import (
@@ -43,10 +47,10 @@ class MemorySource:
         return self.codes[digest]
 
 
-def world_of(pre: dict[str, Any]) -> World:
+def world_of(pre: dict[str, Any]) -> WorldState:
     """A committed state with these accounts."""
     source = MemorySource()
-    world = World(source, EMPTY_TRIE_ROOT)
+    world = WorldState(source, EMPTY_TRIE_ROOT)
     for at, account in alloc_of(pre).items():
         world.set(at, Account(account.nonce, account.balance))
         if account.code:
@@ -56,7 +60,7 @@ def world_of(pre: dict[str, Any]) -> World:
     sealed = world.seal()
     source.nodes.update(sealed.nodes)
     source.codes.update(sealed.codes)
-    return World(source, sealed.root)
+    return WorldState(source, sealed.root)
 
 
 def context_of(env: dict[str, str]) -> BlockContext:

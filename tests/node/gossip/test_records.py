@@ -13,8 +13,8 @@ from chandlery.node.gossip.records import (
     MAX_RECORD_BYTES,
     TELL_MS,
     AddressBook,
-    Kind,
     NodeRecord,
+    RecordKind,
     decode_record,
     ip_of,
     is_location,
@@ -32,7 +32,7 @@ VERIFIER = Secp256k1Verifier()
 URL = "https://anna.example"
 
 
-def record(kind: Kind = Kind.PUBLIC, location: str = URL) -> NodeRecord:
+def record(kind: RecordKind = RecordKind.PUBLIC, location: str = URL) -> NodeRecord:
     return sign_record(KEY, DOMAIN, kind, 1_800_000_000_000, location)
 
 
@@ -52,7 +52,13 @@ def test_a_record_is_of_one_node_kind_date_place_and_chain() -> None:
     assert good.is_signed(DOMAIN, VERIFIER)
     assert not good.is_signed(SigningDomain(7_001, Hash32(b"\x23" * 32)), VERIFIER)
     fields = (good.address, good.kind, good.at_ms, good.location, good.signature)
-    others = (KEY.address[::-1], Kind.PEERS, good.at_ms + 1, URL + "/x", b"\x01" * 65)
+    others = (
+        KEY.address[::-1],
+        RecordKind.PEERS,
+        good.at_ms + 1,
+        URL + "/x",
+        b"\x01" * 65,
+    )
     for at, other in enumerate(others):
         changed = NodeRecord(*fields[:at], other, *fields[at + 1 :])  # type: ignore[arg-type]
         assert not changed.is_signed(DOMAIN, VERIFIER), at
@@ -62,7 +68,7 @@ def test_a_record_comes_back_as_it_was() -> None:
     longest = "a" * 63 + ".example:30301"
     for made in (
         record(),
-        record(Kind.PEERS, f"{longest} [::2]:1"),
+        record(RecordKind.PEERS, f"{longest} [::2]:1"),
         record(location=""),
     ):
         assert decode_record(made.encode()) == made
@@ -78,7 +84,7 @@ def test_a_record_comes_back_as_it_was() -> None:
     ],
 )
 def test_peers_are_dialled_at_hosts_with_ports(text: str) -> None:
-    assert is_location(Kind.PEERS, text)
+    assert is_location(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +104,7 @@ def test_peers_are_dialled_at_hosts_with_ports(text: str) -> None:
     ],
 )
 def test_nothing_else_is_dialled(text: str) -> None:
-    assert not is_location(Kind.PEERS, text)
+    assert not is_location(RecordKind.PEERS, text)
 
 
 @pytest.mark.parametrize(
@@ -114,22 +120,22 @@ def test_nothing_else_is_dialled(text: str) -> None:
     ],
 )
 def test_a_page_may_put_a_url_into_its_policy(text: str, is_url: bool) -> None:
-    assert is_location(Kind.PUBLIC, text) == is_url
+    assert is_location(RecordKind.PUBLIC, text) == is_url
 
 
 @pytest.mark.parametrize(
     ("kind", "location", "is_near"),
     [
-        (Kind.PEERS, "127.0.0.1:1", True),
-        (Kind.PEERS, "anna.example:1 [::1]:1", True),
-        (Kind.PEERS, "0.0.0.0:1", True),
-        (Kind.PEERS, "127.0.0.1.example:1", False),
-        (Kind.PUBLIC, "http://localhost:8545", True),
-        (Kind.PUBLIC, URL, False),
+        (RecordKind.PEERS, "127.0.0.1:1", True),
+        (RecordKind.PEERS, "anna.example:1 [::1]:1", True),
+        (RecordKind.PEERS, "0.0.0.0:1", True),
+        (RecordKind.PEERS, "127.0.0.1.example:1", False),
+        (RecordKind.PUBLIC, "http://localhost:8545", True),
+        (RecordKind.PUBLIC, URL, False),
     ],
 )
 def test_what_only_this_machine_finds_is_known(
-    kind: Kind, location: str, is_near: bool
+    kind: RecordKind, location: str, is_near: bool
 ) -> None:
     assert record(kind, location).is_near == is_near
 
@@ -181,7 +187,7 @@ A, B, C = (Address(bytes([n]) * 20) for n in range(1, 4))
 def address_book_record(
     address: Address, at_ms: int = NOW, location: str = "a:1"
 ) -> NodeRecord:
-    return NodeRecord(address, Kind.PEERS, at_ms, location, Signature(bytes(65)))
+    return NodeRecord(address, RecordKind.PEERS, at_ms, location, Signature(bytes(65)))
 
 
 def book_of(*records: NodeRecord, members: tuple[Address, ...] = (A, B)) -> AddressBook:
@@ -197,7 +203,7 @@ def test_the_newest_record_counts() -> None:
     assert not book.is_news(address_book_record(A, NOW - 1, "old:1"), NOW)
     assert book.is_news(address_book_record(A, NOW + 1, "new:1"), NOW)
     book.note(address_book_record(A, NOW + 1, "new:1"), None, 0)
-    found = book.get(A, Kind.PEERS)
+    found = book.get(A, RecordKind.PEERS)
     assert found
     assert found.endpoints == ("new:1",)
 

@@ -31,7 +31,7 @@ from chandlery.node.rpc.turns import (
     LEAST_SHARE,
     MAX_WAIT_S,
     SLICE_S,
-    Turns,
+    ClientTurns,
     is_order,
     is_receipt,
 )
@@ -311,7 +311,7 @@ class Crowd:
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
-        self.turns = Turns()
+        self.turns = ClientTurns()
         self.done: list[str] = []
 
     def ask(self, name: str, is_order: bool = False, is_receipt: bool = False) -> None:

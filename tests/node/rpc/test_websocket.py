@@ -11,7 +11,7 @@ import pytest
 from chandlery.node.config import RpcConfig
 from chandlery.node.networks.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import websocket as websocket_module
-from chandlery.node.rpc.websocket import MAX_WAITING_BYTES, ROOM_BYTES, Outbox
+from chandlery.node.rpc.websocket import MAX_WAITING_BYTES, ROOM_BYTES, SendQueue
 from tests.node.networks.devchain.asking import Asker
 
 AT = "0x" + "77" * 20
@@ -103,7 +103,7 @@ async def test_who_does_not_read_what_it_subscribed_to_is_disconnected(
     assert await ask.height() == blocks
 
 
-class Watched(Outbox):
+class Watched(SendQueue):
     """Remembers the most that waited."""
 
     most = 0
@@ -119,7 +119,7 @@ class Watched(Outbox):
 async def test_who_does_not_read_its_answers_is_answered_when_it_does(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(websocket_module, "Outbox", Watched)
+    monkeypatch.setattr(websocket_module, "SendQueue", Watched)
     monkeypatch.setattr(websocket_module, "MAX_REQUESTS_IN_FLIGHT", IN_FLIGHT)
     Watched.was_full = asyncio.Event()
     await ask("anvil_setCode", AT, CODE)
@@ -137,7 +137,7 @@ async def test_who_does_not_read_its_answers_is_answered_when_it_does(
 
 
 async def test_messages_leave_in_the_order_they_came() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     outbox.put(b"first")
     assert outbox.offer(b"second")
     for expected in (b"first", b"second"):
@@ -147,7 +147,7 @@ async def test_messages_leave_in_the_order_they_came() -> None:
 
 
 async def test_who_waits_for_a_message_gets_the_next() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     waiting = asyncio.ensure_future(outbox.oldest())
     await asyncio.sleep(0)
     assert not waiting.done()
@@ -156,7 +156,7 @@ async def test_who_waits_for_a_message_gets_the_next() -> None:
 
 
 async def test_there_is_room_again_when_enough_was_read() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     outbox.put(bytes(ROOM_BYTES - 1))
     assert not outbox.is_full
     outbox.put(b"x")
@@ -170,7 +170,7 @@ async def test_there_is_room_again_when_enough_was_read() -> None:
 
 
 async def test_notifications_are_bounded_in_bytes_and_answers_are_not() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     assert outbox.offer(bytes(MAX_WAITING_BYTES - 1))
     assert not outbox.offer(b"xx")
     assert outbox.offer(b"x")
@@ -182,7 +182,7 @@ async def test_notifications_are_bounded_in_number(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(websocket_module, "MAX_WAITING_MESSAGES", 2)
-    outbox = Outbox()
+    outbox = SendQueue()
     assert [outbox.offer(b"x") for _ in range(3)] == [True, True, False]
     await outbox.oldest()
     outbox.sent()

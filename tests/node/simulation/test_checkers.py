@@ -15,7 +15,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
-from chandlery.node.simulation.history import Doubled, Ended, History, Signed
+from chandlery.node.simulation.history import Doubled, Ended, FirstSent, History
 from chandlery.node.simulation.machine.keys import address_of
 from chandlery.node.simulation.plan import plan_of
 from chandlery.node.simulation.run import simulate_with
@@ -89,7 +89,7 @@ def test_an_acknowledged_transaction_that_is_nowhere(world: World) -> None:
     expect(judged(world, change), "exactly once")
 
 
-def find(history: History, kind: type) -> tuple[int, Signed]:
+def find(history: History, kind: type) -> tuple[int, FirstSent]:
     """The last message of a kind that was signed, and where."""
     found = [
         (at, fact)

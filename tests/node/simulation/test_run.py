@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.consensus.messages import Commit
-from chandlery.node.simulation.history import Signed
+from chandlery.node.simulation.history import FirstSent
 from chandlery.node.simulation.plan import Fault, Kind, Plan, plan_of
 from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with
 from chandlery.node.simulation.world import World
@@ -80,7 +80,7 @@ def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
     return outcome, held[0]
 
 
-def signed_by(world: World, name: str, from_ms: int) -> list[Signed]:
+def signed_by(world: World, name: str, from_ms: int) -> list[FirstSent]:
     return [s for s in world.history.signed if s.host == name and s.at_ms >= from_ms]
 
 

@@ -12,7 +12,7 @@ from web3.exceptions import Web3RPCError
 
 from chandlery.node.networks.devchain.accounts import derive_accounts
 from chandlery.node.testing.chain import ChainCache, InProcessChain
-from chandlery.node.testing.web3_clients import Signer
+from chandlery.node.testing.web3_clients import AccountSigner
 
 TO = "0x" + "11" * 20
 
@@ -30,17 +30,17 @@ def chain() -> Iterator[InProcessChain]:
 
 
 @pytest.fixture
-def signer(chain: InProcessChain) -> Iterator[Signer]:
+def signer(chain: InProcessChain) -> Iterator[AccountSigner]:
     accounts = [Account.from_key(key.secret) for key in derive_accounts()[:2]]
     for account in accounts:
         chain.set_balance(account.address, 10**18)
-    made = Signer(accounts)
+    made = AccountSigner(accounts)
     with chain.isolated():
         yield made
     made.close()
 
 
-def client_of(chain: InProcessChain, signer: Signer) -> Web3:
+def client_of(chain: InProcessChain, signer: AccountSigner) -> Web3:
     url = chain.serve()
     client = Web3(HTTPProvider(url))
     signing: Any = signer.middleware(url)
@@ -49,7 +49,7 @@ def client_of(chain: InProcessChain, signer: Signer) -> Web3:
 
 
 def test_threads_and_clients_get_a_nonce_each(
-    chain: InProcessChain, signer: Signer
+    chain: InProcessChain, signer: AccountSigner
 ) -> None:
     clients = [client_of(chain, signer) for _ in range(2)]
     sender = signer._accounts[0].address
@@ -62,7 +62,7 @@ def test_threads_and_clients_get_a_nonce_each(
 
 
 async def test_tasks_get_a_nonce_each_and_a_refusal_leaves_no_gap(
-    chain: InProcessChain, signer: Signer
+    chain: InProcessChain, signer: AccountSigner
 ) -> None:
     url = chain.serve()
     client: AsyncWeb3[Any] = AsyncWeb3(AsyncHTTPProvider(url))
@@ -84,7 +84,7 @@ async def test_tasks_get_a_nonce_each_and_a_refusal_leaves_no_gap(
 
 
 def test_the_accounts_of_the_node_are_left_to_it(
-    chain: InProcessChain, signer: Signer
+    chain: InProcessChain, signer: AccountSigner
 ) -> None:
     client = client_of(chain, signer)
     own = client.eth.accounts[0]

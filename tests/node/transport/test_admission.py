@@ -9,11 +9,11 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.config import P2pConfig
 from chandlery.node.driver.ports import PeerInfo
-from chandlery.node.gossip.records import AddressBook, Kind, sign_record
+from chandlery.node.gossip.records import AddressBook, RecordKind, sign_record
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import ENOUGH, Admission, FollowerSlots
+from chandlery.node.transport.admission import ENOUGH, FollowerSlots, PeerAdmission
 from chandlery.node.transport.limits import BAN_MS, MAX_SCORE, MAX_STRANGERS
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 from tests.node.transport.loopback import (
@@ -29,7 +29,7 @@ A, B, C, D = (Address(bytes([n]) * 20) for n in range(1, 5))
 
 
 def test_members_and_observers_may_connect_and_nobody_else() -> None:
-    admission = Admission([D])
+    admission = PeerAdmission([D])
     assert not admission.may_connect(A)
     admission.set_members([A, B])
     assert admission.may_connect(A)
@@ -38,7 +38,7 @@ def test_members_and_observers_may_connect_and_nobody_else() -> None:
 
 
 def test_a_removed_member_is_neither_dialled_nor_let_in_until_it_returns() -> None:
-    admission = Admission([])
+    admission = PeerAdmission([])
     admission.set_members([A, B])
     admission.set_members([A])
     assert not admission.may_connect(B)
@@ -49,7 +49,7 @@ def test_a_removed_member_is_neither_dialled_nor_let_in_until_it_returns() -> No
 
 
 def test_an_open_network_admits_anybody_but_dials_no_removed_member() -> None:
-    admission = Admission([], is_open=True)
+    admission = PeerAdmission([], is_open=True)
     admission.set_members([A, B])
     admission.set_members([A])
     assert admission.may_connect(C)
@@ -59,7 +59,7 @@ def test_an_open_network_admits_anybody_but_dials_no_removed_member() -> None:
 
 
 def test_strangers_make_nobody_forget_the_ban_of_a_member() -> None:
-    admission = Admission([], is_open=True)
+    admission = PeerAdmission([], is_open=True)
     admission.set_members([A])
     assert admission.penalize(A, MAX_SCORE, 0)
     strangers = [Address(n.to_bytes(20, "big")) for n in range(MAX_STRANGERS + 10)]
@@ -70,7 +70,7 @@ def test_strangers_make_nobody_forget_the_ban_of_a_member() -> None:
 
 
 def test_misbehaviour_adds_up_to_a_timed_ban() -> None:
-    admission = Admission([])
+    admission = PeerAdmission([])
     assert not admission.penalize(A, MAX_SCORE - 1, 0)
     assert admission.ban_left_ms(A, 0) == 0
     assert admission.penalize(A, 1, 0)
@@ -82,7 +82,7 @@ def test_misbehaviour_adds_up_to_a_timed_ban() -> None:
 
 
 def test_time_forgives() -> None:
-    admission = Admission([])
+    admission = PeerAdmission([])
     for at_ms in range(0, 1_000_000, 10_000):
         assert not admission.penalize(A, 10, at_ms)
     assert admission.penalize(A, MAX_SCORE, 2_000_000)
@@ -99,7 +99,7 @@ def tell(node: TestNode, network: Loopback, *others: tuple[PrivateKey, int]) -> 
     domain, at_ms = SigningDomain(genesis.chain_id, genesis.digest), time.time_ns()
     for key, port in others:
         place = f"127.0.0.1:{port}"
-        record = sign_record(key, domain, Kind.PEERS, at_ms // 10**6, place)
+        record = sign_record(key, domain, RecordKind.PEERS, at_ms // 10**6, place)
         node.mesh.book.note(record, None, 0)
     node.mesh.book.on_change()
 
@@ -159,7 +159,7 @@ class Follower:
 
     def __init__(self) -> None:
         self.links: dict[Address, Any] = {}
-        self.book, admission = AddressBook(), Admission([], is_open=True)
+        self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
         admission.set_members([VALIDATOR.address])
         line = f"0x{VALIDATOR.address.hex()}@10.0.0.1:1"
         settings = MeshSettings.of(P2pConfig(peers=(line,)), OWN)
@@ -170,7 +170,7 @@ class Follower:
         domain = SigningDomain(7_001, ZERO_HASH)
         for key in keys:
             at_ms, place = time.time_ns() // 10**6, f"10.0.0.{key.address[0]}:1"
-            record = sign_record(key, domain, Kind.PEERS, at_ms, place)
+            record = sign_record(key, domain, RecordKind.PEERS, at_ms, place)
             self.book.note(record, None, 0)
 
     def connect(self, key: PrivateKey, inbound: bool = False) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from chandlery.node.config import P2pConfig
-from chandlery.node.gossip.records import AddressBook, Kind, NodeRecord
+from chandlery.node.gossip.records import AddressBook, NodeRecord, RecordKind
 from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import ENOUGH, Admission, FollowerSlots
+from chandlery.node.transport.admission import ENOUGH, FollowerSlots, PeerAdmission
 from chandlery.node.transport.handshake import Full
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
@@ -68,7 +68,7 @@ class Node:
     def __init__(self, address: Address, crowd: Crowd) -> None:
         self.address, self.crowd = address, crowd
         self.links: dict[Address, Any] = {}
-        self.book, admission = AddressBook(), Admission([], is_open=True)
+        self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
         self.book.set_members(crowd.validators)
         admission.set_members(crowd.validators)
         self.endpoint = f"10.0.0.{address[-1]}:{1 + address[-2]}"
@@ -82,7 +82,7 @@ class Node:
 
     def introduce(self, other: "Node") -> None:
         """Take over what the other knows."""
-        own = (other.address, Kind.PEERS, 1, other.endpoint, Signature(bytes(65)))
+        own = (other.address, RecordKind.PEERS, 1, other.endpoint, Signature(bytes(65)))
         self.book.restore([NodeRecord(*own)])
         self.book.restore(other.book.all(0))
 

@@ -47,8 +47,7 @@ from chandlery.node.gossip.messages import (
     Transactions,
     Unlinked,
 )
-from chandlery.node.gossip.records import Kind as RecordKind
-from chandlery.node.gossip.records import sign_record
+from chandlery.node.gossip.records import RecordKind, sign_record
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits
@@ -58,7 +57,7 @@ from chandlery.node.transport.frames import (
     ConsensusDecoder,
     ConsensusIntake,
     FrameError,
-    Kind,
+    FrameKind,
     Reader,
     decode,
     encode,
@@ -160,7 +159,7 @@ def test_frames_are_decoded_one_by_one() -> None:
 
 def test_every_kind_is_on_the_wire_under_its_fixed_number() -> None:
     kinds = {msgpack.unpackb(encode(message))[0] for message in MESSAGES}
-    assert sorted(kinds) == [kind.value for kind in Kind] == list(range(15))
+    assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(15))
     status = encode(Status(7, DIGEST, 3, has_log=False)).hex()
     assert status == "950407c420" + DIGEST.hex() + "0300"
 
@@ -175,56 +174,74 @@ MALFORMED = {
     "invalid byte": (b"\xc1", "expected an array"),
     "no kind": (b"\x90", "malformed msgpack"),
     "unknown kind": (frame(15, 1), "expected a number from 0 to 14"),
-    "seen from nowhere": (frame(Kind.NODE_RECORDS, b"anna", []), "a node's record"),
-    "no record": (frame(Kind.NODE_RECORDS, b"", [b"\xc0"]), "a node's record"),
-    "half an address": (frame(Kind.UNLINKED, bytes(30)), "20 bytes each"),
+    "seen from nowhere": (
+        frame(FrameKind.NODE_RECORDS, b"anna", []),
+        "a node's record",
+    ),
+    "no record": (frame(FrameKind.NODE_RECORDS, b"", [b"\xc0"]), "a node's record"),
+    "half an address": (frame(FrameKind.UNLINKED, bytes(30)), "20 bytes each"),
     "more addresses than validators": (
-        frame(Kind.UNLINKED, bytes(20 * MAX_VALIDATORS + 20)),
+        frame(FrameKind.UNLINKED, bytes(20 * MAX_VALIDATORS + 20)),
         "at most 1280 bytes",
     ),
     "endless patience": (
-        frame(Kind.COLLECT_SIGNATURES, 1, ADDRESS, b"", MAX_WAIT_MS + 1),
+        frame(FrameKind.COLLECT_SIGNATURES, 1, ADDRESS, b"", MAX_WAIT_MS + 1),
         "from 0 to 10000",
     ),
     "kind of wrong type": (frame(b"", 1), "expected a number"),  # type: ignore[arg-type]
     "boolean for a number": (frame(4, True, DIGEST, 0, 1), "expected a number"),
-    "too few fields": (frame(Kind.STATUS, 1, DIGEST), "STATUS frame of 3 fields"),
-    "too many fields": (frame(Kind.GET_SIGNATURES, 1, ADDRESS, 1), "of 4 fields"),
+    "too few fields": (frame(FrameKind.STATUS, 1, DIGEST), "STATUS frame of 3 fields"),
+    "too many fields": (frame(FrameKind.GET_SIGNATURES, 1, ADDRESS, 1), "of 4 fields"),
     "far too many": (frame(4, *range(9)), "at most 5"),
-    "negative": (frame(Kind.STATUS, -1, DIGEST, 0, 1), "expected a number"),
-    "too large": (frame(Kind.STATUS, 2**63, DIGEST, 0, 1), "expected a number"),
-    "fraction": (frame(Kind.STATUS, 1.0, DIGEST, 0, 1), "expected a number"),
-    "short digest": (frame(Kind.STATUS, 1, DIGEST[:31], 0, 1), "expected 32 bytes"),
-    "text for bytes": (frame(Kind.STATUS, 1, "", 0, 1), "expected at most 32 bytes"),
-    "text": (frame(Kind.STATUS, 1, "x" * 32, 0, 1), "malformed msgpack"),
-    "nil": (frame(Kind.STATUS, 1, None, 0, 1), "expected at most 32 bytes"),
-    "nested": (frame(Kind.TRANSACTION_BATCH, [[b"a"]]), "malformed msgpack"),
-    "empty array for bytes": (frame(Kind.TRANSACTION_BATCH, [[]]), "expected at most"),
-    "map": (frame(Kind.TRANSACTION_BATCH, {1: 2}), "expected an array"),
+    "negative": (frame(FrameKind.STATUS, -1, DIGEST, 0, 1), "expected a number"),
+    "too large": (frame(FrameKind.STATUS, 2**63, DIGEST, 0, 1), "expected a number"),
+    "fraction": (frame(FrameKind.STATUS, 1.0, DIGEST, 0, 1), "expected a number"),
+    "short digest": (
+        frame(FrameKind.STATUS, 1, DIGEST[:31], 0, 1),
+        "expected 32 bytes",
+    ),
+    "text for bytes": (
+        frame(FrameKind.STATUS, 1, "", 0, 1),
+        "expected at most 32 bytes",
+    ),
+    "text": (frame(FrameKind.STATUS, 1, "x" * 32, 0, 1), "malformed msgpack"),
+    "nil": (frame(FrameKind.STATUS, 1, None, 0, 1), "expected at most 32 bytes"),
+    "nested": (frame(FrameKind.TRANSACTION_BATCH, [[b"a"]]), "malformed msgpack"),
+    "empty array for bytes": (
+        frame(FrameKind.TRANSACTION_BATCH, [[]]),
+        "expected at most",
+    ),
+    "map": (frame(FrameKind.TRANSACTION_BATCH, {1: 2}), "expected an array"),
     "too many": (
-        frame(Kind.TRANSACTION_BATCH, [b""] * (MAX_BATCH_TRANSACTIONS + 1)),
+        frame(FrameKind.TRANSACTION_BATCH, [b""] * (MAX_BATCH_TRANSACTIONS + 1)),
         "at most 4096",
     ),
     "count without items": (b"\x92\x01\xdc\x10\x00", "malformed msgpack"),
     "an observed message with more than itself": (
-        frame(Kind.SIGNATURES, 1, [bytes(MAX_BARE_BYTES + 1)]),
+        frame(FrameKind.SIGNATURES, 1, [bytes(MAX_BARE_BYTES + 1)]),
         "at most 2000 bytes",
     ),
-    "large transaction": (frame(Kind.TRANSACTION_BATCH, [bytes(131_073)]), "131072"),
-    "half a hash": (frame(Kind.GET_TRANSACTIONS, 1, bytes(33)), "32 bytes each"),
-    "too many blocks": (frame(Kind.GET_BLOCKS, 1, 1, 129), "from 0 to 128"),
-    "no pair": (frame(Kind.BLOCKS, 1, [[b"", b"", b""]]), "at most 2"),
-    "half a pair": (frame(Kind.BLOCKS, 1, [[b""]]), "expected an array of 2"),
+    "large transaction": (
+        frame(FrameKind.TRANSACTION_BATCH, [bytes(131_073)]),
+        "131072",
+    ),
+    "half a hash": (frame(FrameKind.GET_TRANSACTIONS, 1, bytes(33)), "32 bytes each"),
+    "too many blocks": (frame(FrameKind.GET_BLOCKS, 1, 1, 129), "from 0 to 128"),
+    "no pair": (frame(FrameKind.BLOCKS, 1, [[b"", b"", b""]]), "at most 2"),
+    "half a pair": (frame(FrameKind.BLOCKS, 1, [[b""]]), "expected an array of 2"),
     "extension": (
-        frame(Kind.STATUS, msgpack.ExtType(1, b"x"), DIGEST, 0, 1),
+        frame(FrameKind.STATUS, msgpack.ExtType(1, b"x"), DIGEST, 0, 1),
         "malformed",
     ),
-    "negative height": (frame(Kind.STATUS, -1, DIGEST, 0, 1), "number from 0"),
-    "large pool": (frame(Kind.STATUS, 1, DIGEST, MAX_NUMBER + 1, 1), "number from 0"),
-    "half a log": (frame(Kind.STATUS, 1, DIGEST, 0, 2), "number from 0 to 1"),
-    "no number": (frame(Kind.STATUS, True, DIGEST, 0, 1), "number from 0"),
+    "negative height": (frame(FrameKind.STATUS, -1, DIGEST, 0, 1), "number from 0"),
+    "large pool": (
+        frame(FrameKind.STATUS, 1, DIGEST, MAX_NUMBER + 1, 1),
+        "number from 0",
+    ),
+    "half a log": (frame(FrameKind.STATUS, 1, DIGEST, 0, 2), "number from 0 to 1"),
+    "no number": (frame(FrameKind.STATUS, True, DIGEST, 0, 1), "number from 0"),
     "trailing byte": (encode(Status(1, DIGEST, 0)) + b"\x00", "expected an array"),
-    "no consensus message": (frame(Kind.CONSENSUS, b"\xc0"), "consensus message"),
+    "no consensus message": (frame(FrameKind.CONSENSUS, b"\xc0"), "consensus message"),
     "too large at all": (b"\xc4" * (MAX_FRAME_BYTES + 1), "longer than"),
 }
 
@@ -293,7 +310,7 @@ def test_flipped_bytes_never_raise_anything_else(data: st.DataObject) -> None:
 def test_the_reader_bounds_what_it_is_given() -> None:
     with pytest.raises(FrameError, match="longer than 3 bytes"):
         Reader(bytes(4), 3)
-    assert len(FIELDS) == len(Kind)
+    assert len(FIELDS) == len(FrameKind)
 
 
 OTHER = PrivateKey(b"\x02" * 32)

@@ -20,9 +20,9 @@ from chandlery.node.transport.handshake import (
     NEWEST_WIRE,
     ChainIdentity,
     Challenge,
+    ClientProof,
     HandshakeRefused,
     Hello,
-    Proof,
     ServerSide,
     decode_challenge,
     decode_hello,
@@ -49,7 +49,7 @@ def server(
     return ServerSide(identity, SERVER, VERIFIER, fingerprint, b"secret" * 5)
 
 
-def proof_for(side: ServerSide, at_ms: int = 0, hello: Hello = HELLO) -> Proof:
+def proof_for(side: ServerSide, at_ms: int = 0, hello: Hello = HELLO) -> ClientProof:
     challenge = side.challenge(hello, at_ms)
     return prove(hello, challenge, SERVER.address, CLIENT, VERIFIER)
 
@@ -175,7 +175,7 @@ def test_a_proof_cannot_be_turned_into_somebody_elses() -> None:
             side.verify(changed, 0)
     # A server's signature is none of a client's: the role is signed.
     challenge = side.challenge(replace(HELLO, address=OTHER.address), 0)
-    reflected = Proof(
+    reflected = ClientProof(
         replace(HELLO, address=OTHER.address), challenge.nonce, challenge.signature
     )
     with pytest.raises(HandshakeRefused, match="not of the claimed address"):

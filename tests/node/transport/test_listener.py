@@ -37,12 +37,12 @@ from chandlery.node.transport.certificates import (
     create_certificate,
     server_context,
 )
-from chandlery.node.transport.frames import Kind, encode
+from chandlery.node.transport.frames import FrameKind, encode
 from chandlery.node.transport.handshake import (
     HELLO_FIELDS,
     ChainIdentity,
+    ClientProof,
     Hello,
-    Proof,
     decode_challenge,
     prove,
 )
@@ -91,7 +91,9 @@ class Hostile:
         async with self._session.get(self._url + path, headers=headers) as response:
             return response.status, await response.text()
 
-    async def prove(self, key: PrivateKey, signing: PrivateKey | None = None) -> Proof:
+    async def prove(
+        self, key: PrivateKey, signing: PrivateKey | None = None
+    ) -> ClientProof:
         """A proof for the key's address, made with another key perhaps."""
         hello = Hello(self.identity, key.address, os.urandom(32))
         status, body = await self.post(hello.encode())
@@ -345,20 +347,23 @@ async def test_of_two_connections_the_one_that_the_lower_address_made_stays(
             assert info.inbound
 
 
-DEEP = bytes([0x92, Kind.TRANSACTION_BATCH]) + b"\x91" * 10_000
-BOMB = bytes([0x92, Kind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64]) + b"\x90" * 1_000_000
+DEEP = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 10_000
+BOMB = (
+    bytes([0x92, FrameKind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64])
+    + b"\x90" * 1_000_000
+)
 BAD_FRAMES = {
     "empty": b"",
     "junk": b"\xc1" * 100,
     "unknown kind": msgpack.packb([99, 1]),
-    "missing field": msgpack.packb([Kind.STATUS, 1, ZERO_HASH]),
-    "wrong type": msgpack.packb([Kind.STATUS, "1", ZERO_HASH, 0]),
-    "negative": msgpack.packb([Kind.STATUS, -1, ZERO_HASH, 0]),
+    "missing field": msgpack.packb([FrameKind.STATUS, 1, ZERO_HASH]),
+    "wrong type": msgpack.packb([FrameKind.STATUS, "1", ZERO_HASH, 0]),
+    "negative": msgpack.packb([FrameKind.STATUS, -1, ZERO_HASH, 0]),
     "cut short": encode(STATUS)[:-1],
     "trailing": encode(STATUS) + b"\x00",
     "deep": DEEP,
     "bomb": BOMB,
-    "no consensus message": msgpack.packb([Kind.CONSENSUS, b"\xc0"]),
+    "no consensus message": msgpack.packb([FrameKind.CONSENSUS, b"\xc0"]),
 }
 
 

@@ -9,7 +9,7 @@ from chandlery.common.documents import Unreadable
 from chandlery.node.config import P2pConfig
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.certificates import (
-    CertificateError,
+    TlsCertificateError,
     create_certificate,
     fingerprint_of,
     server_context,
@@ -97,21 +97,21 @@ def test_a_key_is_private_and_never_replaced(tmp_path: Path) -> None:
 def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
     create_certificate(tmp_path)
     (tmp_path / "key.pem").chmod(0o640)
-    with pytest.raises(CertificateError, match="chmod 600") as error:
+    with pytest.raises(TlsCertificateError, match="chmod 600") as error:
         server_context(tmp_path)
     assert error.value.exit_code == 3
 
 
 def test_a_missing_or_damaged_certificate_says_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(CertificateError, match="chandlery init"):
+    with pytest.raises(TlsCertificateError, match="chandlery init"):
         server_context(tmp_path)
-    with pytest.raises(CertificateError, match="chandlery init"):
+    with pytest.raises(TlsCertificateError, match="chandlery init"):
         fingerprint_of(tmp_path)
     create_certificate(tmp_path)
     (tmp_path / "cert.pem").write_text("damaged")
-    with pytest.raises(CertificateError, match="chandlery init"):
+    with pytest.raises(TlsCertificateError, match="chandlery init"):
         server_context(tmp_path)
-    with pytest.raises(CertificateError, match="chandlery init"):
+    with pytest.raises(TlsCertificateError, match="chandlery init"):
         fingerprint_of(tmp_path)
 
 

@@ -2,7 +2,7 @@
 
 from typing import TypeAlias
 
-from chandlery.node.execution.executor import TxInfo
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits

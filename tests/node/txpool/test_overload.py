@@ -9,7 +9,7 @@ from collections import deque
 
 import pytest
 
-from chandlery.node.execution.executor import TxInfo
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Admission, Dropped, PoolLimits, Refusal

@@ -69,7 +69,7 @@ impl Default for Settings {
     }
 }
 
-/// See the module's comment.
+/// The executor of a node, over its store.
 pub struct Engine {
     pub store: Arc<Store>,
     pub checker: Arc<Checker>,

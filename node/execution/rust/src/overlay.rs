@@ -29,7 +29,7 @@ pub struct Override {
 
 pub type Overrides = HashMap<Address, Override>;
 
-/// See the module's comment.
+/// Changed accounts on top of a state.
 #[derive(Clone, Default)]
 pub struct Overlay {
     accounts: Fast<Address, Changed>,

@@ -14,7 +14,7 @@ use revm::bytecode::Bytecode;
 use crate::error::Fault;
 use crate::state::{Account, OWN_STORAGE};
 
-/// See the module's comment.
+/// Accounts, code and slots that were fetched from the forked chain.
 pub struct Remote {
     /// What the opcode NUMBER says beyond the height of a block: a rollup shows its
     /// contracts the blocks of the chain below.

@@ -111,7 +111,7 @@ impl Call {
     }
 }
 
-/// See the module's comment.
+/// A copy of a state whose changes are never committed.
 #[derive(Clone)]
 pub struct Scratch {
     view: View,

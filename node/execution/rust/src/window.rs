@@ -32,7 +32,7 @@ pub fn resident(store: &Store) -> usize {
     store.meter().resident_bytes.load(Ordering::Relaxed)
 }
 
-/// See the module's comment.
+/// The readable states of a node.
 pub struct Window {
     store: Arc<Store>,
     /// Whole versions without gaps, the head last.

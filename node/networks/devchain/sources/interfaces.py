@@ -31,7 +31,7 @@ class Value(NamedTuple):
     is_indexed: bool = False
 
 
-class Entry(NamedTuple):
+class AbiEntry(NamedTuple):
     """A function, event or error."""
 
     name: str
@@ -50,9 +50,9 @@ class Interface:
     def __init__(self, abi: Abi, name: Name = to_checksum_address) -> None:
         self._name = name
         self.constructor: tuple[Value, ...] = ()
-        self.functions: dict[bytes, Entry] = {}
-        self._errors: dict[bytes, Entry] = {}
-        self._events: dict[tuple[bytes, int], Entry] = {}
+        self.functions: dict[bytes, AbiEntry] = {}
+        self._errors: dict[bytes, AbiEntry] = {}
+        self._events: dict[tuple[bytes, int], AbiEntry] = {}
         for item in abi:
             self._add(item)
 
@@ -64,7 +64,7 @@ class Interface:
             return
         if kind not in ("function", "event", "error"):
             return
-        entry = Entry(str(item["name"]), inputs, _values(item.get("outputs", ())))
+        entry = AbiEntry(str(item["name"]), inputs, _values(item.get("outputs", ())))
         digest = keccak256(entry.signature.encode())
         if kind == "event":
             topics = sum(value.is_indexed for value in inputs)
@@ -122,7 +122,7 @@ class Interface:
         ]
         return _named(kinds, texts)
 
-    def _shown(self, entry: Entry | None, data: bytes) -> str | None:
+    def _shown(self, entry: AbiEntry | None, data: bytes) -> str | None:
         values = None if entry is None else self.values(entry.inputs, data)
         return None if entry is None or values is None else f"{entry.name}({values})"
 

@@ -182,7 +182,7 @@ CONTRACT = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
 IGNORED = (b"/", b'"', b"'")
 
 
-class Code(NamedTuple):
+class MappedCode(NamedTuple):
     """Code as hex, and its compressed source map."""
 
     hex: str
@@ -248,7 +248,7 @@ class _Source:
         return at >= 0 and start + length < self._bodies[at][1]
 
 
-class Files:
+class SourceFiles:
     """The sources of one compilation by the compiler's numbers, each read when it is
     first asked for."""
 
@@ -322,14 +322,14 @@ REASONS = {
 FUNCTION = re.compile(rb"(?:function|modifier)\s+(\w+)")
 
 
-class Place(NamedTuple):
+class SourceRange(NamedTuple):
     """What an instruction is for: bytes of a file."""
 
     start: int
     length: int
     file: int
 
-    def holds(self, other: "Place") -> bool:
+    def holds(self, other: "SourceRange") -> bool:
         """Whether the other one is a part of it."""
         rest = self.start + self.length - other.start - other.length
         return self.file == other.file and self.start <= other.start and rest >= 0
@@ -339,7 +339,7 @@ class Placed(NamedTuple):
     """An instruction with what the source map says of it."""
 
     code: Instruction
-    place: Place
+    place: SourceRange
     jump: str
 
     @property
@@ -375,12 +375,15 @@ class _Failures:
     """
 
     def __init__(
-        self, code: Iterable[Placed], files: Files, abi: Sequence[Mapping[str, Any]]
+        self,
+        code: Iterable[Placed],
+        files: SourceFiles,
+        abi: Sequence[Mapping[str, Any]],
     ) -> None:
         self._code = {each.code.at: each for each in code}
         self._files = files
         self._abi = abi
-        self._told: dict[re.Pattern[bytes], list[Place]] = {}
+        self._told: dict[re.Pattern[bytes], list[SourceRange]] = {}
 
     def find(
         self, counters: Sequence[int], output: bytes
@@ -389,7 +392,7 @@ class _Failures:
         if not self._code.keys() >= set(counters):
             return None
         said = self._said(output)
-        found: Place | None
+        found: SourceRange | None
         try:
             found = self._ran(counters)
         except _Unclear:
@@ -402,39 +405,39 @@ class _Failures:
 
     # -- places
 
-    def _text(self, place: Place) -> bytes:
+    def _text(self, place: SourceRange) -> bytes:
         source = self._files.get(place.file)
         end = place.start + place.length
         return source.content[place.start : end] if source else b""
 
-    def _is_known(self, place: Place) -> bool:
+    def _is_known(self, place: SourceRange) -> bool:
         """Whether it is a function, or a part of one."""
         source = self._files.get(place.file)
         return source is not None and not source.is_contract(place.start)
 
-    def _is_inside(self, place: Place) -> bool:
+    def _is_inside(self, place: SourceRange) -> bool:
         """Whether it is in the body of a function."""
         source = self._files.get(place.file)
         return source is not None and source.is_inside(place.start, place.length)
 
-    def _are_apart(self, step: Placed, other: Place | None) -> bool:
+    def _are_apart(self, step: Placed, other: SourceRange | None) -> bool:
         """Whether an instruction is for another function than a place is in."""
         if other is None or step.place.file != other.file:
             return other is not None
         source = self._files.get(other.file)
         return source is None or not source.has_both(step.place.start, other.start)
 
-    def _statement(self, place: Place) -> Place:
+    def _statement(self, place: SourceRange) -> SourceRange:
         """The whole one that a place is in."""
         source = self._files.get(place.file)
         if source is None:
             return place
         start, end = source.statement_at(place.start)
-        return Place(start, end - start, place.file)
+        return SourceRange(start, end - start, place.file)
 
     # -- what it said
 
-    def _said(self, output: bytes) -> list[Place]:
+    def _said(self, output: bytes) -> list[SourceRange]:
         """The statements that may have said it."""
         words = self._words(output)
         if words is None:
@@ -445,11 +448,11 @@ class _Failures:
         return self._told[words]
 
     @cached_property
-    def _statements(self) -> Sequence[Place]:
+    def _statements(self) -> Sequence[SourceRange]:
         """All of the files that any of the code is for: the optimizer leaves some of
         them without any code."""
         return [
-            Place(start, end - start, number)
+            SourceRange(start, end - start, number)
             for number in {each.place.file for each in self._code.values()}
             if (source := self._files.get(number))
             for start, end in source.statements()
@@ -472,7 +475,7 @@ class _Failures:
 
     # -- what ran
 
-    def _ran(self, counters: Sequence[int]) -> Place:
+    def _ran(self, counters: Sequence[int]) -> SourceRange:
         """What ran last in the innermost function of the source. Raises _Unclear."""
         for steps, call in self._functions(counters):
             entry = steps[-1].place
@@ -484,7 +487,7 @@ class _Failures:
                 return self._last(steps)
         raise _Unclear
 
-    def _is_call_of(self, call: Place, function: Place) -> bool:
+    def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
         """Whether it names the function, or is where a modifier goes on with it."""
         name = FUNCTION.match(self._text(function))
         asked = self._text(self._statement(call))
@@ -511,7 +514,7 @@ class _Failures:
                 steps.append(step)
         yield steps, None
 
-    def _last(self, steps: Sequence[Placed]) -> Place:
+    def _last(self, steps: Sequence[Placed]) -> SourceRange:
         """What a function did last. Raises _Unclear."""
         found, is_near = None, steps[0].code.opcode in FAILS
         for at, step in enumerate(steps):
@@ -529,7 +532,7 @@ class _Failures:
         """Whether an instruction has the place of the statement that it is for."""
         return self._is_inside(step.place) and not step.is_constant
 
-    def _own(self, steps: Sequence[Placed], at: int) -> Place | None:
+    def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
         """The place of an instruction, if it tells the statement. Raises _Unclear if
         something was decided there for a statement that it does not tell."""
         step = steps[at]
@@ -556,8 +559,8 @@ class _Failures:
         return not is_inside or REFUSING.search(before) is not None
 
     def _before_jump(
-        self, steps: Sequence[Placed], at: int, found: Place
-    ) -> Place | None:
+        self, steps: Sequence[Placed], at: int, found: SourceRange
+    ) -> SourceRange | None:
         """What was found behind a label, or the other statement that jumped there; None
         if that one has no place. Raises _Unclear if it went on to a further one."""
         label, *earlier = steps[at:]
@@ -606,12 +609,14 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
         return _build_info(document, near)
     if "sourceList" not in document:
         return _standard(document, {}, near)
-    files = Files(dict(enumerate(document["sourceList"])), near)
+    files = SourceFiles(dict(enumerate(document["sourceList"])), near)
     contracts = []
     for full_name, entry in document["contracts"].items():
         path, _, name = full_name.rpartition(":")
-        creation = Code(entry.get("bin", ""), entry.get("srcmap", ""))
-        runtime = Code(entry.get("bin-runtime", ""), entry.get("srcmap-runtime", ""))
+        creation = MappedCode(entry.get("bin", ""), entry.get("srcmap", ""))
+        runtime = MappedCode(
+            entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
+        )
         abi = abi_of(entry)
         contracts.append(compiled(path, name, abi, files, creation, runtime))
     return contracts
@@ -648,7 +653,9 @@ def _standard(
 
     sources = output.get("sources", {})
     paths = {entry["id"]: shown(path) for path, entry in sources.items()}
-    files = Files(paths, near, {shown(path): entry for path, entry in given.items()})
+    files = SourceFiles(
+        paths, near, {shown(path): entry for path, entry in given.items()}
+    )
     contracts = []
     for path, entries in output["contracts"].items():
         for name, entry in entries.items():
@@ -668,22 +675,22 @@ def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     return tuple(abi)
 
 
-def code_of(entry: object) -> Code:
+def code_of(entry: object) -> MappedCode:
     """The code of an entry, with its source map where it has one."""
     if isinstance(entry, str):
-        return Code(entry, "")
+        return MappedCode(entry, "")
     if not isinstance(entry, dict):
-        return Code("", "")
-    return Code(entry.get("object", ""), entry.get("sourceMap", ""))
+        return MappedCode("", "")
+    return MappedCode(entry.get("object", ""), entry.get("sourceMap", ""))
 
 
 def compiled(
     path: str,
     name: str,
     abi: tuple[Mapping[str, Any], ...],
-    files: Files,
-    creation: Code,
-    runtime: Code,
+    files: SourceFiles,
+    creation: MappedCode,
+    runtime: MappedCode,
 ) -> Compiled:
     """One contract. Raises ValueError for code that is none."""
     for code in (creation, runtime):
@@ -702,7 +709,7 @@ def _without_placeholders(code: str) -> str:
     return PLACEHOLDER.sub("0" * 40, code.removeprefix("0x"))
 
 
-def _source_map(known: SourceMap, code: Code, files: Files) -> SourceMap:
+def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
     runtime = bytes.fromhex(_without_placeholders(code.hex))
     instructions = list(instructions_of(runtime))
     # Behind the code stand data, which have no position.
@@ -744,14 +751,14 @@ def _source_map(known: SourceMap, code: Code, files: Files) -> SourceMap:
     )
 
 
-def _positions(text: str) -> Iterator[tuple[Place, str]]:
+def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
     """Place and jump of each instruction; what is left out is as before."""
     fields = ["0", "0", "-1", "-"]
     for entry in text.split(";") if text else ():
         for at, value in enumerate(entry.split(":")[:4]):
             if value:
                 fields[at] = value
-        yield Place(int(fields[0]), int(fields[1]), int(fields[2])), fields[3]
+        yield SourceRange(int(fields[0]), int(fields[1]), int(fields[2])), fields[3]
 
 
 def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
@@ -795,11 +802,11 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
         return _hardhats(
             document,
             near,
-            compiled(path, name, abi_of(document), Files({}, near), *codes),
+            compiled(path, name, abi_of(document), SourceFiles({}, near), *codes),
         )
     hashes = metadata.get("sources", {})
     numbers = _numbers(document.get("id", 0), path, hashes, near)
-    files = Files(numbers, near, hashes=hashes)
+    files = SourceFiles(numbers, near, hashes=hashes)
     return compiled(path, name, abi_of(document), files, *codes)
 
 

@@ -8,7 +8,12 @@ import pytest
 
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference import store as store_module
-from chandlery.node.execution.reference.store import FILE_NAME, FORMAT, Head, StateStore
+from chandlery.node.execution.reference.store import (
+    FILE_NAME,
+    FORMAT,
+    StateStore,
+    StoredHead,
+)
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, get, update
 from chandlery.node.primitives.types import Hash32
@@ -24,7 +29,7 @@ def store(tmp_path):
     store.close()
 
 
-def add(store: StateStore, height: int, value: bytes) -> Head:
+def add(store: StateStore, height: int, value: bytes) -> StoredHead:
     """A block that sets every key to the value."""
     newest = store.newest
     root = newest.root if newest else EMPTY_TRIE_ROOT
@@ -32,7 +37,7 @@ def add(store: StateStore, height: int, value: bytes) -> Head:
     root = update(store.node, root, dict.fromkeys(KEYS, value), nodes)
     code = b"code of " + value
     digest = keccak256(height.to_bytes(8, "big"))
-    head = Head(height, digest, root, b"extra")
+    head = StoredHead(height, digest, root, b"extra")
     store.add(head, nodes, {keccak256(code): code})
     return head
 
@@ -107,7 +112,7 @@ def test_a_cut_file_is_refused_with_what_to_do(tmp_path, keep):
         read_all(tmp_path, head)
 
 
-def read_all(directory: Path, head: Head) -> None:
+def read_all(directory: Path, head: StoredHead) -> None:
     store = StateStore(directory, GENESIS)
     try:
         for key in KEYS:

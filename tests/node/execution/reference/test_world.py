@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chandlery.node.chain.genesis import GenesisAccount, state_root_of
-from chandlery.node.execution.reference.world import Account, World
+from chandlery.node.execution.reference.world import Account, WorldState
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address
 
@@ -59,7 +59,7 @@ steps = st.one_of(
 )
 
 
-def apply(world: World, model: Model, step: tuple) -> None:
+def apply(world: WorldState, model: Model, step: tuple) -> None:
     kind, at, value = step
     if kind == "balance":
         world.set_balance(at, value)
@@ -79,17 +79,17 @@ def apply(world: World, model: Model, step: tuple) -> None:
         model.accounts.pop(at, None)
 
 
-def sealed(source: MemorySource, world: World) -> World:
+def sealed(source: MemorySource, world: WorldState) -> WorldState:
     """The next block's world."""
     result = world.seal()
     source.nodes.update(result.nodes)
     source.codes.update(result.codes)
-    return World(source, result.root)
+    return WorldState(source, result.root)
 
 
 def test_a_deletion_that_is_undone_gives_the_storage_back():
     source = MemorySource()
-    world = World(source, EMPTY_TRIE_ROOT)
+    world = WorldState(source, EMPTY_TRIE_ROOT)
     world.set_balance(ADDRESSES[0], 1)
     world.set_slot(ADDRESSES[0], 0, 7)
     world = sealed(source, world)
@@ -103,7 +103,7 @@ def test_a_deletion_that_is_undone_gives_the_storage_back():
 @given(st.lists(steps, max_size=40))
 def test_any_history_gives_the_root_of_its_outcome(history):
     source, model = MemorySource(), Model()
-    world = World(source, EMPTY_TRIE_ROOT)
+    world = WorldState(source, EMPTY_TRIE_ROOT)
     snapshots: list = []
     for step in history:
         if step[0] == "snapshot":
@@ -129,7 +129,7 @@ def test_any_history_gives_the_root_of_its_outcome(history):
 
 @pytest.fixture
 def world():
-    return World(MemorySource(), EMPTY_TRIE_ROOT)
+    return WorldState(MemorySource(), EMPTY_TRIE_ROOT)
 
 
 def test_touched_empty_accounts_vanish_with_the_transaction(world):

@@ -34,7 +34,7 @@ struct Layer {
     names: Vec<B256>,
 }
 
-/// See the module's comment.
+/// All states of a dev chain, oldest first.
 pub struct Layers {
     store: Arc<Store>,
     all: Vec<Layer>,

@@ -28,7 +28,7 @@ use crate::version::{
 };
 use layers::Layers;
 
-/// See the module's comment. Calls that change anything come one at a time.
+/// The executor of a dev chain. Calls that change anything come one at a time.
 pub struct DevEngine {
     store: Arc<Store>,
     checker: Arc<Checker>,

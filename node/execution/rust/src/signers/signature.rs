@@ -25,7 +25,7 @@ pub struct Signed {
 }
 
 impl Signed {
-    /// Of r, s and the parity of y; nothing if they are out of their bounds.
+    /// A signature from r, s and the parity of y; nothing if they are out of bounds.
     pub fn parse(hash: B256, signature: &[u8; 65]) -> Option<Self> {
         let [r, s] = [0, 32].map(|at| U256::from_be_slice(&signature[at..at + 32]));
         let is_sound = !r.is_zero() && r < ORDER && !s.is_zero() && s <= HALF_ORDER;

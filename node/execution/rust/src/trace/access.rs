@@ -27,7 +27,7 @@ pub const NAME: &str = "accessTracer";
 /// Operands from which on a call counts, fewer than some of them have.
 const CALL_OPERANDS: usize = 5;
 
-/// See the module's comment.
+/// Collects the access list of one run.
 #[derive(Default)]
 pub struct Accesses {
     warm: HashSet<Address>,

@@ -21,7 +21,7 @@ const CACHE_BYTES: usize = 32 << 20;
 /// Blocks after which the file is opened anew, which takes some milliseconds.
 const REOPENED_BLOCKS: usize = 2_048;
 
-/// See the module's comment.
+/// The database file that holds the state.
 #[derive(Default)]
 pub struct StateFile {
     /// Empty once closed.

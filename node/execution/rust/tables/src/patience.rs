@@ -28,7 +28,7 @@ macro_rules! hand_on {
     };
 }
 
-/// See the module's comment.
+/// Storage whose writes wait while the disk is full.
 #[derive(Debug)]
 pub struct Patient<B> {
     inner: B,

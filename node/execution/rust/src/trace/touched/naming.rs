@@ -33,7 +33,7 @@ enum Wanted {
     Slot(Address, U256),
 }
 
-/// See the module's comment.
+/// Collects the accounts and slots that one run names.
 #[derive(Default)]
 pub struct Naming {
     wanted: Option<Wanted>,
