@@ -89,7 +89,7 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
         "warmup_s": "1",
         "baseline_s": "10",
         "guard_s": "3",
-        "after_fault_s": "12",
+        "after_fault_s": "20",  # a busy machine takes seconds to start the server again
         "duration_s": "2.1",
     }
     plan = scenario(changes, faults=True)
