@@ -201,3 +201,33 @@ def test_what_an_earlier_release_kept_in_the_tab_is_taken_over(in_modules: Run) 
     assert kept["reference"] == reference
     assert (kept["design"], kept["quantity"]) == (design, 2)
     assert kept["price"] == str(126 * 10**14)
+
+
+@pytest.mark.parametrize(("notice", "is_told"), [("bad", True), ("good", False)])
+def test_a_late_look_at_an_earlier_order_takes_no_thanks_away(
+    in_modules: Run, notice: str, is_told: bool
+) -> None:
+    """The page looks by itself, and the shopper may order the same again meanwhile."""
+    said = in_modules(
+        SHOP
+        + """
+        const { openPurchases } = await load("views/open");
+        const { h } = await load("dom");
+        const status = h("div", { id: "status" }, h("p", { class: given[0] }));
+        document.documentElement.append(status);
+        const said = [];
+        const world = { kind: "central", currency: "coins" };
+        const say = (words) => said.push(words);
+        const app = { world, purchasesOf: () => purchases, say };
+        const names = ["a", "b", "c"];
+        const catalogue = { shapes: names, sizes: names, scents: names };
+        const open = openPurchases(app, account, catalogue);
+        shop.next = () => "lost";
+        await attempt(candle(1));
+        await open.findOut();
+        status.remove();
+        return said;
+        """,
+        f"notice {notice}",
+    )
+    assert [words[:15] for words in said] == ["It is known now"] * is_told, said

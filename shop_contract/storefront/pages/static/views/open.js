@@ -27,7 +27,9 @@ export function openPurchases(app, account, catalogue, choose = null) {
     const known = placed();
     const [gone] = await purchases.findOut(close);
     show();
-    if (placed() > known) app.say(PURCHASES.known); // what was said before is not true now
+    // What was said before is not true now, unless the same was ordered again meanwhile.
+    const isThanked = document.querySelector("#status .notice.good");
+    if (placed() > known && !isThanked) app.say(PURCHASES.known);
     if (gone) app.say(`${PURCHASES.gone} ${what(gone)}.`);
   };
   const what = ({ design, quantity, price: each, attempts }) => {
