@@ -29,7 +29,8 @@ def test_a_candle_is_bought_with_a_session(
     shopper = visit(central_shop.url + "/")
     assert shopper.text("#buy") == "Sign in to order"
     assert_plain(shopper)
-    shopper.go("account")
+    shopper.click("#buy")  # without an address, which an account may have
+    shopper.wait_for("#register")
     assert_plain(shopper)
     shopper.type("#name", "ada.wick")
     shopper.type("#password", PASSWORD)

@@ -277,13 +277,15 @@ function checkQuantity(quantity) {
 // Orders what is wanted, all of it or nothing, and pays once whatever becomes of an answer.
 async function placeAll(app, { catalogue, hasProfile, open, canPlay, wanted, onPlaced }) {
   const { world } = app;
+  // No address is asked before that: it may be in the account.
+  if (!world.who && !canPlay)
+    return document.querySelector("form.workbench a[href='#account']").click();
   const address = chosen.address.trim();
   if (new TextEncoder().encode(address).length > MAX_TEXT_BYTES)
     throw named("delivery_too_long");
   if (!address && !hasProfile) throw named("missing_delivery");
   wanted.forEach(({ quantity }) => checkQuantity(quantity));
   if (!world.who) {
-    if (!canPlay) return document.querySelector("form.workbench a[href='#account']").click();
     await world.useDemoKey();
     open = openPurchases(app, await world.account(), catalogue);
   }
