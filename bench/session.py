@@ -273,7 +273,8 @@ class SteadyLoad:
     with commas between, in which target and customers are. `furnish` is awaited once
     the target runs, before anybody has asked it anything. Orders of so many visits are
     `signed` before the load, others when they are due (None: all before). `scenario`
-    is the text of one that stands for `steady.toml`."""
+    is the text of one that stands for `steady.toml`. `on_change` is called when a
+    component has died or come back, whoever did it."""
 
     target: str
     folder: Path
@@ -288,6 +289,7 @@ class SteadyLoad:
     furnish: Callable[[Running], Awaitable[None]] | None = None
     signed: int | None = None
     scenario: str = ""
+    on_change: Callable[[], None] = lambda: None
 
 
 class SteadySession(Session):
@@ -401,6 +403,7 @@ class SteadySession(Session):
                 for now in await control.components(sampled=False):
                     if states.get(now.name, "running") != now.state:
                         self.event(now.state, now.name, exit=now.exit)
+                        self._plan.on_change()
                     states[now.name] = now.state
             found = await self.holder(PRIMARY)
             if found is not None and found != holder:

@@ -10,10 +10,10 @@ shows is what the run's folder holds.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
-from itertools import combinations
+from itertools import combinations, islice
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from chandlery.bench.lab.lesson_run import (
 )
 from chandlery.bench.live.picture import Observer, label_of
 from chandlery.bench.live.shoppers import Shoppers
+from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.folder import NS_PER_S, Record
 from chandlery.bench.session import SteadyLoad, SteadySession, steady_load
 from chandlery.bench.story.chapters import Chapter
@@ -45,6 +46,7 @@ from chandlery.shop_contract.jsonrpc import ShopError
 VISITS_PER_S = 4.0
 LOAD_S = 2_400.0  # of a chapter; then everybody has gone home
 WAY_EVERY_S = 10.0  # or nobody could read it
+COMPARED = 3  # newest orders, of which the middle one has its way told
 CALM_S = 2.0  # after a death, before orders are counted
 BROKEN = {
     "kill": ("died", "the crash"),
@@ -81,7 +83,10 @@ class Shop:
         """Shut the shop and copy its orders and customers into a new one; returns how
         many orders that has then. BenchError."""
         await self._session.send_home()
-        for part in await self._session.supervisor.components(sampled=False):
+        parts = await self._session.supervisor.components(sampled=False)
+        primary = await self._session.holder(PRIMARY)
+        has_primary = any(p.name == primary and p.state == "running" for p in parts)
+        for part in () if has_primary else parts:
             if part.role in KEEPERS and part.state != "running":
                 is_paused = part.state == "paused"
                 await self._observer.act(
@@ -102,8 +107,8 @@ class Shop:
         picture = await self._observer.state()
         picture["shoppers"] = self._shoppers.drawn(self._broken_s)
         leaders = [part["id"] for part in picture["parts"] if part.get("leads")]
-        if (order := self._last_order()) is not None:
-            await self._follow(order, leaders[0] if leaders else None)
+        if (order := next(self._orders(), None)) is not None:
+            await self._follow(leaders[0] if leaders else None)
             self._count_if_due(order)
         wait_s = self._shoppers.wait_s()
         return {
@@ -125,15 +130,21 @@ class Shop:
             return "shut"
         return "open" if self._shoppers.sells_since(self._broken_s) else ""
 
-    def _last_order(self) -> Record | None:
+    def _orders(self) -> Iterator[Record]:
+        """The newest that were acknowledged, newest first."""
         newest = reversed(self._session.records[-RECENT:])
-        return next((r for r in newest if r.order and r.outcome == "ok"), None)
+        return (r for r in newest if r.order and r.outcome == "ok")
 
-    async def _follow(self, order: Record, leader: str | None) -> None:
-        """Tell the way of a newer order, now and then."""
+    async def _follow(self, leader: str | None) -> None:
+        """Tell the way of a newer order, now and then: of a usual one, not of a shop's
+        first, which finds everything cold."""
         if self._session.now_s - self._way_at_s < WAY_EVERY_S:
             return
-        found = await asyncio.to_thread(way_of, self._session, order, leader)
+        newest = [*islice(self._orders(), COMPARED)]
+        if len(newest) < COMPARED:
+            return
+        usual = sorted(newest, key=lambda order: order.latency_ns)[COMPARED // 2]
+        found = await asyncio.to_thread(way_of, self._session, usual, leader)
         if found is not None:
             self._way, self._way_at_s = found, self._session.now_s
 
@@ -224,9 +235,16 @@ class OpenChapter:
     """The shops of one chapter, from their start to their end."""
 
     def __init__(
-        self, chapter: Chapter, folder: Path, progress: Progress, cuts: bool = False
+        self,
+        chapter: Chapter,
+        folder: Path,
+        progress: Progress,
+        cuts: bool = False,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """`cuts`: the links between its parts can be cut."""
+        """`cuts`: the links between its parts can be cut. `on_change` is called when a
+        part has died or come back."""
+        self._on_change = on_change
         self.chapter = chapter
         self.error = ""
         self._faults = ("split",) if cuts else ()
@@ -332,6 +350,7 @@ class OpenChapter:
             faults=self._faults,
             has_cgroups=False,  # links lead through relays, on every machine
             signed=SIGNED,
+            on_change=self._on_change,
         )
         async with open_shop(load, self._progress) as shop:
             self._shops[target] = shop

@@ -3,7 +3,7 @@ people read.
 
     async with telling(load_book(), folder, progress) as story:
         await story.go(3)
-        story.state  # renewed every second, and after whatever somebody does
+        story.state  # renewed every second, and when a part dies or comes back
 
 A chapter beside the way is told in the shop of the one that it belongs to, which goes
 on selling.
@@ -109,7 +109,9 @@ class Story:
             folder = self._folder / f"{number + 1}-{chapter.name}"
             told = self.book.chapter[number : self.book.after(number)]
             cuts = any(one.action == "cut" for each in told for one in each.trial)
-            self._running[number] = OpenChapter(chapter, folder, self._progress, cuts)
+            self._running[number] = OpenChapter(
+                chapter, folder, self._progress, cuts, self._hurry.set
+            )
 
     def _close_all_but(self, *numbers: int | None) -> None:
         for other in [n for n in self._running if n not in numbers]:

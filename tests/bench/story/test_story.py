@@ -70,6 +70,21 @@ async def test_a_killed_server_stays_dead_until_it_is_started(tmp_path: Path) ->
         assert told["shops"][0]["counted"] == told_of_orders(sold, 0, "the crash")
 
 
+async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with telling(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+        await until(story, sells)
+        monkeypatch.setattr("chandlery.bench.story.story.EVERY_S", 10 * PATIENCE_S)
+        await story.next_state()
+        [shop] = story._running[0].shops
+        told = asyncio.create_task(story.next_state())
+        await shop._session.supervisor.kill("server", -1)
+        async with asyncio.timeout(PATIENCE_S):
+            parts = (await told)["shops"][0]["picture"]["parts"]
+        assert [part["state"] for part in parts if part["id"] == "server"] == ["down"]
+
+
 def test_orders_are_counted_in_one_sentence() -> None:
     assert told_of_orders(93, 0, "the crash") == (
         "All 93 orders from before the crash are still there."

@@ -228,6 +228,7 @@ function growOn() {
 
 function drawWay() {
   const place = at("way");
+  for (const { way } of pictures) way.hidden = !place || pictures.length < 2;
   if (!place) return;
   if (state.told?.length) {
     const lines = state.told.map((words) => make("li", "", make("span", "", words)));
@@ -238,7 +239,9 @@ function drawWay() {
   if (!ways.length || drawn === orders) return;
   drawn = orders;
   const note = make("p", "total", "ms: thousandths of a second");
-  place.replaceChildren(...ways.flatMap(wayOf), note);
+  if (pictures.length < 2) return place.replaceChildren(...ways.flatMap(wayOf), note);
+  for (const way of ways) pictures[way.number].way.replaceChildren(...wayOf(way)); // side by side
+  place.replaceChildren(note);
 }
 
 function wayOf(way) {
@@ -249,10 +252,8 @@ function wayOf(way) {
     const words = make("span", "", make("b", "", who), ` ${does}`);
     return make("li", "", words, make("span", "time", duration(ms)), meter);
   });
-  const name = chapters[chapter].shops[way.number];
-  const title = name ? `${name}: the way of one order` : "The way of one order";
   const total = make("p", "total", `From the click to “thank you”: ${duration(way.total_ms)}`);
-  return [make("h2", "", title), make("ol", "", ...steps), total];
+  return [make("h2", "", "The way of one order"), make("ol", "", ...steps), total];
 }
 
 function drawShop(shop, number) {
@@ -264,9 +265,11 @@ function drawShop(shop, number) {
     Object.assign(link, { target: "_blank", rel: "noopener" });
     const hands = make("p", "hands");
     const below = make("div", "below", numbers, counted, link);
-    at("shops").append(make("section", "shop", stage, hands, below));
+    const way = make("div", "way");
+    at("shops").append(make("section", "shop", stage, hands, below, way));
     const act = (part, action) => ask(number, part, action);
-    pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, hands };
+    pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, hands, way };
+    drawn = "";
   }
   const { picture, numbers, counted, link } = pictures[number];
   const title = chapters[chapter].shops[number] ?? "";
