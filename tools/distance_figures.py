@@ -1,5 +1,5 @@
 """How long an order waits on four validators that are far from each other, beside the
-least that distance allows; then with packets lost, and with a validator dead.
+least that distance allows; then with a validator dead, and with packets lost.
 
     python -m tools.distance_figures [--ways 0 5 20 75 150] [--seconds 20]
 
@@ -9,10 +9,10 @@ its PROPOSAL, PREPAREs and COMMITs. What an order waits beyond these four is the
 validators' work, the disks', and what their timers add. Orders come one at a time, so
 that none waits for the block before its own.
 
-Then the link between two validators loses a tenth of its packets in both directions. At
-last the validator without customers is killed: its turn costs what an order waits
-longer whose block was not of round 0, from the second time on. All figures are medians.
-A minute and a half a distance.
+Then the validator without customers is killed: its turn costs what an order waits
+longer whose block was not of round 0, from the second time on. Once it is back, the
+link between two others loses a tenth of its packets in both directions. All figures are
+medians. A minute and a half a distance.
 """
 
 import argparse
@@ -25,13 +25,13 @@ from statistics import median
 
 from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
 from chandlery.common.jsonrpc import call
-from chandlery.common.relay import FAIR, LinkConditions, TcpRelay
+from chandlery.common.relay import LinkConditions
 
 PLACES = ("north", "east", "south", "west")
 """Nobody buys in the last."""
 WAYS = 4
 TARGET = "validators-4"
-LOSS_SHARE = 0.1
+LOSSY = LinkConditions(loss_share=0.1)
 VISITS_PER_S = 4.0
 WARMUP_S = 8.0
 POLL_S = 0.05
@@ -160,7 +160,6 @@ async def row(way_ms: float, seconds: int, folder: Path) -> str:
     plan = SteadyLoad(
         *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
         comes=door.lets_in,
-        signed=0,
         scenario=scenario_of(way_ms, seconds),
     )
     async with steady_load(plan, lambda _: None) as session:
@@ -173,22 +172,18 @@ async def row(way_ms: float, seconds: int, folder: Path) -> str:
         told += f"{later:>16}"
         if (distances := session.running.distances) is None:
             return told
-        link = distances.relays.between(*PLACES[:2])
-        _set(link, LinkConditions(loss_share=LOSS_SHARE))
-        lossy_ms = median(order.wait_ms for order in await door.orders(seconds))
-        _set(link, FAIR)
         await session.begin("kill", PLACES[-1])
         _, *turns = [one for one in await door.orders(seconds) if one.round]
         turn_ms = median(order.wait_ms for order in turns) - usual_ms
+        await session.end()
+        await door.orders(WARMUP_S)
+        for relay in distances.relays.between(*PLACES[:2]):
+            relay.forth.weather = relay.back.weather = LOSSY
+        lossy_ms = median(order.wait_ms for order in await door.orders(seconds))
         return (
             f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"
             f"{turn_ms / (2 * way_ms):13.1f}  {distances.method}"
         )
-
-
-def _set(link: list[TcpRelay], conditions: LinkConditions) -> None:
-    for relay in link:
-        relay.forth.weather = relay.back.weather = conditions
 
 
 def main() -> None:
