@@ -88,6 +88,7 @@ async function kill() {
 }
 
 const partsOf = (shop) => state.shops?.[shop]?.picture.parts ?? [];
+const labelOf = (shop, id) => partsOf(shop).find((part) => part.id === id)?.label;
 const partState = (shop, id) => partsOf(shop).find((part) => part.id === id)?.state;
 
 // Who must work again before the question can be put to this shop.
@@ -281,7 +282,7 @@ function drawShop(shop, number) {
   if (shop.sold === undefined) return;
   const sold = `${shop.sold.toLocaleString("en")} new order${shop.sold === 1 ? "" : "s"}`;
   const isShut = shop.wait_ms === null || shop.fate === "shut";
-  write(numbers, isShut ? sold : `${sold}; one takes ${duration(shop.wait_ms)}`);
+  write(numbers, isShut ? sold : `${sold}; a shopper waits ${duration(shop.wait_ms)}`);
   write(counted, shop.counted);
   if (link.href !== shop.page) link.href = shop.page;
 }
@@ -294,7 +295,7 @@ function drawHands(number) {
   const offers = partsOf(number)
     .filter(isBroken)
     .map(({ id, label, state: now }) => [`${WORDS[REMEDIES[now]]} ${label} again`, id, REMEDIES[now]]);
-  const label = partsOf(number).find(({ id }) => id === part)?.label;
+  const label = labelOf(number, part);
   if (action) offers.unshift([`${WORDS[action]} ${label}`, part, action], ["No", "", ""]);
   const gist = JSON.stringify([offers, error]);
   if (hands.dataset.gist === gist) return; // a click never loses its button
@@ -327,7 +328,7 @@ function drawLive() {
   const now = killed ? partState(shop, killed) : broken?.state;
   const remedy = WORDS[REMEDIES[now]];
   if (!killed && !broken) write(act, order);
-  else if (remedy) write(act, killed ? `${remedy} it again` : `First ${remedy.toLowerCase()} ${broken.label} again`);
+  else if (remedy) write(act, killed ? `${remedy} ${labelOf(shop, killed)} again` : `First ${remedy.toLowerCase()} ${broken.label} again`);
   else if (now === "starting") write(act, "It is starting …");
   else write(act, wasDown && OUTCOMES[action] !== "up" ? "It is back" : order);
   act.disabled = killed || broken ? !(now in REMEDIES) : guessed === null;

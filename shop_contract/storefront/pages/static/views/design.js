@@ -160,7 +160,7 @@ const PAYING = {
 
 // How one pays, and what becomes of the money.
 function promise({ kind }, isPlay) {
-  return `${PAYING[isPlay ? "play" : kind]} The shop gets the money only after delivery. You can cancel until it begins to make your candle, and if it is late, a button on your order's page gives you back what the candle cost. An order counts as soon as you see its number. ${SEEN[kind]}`;
+  return `${PAYING[isPlay ? "play" : kind]} The shop gets the money only after delivery. You can cancel until it begins to make your candle, and if it misses a day that your order's page names, a button there gives you back what the candle cost. An order counts as soon as you see its number. ${SEEN[kind]}`;
 }
 
 const orderWords = (world, account, canPlay, words) =>
