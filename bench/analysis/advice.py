@@ -297,6 +297,8 @@ def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
     windows = () if recovery is None else recovery.windows
     if back_s is None and windows and not windows[-1].ok:
         return Death.CLOSED
+    if fault.sells_again is False and fault.impact is not None and fault.impact.left:
+        return Death.CLOSED
     was_mended = is_only and fault.running_s is not None and fault.kind != "crash"
     if was_mended and recovery is not None and fault.worst_second_share == 0:
         until_s = (fault.running_s or 0.0) - (fault.asked_s or 0.0)

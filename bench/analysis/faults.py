@@ -13,6 +13,7 @@ import dataclasses
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from heapq import nlargest
 from statistics import median
 from typing import Any
 
@@ -29,6 +30,7 @@ from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, RawTrial, Record
 from chandlery.bench.workload.scenario import Objective, Scenario
 
 ORDER = "place_order"
+LAST_REQUESTS = 10  # for orders, by which a shop still sold at the end or did not
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +168,9 @@ class FaultTimeline:
     slowest_order_ms: float | None
     impact: CustomerImpact | None = None
     """What it cost those who came to buy; None if it was not injected."""
+    sells_again: bool | None = None
+    """Whether one of the last requests for an order was served. Looks at the shelf do
+    not tell: standbys and nodes without a quorum answer them."""
 
 
 def fault_timelines(
@@ -235,7 +240,14 @@ def _course(
         shoppers=len(visits),
         shoppers_served=sum(visits.values()),
         slowest_order_ms=max(orders_ms, default=None),
+        sells_again=_sells_at_the_end(after),
     )
+
+
+def _sells_at_the_end(records: Sequence[Record]) -> bool | None:
+    requests = samples_of([record for record in records if record.operation == ORDER])
+    last = nlargest(LAST_REQUESTS, requests, key=lambda request: request.at_ns)
+    return any(request.ok for request in last) if last else None
 
 
 def _worst(

@@ -335,7 +335,10 @@ def death_words(result: RunResult, target: TargetResult) -> str | None:
     if death is Death.CLOSED:
         part = worst.component
         named = f"its {part}" if part.isalpha() else part  # the only one of its kind
-        return f"nobody is served for as long as {named} is dead"
+        windows = () if worst.recovery is None else worst.recovery.windows
+        shows_candles = worst.sells_again is False and windows and windows[-1].ok
+        what = "can buy" if shows_candles else "is served"
+        return f"nobody {what} for as long as {named} is dead"
     left, came = who_left(worst)
     return (
         f"{left:,} of {plural(came, 'buyer')} left without an order when "

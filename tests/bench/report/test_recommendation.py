@@ -404,6 +404,26 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
 }
 
 
+def shows_candles(line: dict[str, Any]) -> dict[str, Any]:
+    """Standbys answer looks at the shelf, also without a primary."""
+    if line["operation"] != "browse":
+        return line
+    attempts = [{**line["attempts"][0], "outcome": "ok", "error": None}]
+    return {**line, "outcome": "ok", "attempts": attempts}
+
+
+def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
+    looks = rewritten("history.jsonl", shows_candles)
+    shops = {
+        "replicated": Shop(outage_s=FOR_GOOD_S, spoil=looks),
+        "v": replace(CHAIN, outage_s=0.0),
+    }
+    headline, reason = answer(make(tmp_path, shops))
+    assert headline == "Take a chain of 4 validators."
+    assert "nobody can buy for as long as" in reason
+    assert "serve again" not in reason
+
+
 @pytest.mark.parametrize(
     ("outage_s", "told"),
     [
