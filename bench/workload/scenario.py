@@ -204,7 +204,8 @@ class Fault:
     `hold_s` is how long load is held from the injection on (None: as the phases say).
     With `times`, that many components are hit, at moments drawn from the `within_s`
     seconds that begin with `at_s`. With `site`, everything that stands there is hit,
-    whatever its role; links are those to other places.
+    whatever its role; links are those to other places. In a run with sites it comes,
+    and load is held, `later_with_sites_s` longer: there a fault before it heals slowly.
     """
 
     kind: Annotated[str, OneOf(*FAULT_KINDS)]
@@ -216,6 +217,7 @@ class Fault:
     times: Annotated[int, Within(1, DEATHS_MAX)] = 1
     within_s: Seconds = 0.0
     site: str = ""
+    later_with_sites_s: Seconds = 0.0
 
     @property
     def last_s(self) -> float:
@@ -468,7 +470,9 @@ def parse_scenario(text: str, where: str) -> Scenario:
         think=fields.inner("think").record(ThinkTime),
         retry=fields.inner("retry").record(RetryRule),
         sessions=sessions,
-        faults=tuple(_read_fault(item) for item in fields.list_of("fault", [])),
+        faults=tuple(
+            _read_fault(item, bool(sites)) for item in fields.list_of("fault", [])
+        ),
         objective=fields.inner("objective").record(Objective),
         validity=fields.inner("validity").record(Validity),
         primary=fields.texts("primary"),
@@ -559,7 +563,7 @@ def _read_session(fields: Fields) -> SessionKind:
     return kind
 
 
-def _read_fault(fields: Fields) -> Fault:
+def _read_fault(fields: Fields, has_sites: bool) -> Fault:
     roles = () if fields.has("site") else ...
     fault = fields.record(Fault, at_s=0.0, roles=roles)
     if fault.times > 1 and not fault.within_s:
@@ -567,7 +571,9 @@ def _read_fault(fields: Fields) -> Fault:
             f"{fields.where}.times: {fault.times} deaths need time: say in 'within_s' "
             "from how many seconds their moments are drawn"
         )
-    return fault
+    later_s = fault.later_with_sites_s if has_sites else 0.0
+    hold_s = fault.hold_s and fault.hold_s + later_s
+    return replace(fault, at_s=fault.at_s + later_s, hold_s=hold_s)
 
 
 def _read_load(fields: Fields) -> Load:

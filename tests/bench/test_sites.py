@@ -22,6 +22,7 @@ from chandlery.bench.sites import (
 from chandlery.bench.targets.spec import components_of, parse_target
 from chandlery.bench.workload.scenario import (
     Scenario,
+    faults_for,
     find_scenario,
     load_scenario,
     make_plan,
@@ -174,3 +175,16 @@ def test_what_cannot_be_in_several_places_is_refused_before_the_run(
         with pytest.raises(BenchError, match=told):
             arguments.run(arguments)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("name", ["quick", "brief", "standard", "full"])
+def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary(
+    name: str,
+) -> None:
+    """Else the second one meets an election, and two databases are gone at once."""
+    near, far = (
+        faults_for(load_scenario(find_scenario(name), sites), "replicated")[-1]
+        for sites in ("", "frankfurt,tokyo")
+    )
+    assert far.at_s > near.at_s
+    assert far.hold_s - far.at_s == near.hold_s - near.at_s
