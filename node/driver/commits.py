@@ -268,9 +268,17 @@ class Commits:
         digest = certified.block.digest
         body = self._context.bodies.get(digest)
         if body is None:
-            if certified.block.header.number != self._context.height + 1:
+            number = certified.block.header.number
+            if number != self._context.height + 1:
                 return
-            body = await self._execute(certified)
+            try:
+                body = await self._execute(certified)
+            except UnknownState:
+                # While it waited for the executor's thread, consensus went on so far
+                # that the parent's state is kept no more.
+                if number <= self._context.height:
+                    return
+                raise
         await self._finalise(body, certified.certificate)
         height = certified.block.header.number
         self._context.participation.note(certified.signers, height)

@@ -15,6 +15,7 @@ from chandlery.node.execution.executor import (
     Executor,
     ExecutorFailed,
     TxError,
+    UnknownState,
 )
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import Status
@@ -370,9 +371,13 @@ def _refuse_all(raws: Sequence[bytes], message: str) -> list[Answer]:
 def _accounts_at(
     executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
 ) -> Accounts:
-    """Nonce and balance of each sender after a block."""
+    """Nonce and balance of each sender after a block; none if so many came since that
+    its state is kept no more: the caller asks again for every newer head."""
     senders = list(dict.fromkeys(i.sender for i in infos if isinstance(i, TxInfo)))
-    found = executor.view(digest).accounts(senders)
+    try:
+        found = executor.view(digest).accounts(senders)
+    except UnknownState:
+        return {}
     return dict(zip(senders, found, strict=True))
 
 

@@ -9,7 +9,12 @@ import pytest
 from chandlery.node.app.journals import POOL_FILE, FilePoolJournal
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.driver import transactions as admission
-from chandlery.node.execution.executor import ErrorKind, TxError
+from chandlery.node.execution.executor import (
+    ErrorKind,
+    StateView,
+    TxError,
+    UnknownState,
+)
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.messages import TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
@@ -247,3 +252,34 @@ async def test_only_the_replacement_comes_back(tmp_path: Path) -> None:
     await node.start()
     assert [tx_hash for tx_hash, _ in node.pool.oldest(9)] == [keccak256(dear)]
     await node.kill()
+
+
+async def test_senders_are_read_again_where_blocks_came_until_the_state_was_gone(
+    tmp_path: Path,
+) -> None:
+    gone: set[Hash32] = set()
+
+    class Forgetful(PyEvmExecutor):
+        def view(self, digest: Hash32) -> StateView:
+            if digest in gone:
+                raise UnknownState(digest.hex())
+            return super().view(digest)
+
+    cluster = Cluster(tmp_path, 1)
+    node = cluster.nodes[0]
+    node.executor_of = Forgetful
+    async with cluster:
+
+        async def overtaken(work: Callable[[], object]) -> object:
+            old = node.driver.head.header
+            async with asyncio.timeout(DEADLINE_S):
+                while not gone and node.driver.head.header == old:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            if not gone:
+                gone.add(old.digest)
+            return work()
+
+        object.__setattr__(node.driver._context.ports.lanes, "admission", overtaken)
+        raws = [transfer(0, nonce) for nonce in range(admission.FEW + 1)]
+        assert {*map(kind_of, await node.driver.submit(raws))} == {None}
+        assert gone
