@@ -181,6 +181,15 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
     return Placement(site_of | wished, _why(sites, of_role, site_of | wished, wished))
 
 
+def roles_only_in(
+    sites: Sequence[Site], roles: Mapping[str, str], place: str
+) -> set[str]:
+    """The roles of which all components stand in this place."""
+    site_of = placement(sites, roles).site_of
+    elsewhere = {roles[name] for name, at in site_of.items() if sites[at].name != place}
+    return {roles[name] for name in site_of} - elsewhere
+
+
 def _wished(sites: Sequence[Site], roles: Mapping[str, str]) -> dict[str, int]:
     """What a scenario places itself; roles go before names."""
     found: dict[str, int] = {}

@@ -37,6 +37,7 @@ from chandlery.bench.faults.injector import (
 )
 from chandlery.bench.load.generator import Generator, LoadReport
 from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
+from chandlery.bench.results.descriptor import PLACE
 from chandlery.bench.results.folder import (
     AUDIT,
     COMPONENTS,
@@ -417,7 +418,7 @@ class FaultSchedule:
 
     async def _inject(self, fault: Fault, at_s: float, draw: Random | None) -> None:
         await self._clock.sleep_until(int(at_s * NS_PER_S))
-        name, role = fault.site, "place"
+        name, role = fault.site, PLACE
         if not name:
             name, role = await self._find(fault.roles, draw)
         if self._control is None or not name:

@@ -29,7 +29,7 @@ from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult, values_of
 from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, compare
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import PLACE, Descriptor
 from chandlery.bench.workload.scenario import loads_of
 
 PLAINLY = 2.0
@@ -279,7 +279,7 @@ def death_of(result: RunResult, target: TargetResult) -> Death | None:
     """The worst that the death of a part did to shoppers; None if none was tried."""
     allowed = 1 - result.scenario.objective.success_share
     found = [
-        _harm(fault, _is_only(target.descriptor, fault), allowed)
+        _harm(fault, _is_only(result, target.descriptor, fault), allowed)
         for trial in target.with_faults
         if trial.is_valid
         for fault in trial.faults
@@ -315,7 +315,15 @@ def who_left(fault: FaultTimeline) -> tuple[int, int]:
     return fault.impact.left, fault.impact.buyers
 
 
-def _is_only(descriptor: Descriptor | None, fault: FaultTimeline) -> bool:
+def _is_only(
+    result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
+) -> bool:
+    """Whether what was hit is all that the target has of some kind."""
     if descriptor is None:
         return False
+    if fault.role == PLACE:
+        from chandlery.bench.sites import roles_only_in
+
+        roles = {part.name: part.role for part in descriptor.components}
+        return bool(roles_only_in(result.scenario.sites, roles, fault.component))
     return [part.role for part in descriptor.components].count(fault.role) == 1

@@ -61,7 +61,7 @@ from chandlery.bench.document import (
     plural,
     seconds,
 )
-from chandlery.bench.results.descriptor import Descriptor, plain_name_of
+from chandlery.bench.results.descriptor import PLACE, Descriptor, plain_name_of
 from chandlery.bench.workload.scenario import loads_of
 
 # Roles whose loss only slows the shop: without a cache, reads go to the database.
@@ -332,17 +332,18 @@ def death_words(result: RunResult, target: TargetResult) -> str | None:
     if not death:
         return None
     worst = worst_of(faults_of(target))
+    part, is_place = worst.component, worst.role == PLACE
     if death is Death.CLOSED:
-        part = worst.component
-        named = f"its {part}" if part.isalpha() else part  # the only one of its kind
+        is_only = part.isalpha() and not is_place
+        gone = f"{'its ' * is_only}{part} is {'dark' if is_place else 'dead'}"
         windows = () if worst.recovery is None else worst.recovery.windows
         shows_candles = worst.sells_again is False and windows and windows[-1].ok
         what = "can buy" if shows_candles else "is served"
-        return f"nobody {what} for as long as {named} is dead"
+        return f"nobody {what} for as long as {gone}"
     left, came = who_left(worst)
     return (
         f"{left:,} of {plural(came, 'buyer')} left without an order when "
-        f"{worst.component} died"
+        f"{part} {'went dark' if is_place else 'died'}"
     )
 
 
@@ -575,6 +576,8 @@ def verdict(result: RunResult) -> str:
     names = listed([target.name for target in measured])
     was = "was" if len(faults) == 1 else "were"
     met = f"{plural(len(faults), 'component')} {was} {done} meanwhile"
+    if all(fault.role == PLACE for fault in faults):
+        met = f"a whole place was {done} meanwhile, {plural(len(faults), 'time')}"
     if not faults:
         met = "nothing was broken meanwhile"
     text = (
@@ -679,6 +682,10 @@ def fault_sentence(course: FaultTimeline) -> str:
 UNTOLD = "cannot be told from this run"
 ONLY = "only on the chain can nobody alone change, forge or drop an order"
 ELSE_CHAIN = "if no one operator may keep the books, measure one beside it"
+ONE_ENTRANCE = (
+    "Each centralized shop here takes its orders in one place; one with web servers "
+    "and a balancer in a second place could go on, and was not measured"
+)
 STANDBY = "a database with standbys may do as well: measure one beside it"
 FIGURES = {
     Criterion.WAIT: ("an order waited {} on {}, not {}", "order_latency_ms_p50"),
@@ -826,13 +833,18 @@ class _Words:
         winner = self._named(chosen)
         if criterion is Criterion.DEATH:
             deaths = (death_words(self._result, self._targets[n]) for n in others)
-            told = [
-                f"on {self._plain(name)} {death}"
-                for name, death in zip(others, deaths, strict=True)
-            ]
+            alike: dict[str | None, list[str]] = {}
+            for name, death in zip(others, deaths, strict=True):
+                alike.setdefault(death, []).append(self._plain(name))
+            told = [f"on {listed(names)} {death}" for death, names in alike.items()]
             goes_on = _goes_on(self._targets[chosen.names[0]])
             text = f"{listed(told)}; {winner} {goes_on}"
-            if self._advice.case is Case.ONE and not any(map(self._has_copies, others)):
+            lost = [f for name in others for f in faults_of(self._targets[name])]
+            if any(fault.role == PLACE for fault in lost):
+                text += f". {ONE_ENTRANCE}"
+            elif self._advice.case is Case.ONE and not any(
+                map(self._has_copies, others)
+            ):
                 text += f". If one operator may keep the books, {STANDBY}"
             return text
         words, metric = FIGURES[criterion]
@@ -853,9 +865,14 @@ class _Words:
         """What the chain gives, and what it does not."""
         return [ONLY, *map(self._weakness, self._advice.shared.names)]
 
+    def _wait_ms(self, name: str) -> float:
+        _, metric = FIGURES[Criterion.WAIT]
+        return first_median(self._result, self._targets[name], metric) or float("inf")
+
     def _price(self) -> list[str]:
         """What an order costs on the chain, beside the best of the centralized."""
         beaten = [name for _, names in self._advice.trusting.beaten for name in names]
+        beaten.sort(key=self._wait_ms)
         others = [*self._advice.trusting.names, *beaten]
         others = [name for name in others if not self._standings[name].is_chain]
         if not others:

@@ -1,5 +1,6 @@
 """What a report says of a run in several places."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -7,10 +8,12 @@ import pytest
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.trial import places_of
 from chandlery.bench.document import Chart, as_html
+from chandlery.bench.report.answer import death_words
 from chandlery.bench.report.sections import place_lines, places_section, places_table
-from chandlery.bench.sites import city_tables
+from chandlery.bench.sites import city_tables, sites_of
 from chandlery.bench.workload.scenario import load_scenario
 from tests.bench.made_run import QUICK, attempted, make_run
+from tests.bench.report.test_recommendation import Shop, make
 
 
 @pytest.fixture
@@ -65,3 +68,26 @@ def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert places_section(result).blocks == []
     assert place_lines(result) == []
+
+
+@pytest.mark.parametrize(
+    ("dark", "told"),
+    [
+        ("london", "nobody is served for as long as london is dark"),
+        ("tokyo", "buyers left without an order when tokyo went dark"),
+    ],
+)
+def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
+    tmp_path: Path, dark: str, told: str
+) -> None:
+    """That the scenario brings the place back proves nothing."""
+    result = make(tmp_path, {"single": Shop(outage_s=10.0)})
+    sites = sites_of("london,tokyo")
+    [target] = result.targets
+    [trial] = target.trials
+    [fault] = trial.faults
+    trial.faults[:] = [
+        replace(fault, role="place", component=dark, running_s=fault.asked_s + 10)
+    ]
+    result = replace(result, scenario=replace(result.scenario, sites=sites))
+    assert told in str(death_words(result, target))

@@ -477,3 +477,15 @@ def test_a_made_up_run_gives_its_best_answer_in_any_order(
     assert told[0] == best, told[1]
     for turned in permutations(result.targets):
         assert answer(replace(result, targets=[*turned])) == told
+
+
+def test_the_price_of_a_chain_is_told_beside_the_quickest_that_it_beat(
+    tmp_path: Path,
+) -> None:
+    shops = {
+        "horizontal": Shop((30.0,), outage_s=FOR_GOOD_S),
+        "single": Shop((10.0,), outage_s=FOR_GOOD_S),
+        "v": replace(CHAIN, outage_s=0.0),
+    }
+    _, reason = answer(make(tmp_path, shops))
+    assert reason.partition("there, not ")[2].startswith("10"), reason
