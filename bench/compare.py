@@ -379,7 +379,8 @@ def specs_of(path: Path, manifest: Fields) -> list[TargetSpec]:
 
 
 def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
-    """Open a stopped run; BenchError if it cannot be resumed with this version."""
+    """Open a stopped run; BenchError if it cannot be resumed with these libraries.
+    Another release of chandlery goes on with it, and the report says so."""
     folder = RunFolder.open(path)
     manifest = read_json(path / MANIFEST)
     if "target_texts" not in manifest:
@@ -390,7 +391,10 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
         for name in {*now, *manifest["packages"]}
         if now.get(name) != manifest["packages"].get(name)
     )
-    if changed:
+    if "chandlery" in changed:
+        later = manifest.setdefault("resumed_with", [])
+        later += [] if now in later else [now]
+    elif changed:
         raise BenchError(
             f"{path} was begun with other versions of {', '.join(changed)}; figures of "
             "two versions are two runs: begin anew, or install the manifest's versions"

@@ -37,6 +37,7 @@ def limits_of(result: RunResult) -> list[str]:
         for target in result.targets
         if target.missing is not None
     ]
+    lines += _releases(result)
     lines += _invalid(result)
     lines += remarks(result)
     lines += _trials(result)
@@ -59,6 +60,18 @@ def limits_of(result: RunResult) -> list[str]:
     lines += _detection(result)
     lines.append(_durability(result))
     return lines
+
+
+def _releases(result: RunResult) -> list[str]:
+    """Where a run went on after an upgrade."""
+    later = [told["chandlery"] for told in result.manifest.get("resumed_with", ())]
+    if not later:
+        return []
+    return [
+        f"This run was begun with chandlery {result.manifest['packages']['chandlery']} "
+        f"and went on with {listed(later)}: its trials measured different programs, "
+        "and a difference between them may be one of releases."
+    ]
 
 
 def _machines(result: RunResult) -> list[str]:

@@ -23,6 +23,7 @@ from chandlery.bench.campaign import (
 from chandlery.bench.cli import Terminal
 from chandlery.bench.compare import Request, resume, run_all
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import summary_lines, write_page
 from chandlery.bench.results.folder import TRIAL, RunFolder, read_json, write_json
 from chandlery.bench.session import run_loop
@@ -189,6 +190,20 @@ def test_a_run_of_other_versions_is_not_gone_on_with(tmp_path: Path) -> None:
     write_json(path, manifest)
     with pytest.raises(BenchError, match="other versions of aiohttp"):
         run_loop(resume(result.folder, Terminal(io.StringIO())))
+
+
+def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None:
+    result = campaign(tiny(baseline_s="0.3"), tmp_path)
+    assert "begun with chandlery" not in " ".join(limits_of(result))
+    path = result.folder / "manifest.json"
+    manifest = read_json(path)
+    manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
+    write_json(path, manifest)
+    next(result.folder.glob("targets/*/trial-1/trial.json")).unlink()
+    run_loop(resume(result.folder, Terminal(io.StringIO())))
+    result = analyse_run(RunFolder.open(result.folder))
+    assert [trial.number for trial in result.targets[0].trials] == [2]
+    assert "begun with chandlery 0.1.0 and went on" in " ".join(limits_of(result))
 
 
 def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
