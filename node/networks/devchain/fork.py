@@ -54,8 +54,8 @@ T = TypeVar("T")
 REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
-PREFETCH_TURN = 1
-"""What is complete after the first fetch needs no access list."""
+PREFETCH_TURN = 2
+"""Most runs are complete after two fetches, code and slots: no access list."""
 METHOD = "eth_createAccessList"
 MAX_REFUSALS = 3
 """Nodes that do not make access lists are soon left in peace."""

@@ -224,6 +224,19 @@ async def test_a_long_way_through_storage_takes_few_requests(
             assert door.requests - before < STEPS / 2
 
 
+async def test_a_contract_and_its_slots_need_no_access_list(
+    origin: Asker, door: Door
+) -> None:
+    counter = await deployed(origin, COUNTER)
+    asked: list[str] = []
+    door.instead = lambda questions: asked.append(questions[0]["method"])
+    async with dev_chain(fork=fork(door)) as ask:
+        await ask.send(to=counter)
+        assert await count(ask, counter) == 1
+    assert "eth_getStorageAt" in asked
+    assert "eth_createAccessList" not in asked
+
+
 async def test_a_fork_in_a_directory_goes_on(
     origin: Asker, door: Door, tmp_path: Path
 ) -> None:
