@@ -591,9 +591,9 @@ class MiningChain(Chain):
         if self.lock.locked():
             return False
         draft = self.draft()
-        if not self._is_quick(draft):
+        if (built := self._built_at_once(draft)) is None:
             return False
-        self._finish(draft, draft.build())
+        self._finish(draft, built)
         return True
 
     async def seal(self) -> None:
@@ -603,8 +603,7 @@ class MiningChain(Chain):
 
     async def _seal(self, is_empty: bool = False) -> None:
         draft = self.draft(is_empty)
-        is_quick = self._is_quick(draft)
-        built = draft.build() if is_quick else await self.on_thread(draft.build)
+        built = self._built_at_once(draft) or await self.on_thread(draft.build)
         self._finish(draft, built)
 
     async def seal_waiting(self) -> None:
@@ -628,13 +627,20 @@ class MiningChain(Chain):
                 self.admit([entry.raw for entry in aside])
             self.automine = automine
 
-    def _is_quick(self, draft: Draft) -> bool:
-        """Whether the loop can wait for the block."""
-        if self.forked is not None or len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
-            return False
+    def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
+        """The block; None where the loop cannot wait for it."""
+        if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
+            return None
         entries = map(self.pool.get, draft.chosen.hashes)
         gas = sum(entry.info.gas_limit for entry in entries if entry is not None)
-        return gas <= MAX_QUICK_GAS[self.executor.name]
+        if gas > MAX_QUICK_GAS[self.executor.name]:
+            return None
+        if self.forked is None:
+            return draft.build()
+        executor = cast("FetchingExecutor", self.executor)
+        return executor.built_at_once(
+            self.head.number + 1, draft.timestamp, draft.build
+        )
 
     def next_env(self) -> BlockEnv:
         timestamp = self.clock.next_timestamp(self.head.timestamp)

@@ -133,9 +133,11 @@ class FetchingExecutor:
                 self._fetch_touched(calls())
         raise AssertionError("the loop has no end")
 
-    def at_once(self, work: Callable[[], T]) -> tuple[T] | None:
-        """The result of a short read that waits for nothing; None if something of the
-        origin was missing."""
+    def at_once(
+        self, work: Callable[[], T], undo: Callable[[T], object] | None = None
+    ) -> tuple[T] | None:
+        """The result of short work that waits for nothing; None if something of the
+        origin was missing, and then `undo` drops it."""
         learned, failure = self._learned, None
         self._hurried = threading.get_ident()
         try:
@@ -145,6 +147,8 @@ class FetchingExecutor:
         finally:
             self._hurried = None
         if self._inner.missing() or learned != self._learned:
+            if failure is None and undo is not None:
+                undo(result)
             return None
         if failure is not None:
             raise failure
@@ -172,7 +176,19 @@ class FetchingExecutor:
         at = timestamp % RING_SLOTS
         ring = {(HISTORY, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0}
         ring |= {(BEACON_ROOTS, at): 0, (BEACON_ROOTS, at + RING_SLOTS): 0}
-        self._learn(Known(slots=ring))
+        if not ring.keys() <= self._slots:
+            self._learn(Known(slots=ring))
+
+    def built_at_once(
+        self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
+    ) -> BuiltBlock | None:
+        """A block for which all is known already; None if it has to wait."""
+        self.open_block(number, timestamp)
+        found = self.at_once(build, self._drop)
+        return found[0] if found else None
+
+    def _drop(self, built: BuiltBlock) -> None:
+        self._inner.discard(built.executed.digest)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -181,7 +197,7 @@ class FetchingExecutor:
         return self.settled(
             lambda: self._inner.build(parent, env, raws, limits),
             lambda: self.calls_of(raws),
-            undo=lambda built: self._inner.discard(built.executed.digest),
+            undo=self._drop,
         )
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
