@@ -22,6 +22,7 @@ from chandlery.common.wires import Wires
 pytestmark = pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
 TRIES = 25
 MANY = 100
+SMALL = "/nothing"  # its answer is one packet: the page takes several flights of them
 WORLD = "frankfurt,virginia,tokyo,sydney"
 LOAD_PER_S = 16.0  # visits, as in the scenario `world`
 SERVER = """
@@ -128,7 +129,7 @@ async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
             http = HttpClient([seen.endpoints[0].url])
             await http.open()
             running.distances.spread()
-            told[site] = await least_s(lambda http=http: http.request("GET", "/"))
+            told[site] = await least_s(lambda http=http: http.request("GET", SMALL))
             await http.close()
         round_trip_s = sites[0].round_trips_ms[1] / 1000
         way_s = told[1 - centre] - told[centre]
@@ -182,7 +183,7 @@ async def customers_wait_s(session: Session, component: str) -> dict[int, list[f
     for _ in range(MANY):
         for site, http in clients.items():
             began_s = time.monotonic()
-            await http.request("GET", "/")
+            await http.request("GET", SMALL)
             waits_s[site].append(time.monotonic() - began_s)
     for http in clients.values():
         await http.close()
