@@ -603,7 +603,9 @@ class MiningChain(Chain):
 
     async def _seal(self, is_empty: bool = False) -> None:
         draft = self.draft(is_empty)
-        built = self._built_at_once(draft) or await self.on_thread(draft.build)
+        built = self._built_at_once(draft)
+        if built is None:
+            built = await self.on_thread(draft.build)
         self._finish(draft, built)
 
     async def seal_waiting(self) -> None:
