@@ -91,6 +91,11 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
         "guard_s": "3",
         "after_fault_s": "20",  # a busy machine takes seconds to start the server again
         "duration_s": "2.1",
+        # Who waits for the new server in a crowd does not give up: that would be a
+        # second outage, which nobody planted.
+        "patience_ms": "60000",
+        "attempt_timeout_ms": "30000",
+        "attempts_max": "200",
     }
     plan = scenario(changes, faults=True)
     truth = Truth(latency_median_ms=1000.0, latency_sigma=0.25)

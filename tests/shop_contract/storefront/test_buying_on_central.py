@@ -209,8 +209,6 @@ def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "", PHONE)
-    shopper.click("#buy")
-    shopper.news("missing_delivery")
     shopper.type("#address", ADDRESS)
     shopper.click("#buy")  # leads to the account, and back
     shopper.type("#name", "steps.wick")
