@@ -91,11 +91,11 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
         "guard_s": "3",
         "after_fault_s": "20",  # a busy machine takes seconds to start the server again
         "duration_s": "2.1",
-        # Who waits for the new server in a crowd does not give up: that would be a
-        # second outage, which nobody planted.
-        "patience_ms": "60000",
-        "attempt_timeout_ms": "30000",
-        "attempts_max": "200",
+        # No storm of retries keeps the new server from starting, and nobody gives up on
+        # it while it works off the crowd: that would be an outage which nobody planted.
+        "backoff_ms": "3000",
+        "patience_ms": "30000",
+        "attempt_timeout_ms": "15000",
     }
     plan = scenario(changes, faults=True)
     truth = Truth(latency_median_ms=1000.0, latency_sigma=0.25)
