@@ -5,6 +5,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,10 @@ class OneNode:
             rpc_port=0,
             p2p_port=0,
             account_keys=(key_of("alice"), key_of("bob")),
-            consensus=ConsensusConfig(empty_block_period_ms=60_000),
+            # A proposer leaves out a transaction that outlasts its time to build.
+            consensus=ConsensusConfig(
+                empty_block_period_ms=60_000, build_time_ms=30_000
+            ),
             settings={"log.format": "json", **settings},
         )
         self.place: NodePlace = create_network(directory, plan)[0]
@@ -49,8 +53,9 @@ class OneNode:
         self._log = directory / "node.log"
 
     def start(self, *words: str, before: str = "") -> None:
-        """Run `before`, then the node; returns when it answers."""
+        """Run `before`, then the node; returns when it answers and is ready."""
         with self._log.open("ab") as log:
+            starts = len(self.ready_at)
             self.process = subprocess.Popen(
                 self._command(words, before),
                 stdin=subprocess.DEVNULL,
@@ -58,6 +63,8 @@ class OneNode:
                 stderr=log,
             )
         wait_until(self._is_answering, "the node answers", START_S)
+        # It answers a moment before it has said what it runs on, and hears SIGTERM.
+        wait_until(lambda: len(self.ready_at) > starts, "the node is ready", START_S)
 
     def run(self, *words: str, before: str = "") -> "subprocess.CompletedProcess[str]":
         """The same until it ends by itself; both outputs are in `stdout`."""
@@ -99,6 +106,12 @@ class OneNode:
     def log(self) -> str:
         return self._log.read_text()
 
+    @property
+    def ready_at(self) -> list[int]:
+        """Its height at each start, before it made any block."""
+        lines = [line for line in self.log.splitlines() if '"message":"ready"' in line]
+        return [json.loads(line)["height"] for line in lines]
+
     def answer(self, method: str, *params: Any) -> dict[str, Any]:
         """The whole answer to a JSON-RPC request. Raises OSError."""
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
@@ -116,13 +129,16 @@ class OneNode:
         assert "error" not in answer, answer
         return answer["result"]
 
-    def send(self, to: bytes = b"", **fields: Any) -> str:
-        """A transaction of alice's; its hash."""
+    def signed(self, to: bytes = b"", **fields: Any) -> str:
+        """The next transaction of alice's, raw."""
         alice = "0x" + address_of("alice").hex()
         nonce = int(self.ask("eth_getTransactionCount", alice, "pending"), 16)
         draft = Draft(to, nonce, max_fee=10**12, **fields)
-        raw = "0x" + draft.sign("alice").hex()
-        return str(self.ask("eth_sendRawTransaction", raw))
+        return "0x" + draft.sign("alice").hex()
+
+    def send(self, to: bytes = b"", **fields: Any) -> str:
+        """A transaction of alice's; its hash."""
+        return str(self.ask("eth_sendRawTransaction", self.signed(to, **fields)))
 
     def receipt(self, digest: str) -> dict[str, Any]:
         """Waits for it."""
@@ -249,7 +265,9 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     words = ("--executor", "native", "--verify-with", "pyevm")
     node.start(*words, before=COSTLIER_KECCAK)
     assert node.pay() == 1  # both agree on what hashes nothing
-    node.send(data=HASHING, gas=200_000)
+    hashing = node.signed(data=HASHING, gas=200_000)
+    with suppress(OSError):  # it may halt before it has answered
+        node.answer("eth_sendRawTransaction", hashing)
     assert node.process is not None
     assert node.process.wait(SETTLED_S) == 3
     report = node.log.splitlines()[-1]
@@ -259,7 +277,7 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     assert "gas used is" in report
     # What was not agreed upon was not committed: with the right constant it goes on.
     node.start(*words)
-    assert node.ask("eth_blockNumber") == "0x1"
+    assert node.ready_at == [0, 1]  # block 2 follows at once, from the pool's journal
     created = node.receipt(node.send(data=HASHING, gas=200_000))
     assert created["status"] == "0x1"
     assert node.stop() == 0

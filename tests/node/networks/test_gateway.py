@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession, web
 
+from chandlery.common.timing import wait_until
 from chandlery.node.config import RpcConfig
 from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.networks.devchain.fork_settings import ForkSettings
 from chandlery.node.networks.gateway.chain import ProvenChain
 from chandlery.node.networks.gateway.gateway import Gateway
 from chandlery.node.networks.gateway.nodes import Nodes
@@ -18,6 +20,9 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.formats import header_json, hex_data
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
 from tests.node.execution.signing import Draft
+
+NODES = "chandlery.node.networks.gateway.nodes"
+PATIENCE_S = 60
 
 
 class MadeNode:
@@ -51,8 +56,9 @@ class MadeNode:
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[MadeNode]:
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
     """One that went on without a quorum after block 2."""
+    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", PATIENCE_S * 1_000)
     made = MadeNode(continued_chain())
     app = web.Application()
     app.router.add_post("/", made.answer)
@@ -109,7 +115,9 @@ async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
         try:
             assert (await ask("eth_blockNumber"))["result"] == "0x2"
             node.height = 5
-            await asyncio.to_thread(gateway.chain.follow)
+            await asyncio.to_thread(
+                wait_until, lambda: gateway.chain.unaccepted, "it notices", PATIENCE_S
+            )
             sending = ("eth_sendRawTransaction", hex_data(raw))
             for question in (("eth_blockNumber",), sending):
                 assert RECORD in (await ask(*question))["error"]["message"]
@@ -158,8 +166,16 @@ class Server:
 async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.node.networks.gateway.nodes.TIMEOUT_MS", 1_000)
+    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", 1_000)
     async with Server("well") as well, Server("silent") as silent:
+
+        def settings(url: str, **given: Any) -> ForkSettings:
+            """Only the silent one can run out of time."""
+            if url == well.url:
+                given["timeout_ms"] = PATIENCE_S * 1_000
+            return ForkSettings(url, **given)
+
+        monkeypatch.setattr(f"{NODES}.ForkSettings", settings)
         well.speaks.set()
         nodes = Nodes([silent.url, well.url])
 
@@ -171,7 +187,10 @@ async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
             assert await told() == [["well"]]
             assert silent.waiting, "it was asked again, and nobody waited for it"
             silent.speaks.set()
-            heard = [await told() for _ in range(20)]
-            assert sorted(heard[-1]) == [["silent"], ["well"]]
+            in_a_row = 0  # once, it might only have been the quicker
+            async with asyncio.timeout(PATIENCE_S):
+                while in_a_row < 20:
+                    are_both = sorted(await told()) == [["silent"], ["well"]]
+                    in_a_row = in_a_row + 1 if are_both else 0
         finally:
             await asyncio.to_thread(nodes.close)

@@ -169,7 +169,7 @@ async def test_a_network_runs_where_there_is_no_linux(
     monkeypatch.setattr("chandlery.common.processes.meter.IS_LINUX", False)
     made = Running(tmp_path, process(tmp_path, "node1"))
     await made.ready()
-    assert (await made.row("node1"))["rss_bytes"] > 0
+    await made.until("node1", lambda row: row["rss_bytes"] > 0)  # none before it ran
     await made.call("pause", component="node1")
     await made.call("kill", component="node1", restart_after_s=0)
     row = await made.until("node1", lambda row: row["restarts"] == 1)
