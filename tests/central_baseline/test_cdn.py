@@ -23,6 +23,7 @@ from tests.secrets.marked import found_in, parts_of, told_by
 from tests.shop_contract.storefront.conftest import order_number, until_kept
 
 REGIONS = {"eu": "127.1.0.1", "us": "127.2.0.1", "ap": "127.3.0.1"}
+DNS_TIMEOUT_S = 10.0  # for a busy name server: a dead one refuses at once
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def name_servers(rung: UpRung) -> list[tuple[str, int]]:
 async def host_for(rung: UpRung, region: str) -> str:
     """What the name leads to, for a shopper of the region."""
     found = await resolve(
-        rung.admin["dns"]["name"], name_servers(rung), REGIONS[region]
+        rung.admin["dns"]["name"], name_servers(rung), REGIONS[region], DNS_TIMEOUT_S
     )
     assert found is not None
     return found[0].address

@@ -13,6 +13,7 @@ from chandlery.common.processes.component import Segments
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
 from tests.central_baseline.load import Shoppers, assert_books_match
+from tests.central_baseline.web.routes.test_outages import Outage
 from tests.central_baseline.web_shop import superuser_dsn
 
 
@@ -79,23 +80,23 @@ async def test_commits_that_wait_for_a_standby_keep_no_reader_out(
     most = ServerSize().connections
     tokens = await client.provision(most + 4)
     change = {"delivery": "0x0b"}
-    rung = client.rung
-    sql = await asyncpg.connect(superuser_dsn(rung.layout, rung.admin["dsn"]))
-    await sql.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-    await sql.execute("SELECT pg_reload_conf()")
+    dsn = superuser_dsn(client.rung.layout, client.rung.admin["dsn"])
+    sql, probe = await asyncpg.connect(dsn), await asyncpg.connect(dsn)
+    outage = Outage(sql, probe)
     try:
+        await outage.begin()
         writes = [
             asyncio.create_task(
                 client.ask("PUT", "/api/profile/delivery", change, token)
             )
             for token in tokens
         ]
-        await _until_waiting(sql, most)
+        await _until_waiting(sql, most + 1)  # and the probe's
         assert (await client.ask("GET", "/api/catalogue")).status == 200
         assert (await client.ask("GET", "/ready")).status == 200
     finally:
-        await sql.execute("ALTER SYSTEM RESET synchronous_standby_names")
-        await sql.execute("SELECT pg_reload_conf()")
+        await outage.end()
+        await probe.close()
         await sql.close()
     answers = await asyncio.gather(*writes)
     assert {answer.status for answer in answers} <= {200, 503}

@@ -76,15 +76,30 @@ def test_a_rung_without_a_second_one_says_so(database_rung: UpRung) -> None:
         list(operating.rolling_restart(database_rung.folder))
 
 
-async def test_pgbench_and_shop_buy_on_the_same_books(shop: Client) -> None:
+async def test_pgbench_and_shop_buy_on_the_same_books(
+    shop: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask_for = benchmark.ask_for
+    sold: list[int] = []
+
+    async def counted(rung: benchmark.RungClient, route: str, seconds: float) -> int:
+        sold.append(await ask_for(rung, route, seconds))
+        return sold[-1]
+
+    monkeypatch.setattr(benchmark, "ask_for", counted)
+    monkeypatch.setattr(benchmark, "WARMUP_S", 0.0)
+    # pgbench's turn includes its connecting, and must not be over by then.
+    monkeypatch.setattr(benchmark, "SHOPPERS", 4)
+    turn_s = 2
     before = len(await shop.all_orders())
     measured = await asyncio.to_thread(
-        lambda: benchmark.measure(shop.rung.folder, turns=1, turn_s=1)
+        lambda: benchmark.measure(shop.rung.folder, turns=1, turn_s=turn_s)
     )
     assert min(*measured.shop, *measured.pgbench) > 0
     bought = len(await shop.all_orders()) - before
-    # One turn of a second each, and the warm-up of the shop's own.
-    assert bought > measured.shop[0] + measured.pgbench[0] * 0.5
+    by_pgbench = bought - sum(sold)
+    assert sold[-1] >= measured.shop[0] * turn_s
+    assert by_pgbench > 0
     ledger = (await shop.admin("GET", "/admin/ledger")).body
     assert ledger["conserved"] is True
     lines = benchmark.report("database", measured)

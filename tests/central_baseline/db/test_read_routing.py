@@ -14,6 +14,26 @@ from chandlery.central_baseline.db.database import (
 from tests.central_baseline.db.nodes import Node
 
 
+class Clock:
+    """A microsecond passes with each reading, and more only when a test says so."""
+
+    def __init__(self) -> None:
+        self.now_s = 1_000.0
+
+    def monotonic(self) -> float:
+        self.now_s += 1e-6
+        return self.now_s
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    """The router's: no node seems far, stale or silent because the machine is slow."""
+    found = Clock()
+    monkeypatch.setattr(database, "time", found)
+    monkeypatch.setattr(database, "LOOK_S", 60.0)  # by the loop's clock
+    return found
+
+
 @pytest.fixture
 def primary() -> Node:
     return Node(100, standby=False)
@@ -177,16 +197,22 @@ async def test_a_primary_that_comes_back_late_finds_no_replica_in_rotation(
 class Far(Node):
     """A database in another place."""
 
+    def __init__(self, position: int, clock: Clock) -> None:
+        super().__init__(position)
+        self._clock = clock
+
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
-        await asyncio.sleep(3 * database.FAR_S)
-        return await super().read(sql, *values)
+        rows = await super().read(sql, *values)
+        await asyncio.sleep(0)  # the near ones answer first
+        self._clock.now_s += 3 * database.FAR_S
+        return rows
 
 
 async def test_a_replica_in_another_place_is_read_only_without_a_primary(
-    primary: Node, monkeypatch: pytest.MonkeyPatch
+    primary: Node, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "LOOKS", 1)
-    far, near = Far(100), Node(100)
+    far, near = Far(100, clock), Node(100)
     reads = ReadRouter(primary, [far, near])
     await reads.look()
     await reads.look()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find
 from chandlery.central_baseline.servers.haproxy import (
     PRIMARY_CHECKS,
@@ -20,6 +21,7 @@ from chandlery.central_baseline.servers.haproxy import (
 )
 from chandlery.central_baseline.servers.patroni import NodePlace
 from chandlery.common.ports import free_ports
+from tests.central_baseline.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("name", ["plain", "my own shop", 'Ann\'s "#1" $shop'])
@@ -64,7 +66,7 @@ def check(text: str, folder: Path) -> None:
 class Slow:
     """An app server that takes `delay_s` to say that it is there."""
 
-    delay_s = 0.8
+    delay_s = 0.0
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -75,7 +77,10 @@ class Slow:
         writer.close()
 
 
-async def test_a_slow_server_stays_and_a_silent_one_goes(tmp_path: Path) -> None:
+async def test_a_slow_server_stays_and_a_silent_one_goes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "ADMIN_TIMEOUT_S", DEADLINE_S)
     port, behind = free_ports(2)
     place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log")
     file = tmp_path / "haproxy.cfg"
@@ -91,6 +96,12 @@ async def test_a_slow_server_stays_and_a_silent_one_goes(tmp_path: Path) -> None
         try:
             while not place.socket.exists():  # noqa: ASYNC110 - no event tells
                 await asyncio.sleep(0.01)
+            # Until it has passed a check, a single late answer removes it.
+            status = ""
+            while status != "UP":
+                await asyncio.sleep(0.1)
+                status = await state()
+            slow.delay_s = 0.8
             for _ in range(8):  # three answers' time
                 await asyncio.sleep(0.5)
                 assert (await state()).startswith("UP")

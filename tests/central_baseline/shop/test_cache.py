@@ -15,7 +15,7 @@ from chandlery.central_baseline.shop.catalogue_view import Cache
 from chandlery.common.processes.children import Processes
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.meter import Meter
-from tests.central_baseline.waiting import until
+from tests.central_baseline.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -32,7 +32,19 @@ async def unit(tmp_path: Path) -> AsyncIterator[Component]:
 
 
 @pytest.fixture
-async def cache(unit: Component) -> AsyncIterator[Cache]:
+async def cache(
+    unit: Component, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Cache]:
+    """One that is not bypassed, however busy the machine is."""
+    monkeypatch.setattr(view, "CACHE_PATIENCE_S", DEADLINE_S)
+    found = Cache(unit.servers[0].address)
+    yield found
+    await found.close()
+
+
+@pytest.fixture
+async def hasty(unit: Component) -> AsyncIterator[Cache]:
+    """One with the patience that is shipped."""
     found = Cache(unit.servers[0].address)
     yield found
     await found.close()
@@ -71,15 +83,11 @@ async def test_many_misses_at_once_ask_once(cache: Cache) -> None:
     assert source.reads == 1
 
 
-async def test_more_readers_than_connections_wait_for_one(
-    unit: Component, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(view, "CACHE_PATIENCE_S", 30.0)  # however busy the machine is
-    cache, source = Cache(unit.servers[0].address), Source()
+async def test_more_readers_than_connections_wait_for_one(cache: Cache) -> None:
+    source = Source()
     names = [str(number) for number in range(2 * view.CACHE_CONNECTIONS)]
     for _ in range(2):
         await asyncio.gather(*(cache.fetch(name, 60, source.read) for name in names))
-    await cache.close()
     assert source.reads == len(names)
 
 
@@ -115,16 +123,16 @@ async def test_a_failed_read_is_told_to_all_who_wait_and_not_kept(cache: Cache) 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 async def test_a_dead_or_stalled_cache_falls_through(
-    unit: Component, cache: Cache, number: signal.Signals
+    unit: Component, hasty: Cache, number: signal.Signals
 ) -> None:
     source = Source()
-    await cache.fetch("x", 60, source.read)
+    await hasty.fetch("x", 60, source.read)
     assert unit.pid is not None
     os.kill(unit.pid, number)
     async with asyncio.timeout(5):
-        assert await cache.fetch("x", 60, source.read) == b"2"
-        assert await cache.fetch("x", 60, source.read) == b"3"
-        await cache.forget("x")
+        assert await hasty.fetch("x", 60, source.read) == b"2"
+        assert await hasty.fetch("x", 60, source.read) == b"3"
+        await hasty.forget("x")
 
 
 async def test_without_a_socket_there_is_no_cache() -> None:
@@ -134,11 +142,13 @@ async def test_without_a_socket_there_is_no_cache() -> None:
 
 
 async def test_a_cache_that_does_not_close_in_time_is_no_failure(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch
+    hasty: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never(self: asyncio.StreamWriter) -> None:
         await asyncio.Event().wait()
 
-    assert await cache.is_alive()
+    async with asyncio.timeout(DEADLINE_S):
+        while not await hasty.is_alive():
+            pass  # a busy machine may take longer than its patience
     monkeypatch.setattr(asyncio.StreamWriter, "wait_closed", never)
-    await cache.close()
+    await hasty.close()

@@ -49,6 +49,15 @@ class Cluster:
         return shown.document.decode(), shown.age_s is not None
 
 
+@pytest.fixture(autouse=True)
+def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing runs out because the machine is slow."""
+    monkeypatch.setattr(catalogue_view, "MOMENT_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(database, "FRESH_S", 60.0)
+    monkeypatch.setattr(database, "LOOK_S", 60.0)
+
+
 @pytest.fixture
 async def cluster() -> Cluster:
     found = Cluster()

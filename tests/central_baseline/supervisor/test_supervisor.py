@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from chandlery.common.processes.children import Processes
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.control import MAX_LINE, ControlServer, ask
 from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.supervisor import RESTART_AFTER_S
 from tests.common.processes.plain import DIE, SLEEP, PlainServer
 
 
@@ -71,9 +73,11 @@ async def test_list_has_every_field_of_the_seam(control: Path) -> None:
 
 async def test_the_dead_are_restarted_by_their_own_policy(control: Path) -> None:
     before = await entry(control, "a")
-    await ask(control, "kill", component="a", restart_after_s=None)
-    assert (await entry(control, "a"))["state"] == "dead"
+    began = time.monotonic()
+    killed = await ask(control, "kill", component="a", restart_after_s=None)
+    assert killed["state"] == "dead"
     after = await until(control, "a", "running")
+    assert time.monotonic() - began >= RESTART_AFTER_S
     assert (after["restarts"], after["exit"]) == (1, "signal 9")
     assert after["pid"] != before["pid"]
     assert (await entry(control, "b"))["restarts"] == 0

@@ -1,7 +1,7 @@
 """What shoppers are told while commits wait for a standby, and what is true later.
 
-The web server runs in this process, with little patience, on the database of the rung
-that tests share.
+The web server runs in this process, on the database of the rung that tests share. It
+has little patience with commits only during an outage: others may be slow, and succeed.
 """
 
 import asyncio
@@ -36,9 +36,11 @@ class Outage:
         self._sql = sql
         self._probe = probe
         self._waiting: asyncio.Task[str] | None = None
+        self._patched = pytest.MonkeyPatch()
 
-    async def begin(self) -> None:
-        """Return once commits wait."""
+    async def begin(self, patience_s: float = DEADLINE_S) -> None:
+        """Return once commits wait; this process gives them up after `patience_s`."""
+        self._patched.setattr(database, "PATIENCE_S", patience_s)
         await self._set("SET synchronous_standby_names = 'away'")
         async with asyncio.timeout(DEADLINE_S):
             while not await self._sql.fetchval(WAITING):
@@ -48,6 +50,7 @@ class Outage:
 
     async def end(self) -> None:
         """Return once no commit waits any more."""
+        self._patched.undo()
         await self._set("RESET synchronous_standby_names")
         async with asyncio.timeout(DEADLINE_S):
             if self._waiting is not None:
@@ -79,9 +82,8 @@ async def sql(shop: Client) -> AsyncIterator[Connect]:
 
 @pytest.fixture
 async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
-    """A client of a web server that has just started and does not wait for long."""
+    """A client of a web server that has just started and soon gives up on a lock."""
     monkeypatch.setattr(database, "LOCK_TIMEOUT_MS", LOCK_TIMEOUT_MS)
-    monkeypatch.setattr(database, "PATIENCE_S", PATIENCE_S)
     place = shop.rung.admin["dsn"].rpartition("@")[2]
     dsn = f"postgresql://shop:{shop.rung.layout.secrets().shop}@{place}"
     services = make_services(WebSettings("test", "", 0, "", 0, "", dsn))
@@ -124,7 +126,7 @@ async def test_a_purchase_that_waits_for_a_standby_is_made_once(
     token = (await hasty.provision())[0]
     reference, price = fresh_reference(), await hasty.price()
     assert (await hasty.buy(token, price=price)).status == 201  # knows the price now
-    await outage.begin()
+    await outage.begin(PATIENCE_S)
     for _ in range(3):  # the first waits for the standby, the others for the first
         assert told(await hasty.buy(token, reference, price=price)) == UNKNOWN
     await outage.end()
@@ -141,7 +143,7 @@ async def test_nobody_is_refused_whose_purchase_may_still_succeed(
     token = (await hasty.provision())[0]
     reference, price = fresh_reference(), await hasty.price()
     query = f"/api/orders?reference={reference}"
-    await outage.begin()
+    await outage.begin(PATIENCE_S)
     assert told(await hasty.buy(token, reference, price=price)) == UNKNOWN
     refused = {"price": price, "maximum_price": "1"}
     assert told(await hasty.buy(token, reference, **refused)) == UNKNOWN
@@ -159,7 +161,7 @@ async def test_the_same_holds_for_a_batch(hasty: Client, outage: Outage) -> None
     order = {"design": DESIGN, "quantity": 1, "maximum_price": str(price)}
     orders = [{**order, "reference": fresh_reference()} for _ in range(2)]
     body = {"orders": orders, "payment": str(2 * price)}
-    await outage.begin()
+    await outage.begin(PATIENCE_S)
     for payment in (2 * price, 2 * price, 1):
         asked = {**body, "payment": str(payment)}
         assert told(await hasty.ask("POST", "/api/batches", asked, token)) == UNKNOWN
@@ -175,7 +177,7 @@ async def test_steps_and_withdrawals_that_wait_are_not_called_undone(
     first, second = (await hasty.buy(token)).body, (await hasty.buy(token)).body
     cancel_first = f"/api/orders/{first['id']}/cancel"
     assert (await hasty.ask("POST", cancel_first, token=token)).status == 200
-    await outage.begin()
+    await outage.begin(PATIENCE_S)
     steps = (f"/api/orders/{second['id']}/cancel", "/api/withdraw")
     for path in (*steps, *steps):
         assert told(await hasty.ask("POST", path, token=token)) == UNKNOWN
@@ -187,7 +189,7 @@ async def test_a_name_that_is_being_registered_is_not_called_free(
     hasty: Client, outage: Outage
 ) -> None:
     credentials = {"name": f"w{os.urandom(6).hex()}", "password": "correct horse"}
-    await outage.begin()
+    await outage.begin(PATIENCE_S)
     for _ in range(2):
         assert told(await hasty.ask("POST", "/api/accounts", credentials)) == UNKNOWN
     await outage.end()
