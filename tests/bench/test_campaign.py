@@ -58,6 +58,9 @@ warmup_s = 0.2
 measured_s = 0.8
 probes_max = 4
 """
+# An order that follows a page is due when that has come: a pause would move it out of a
+# probe, which then has too few.
+ORDER_FIRST = '["place_order", "browse"]'
 
 
 def tiny(extra: str = "", **changes: str) -> Scenario:
@@ -72,7 +75,6 @@ def tiny(extra: str = "", **changes: str) -> Scenario:
         "after_fault_s": "0",
         "mean_ms": "0",
         "order_quantile": "0.5",
-        "lag_p99_ms": "2000",
         "generator_cpu_share": "1",
         "customers": "20",
         "past_orders": "0",
@@ -93,7 +95,7 @@ def campaign(scenario: Scenario, out: Path, *targets: str) -> RunResult:
 
 
 def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
-    result = campaign(tiny(LOW + HALF), tmp_path)
+    result = campaign(tiny(LOW + HALF, steps=ORDER_FIRST), tmp_path)
     (target,) = result.targets
     assert target.knee_sessions_per_s == 80
     assert [p.sessions_per_s for p in target.probes] == [40, 80]
@@ -111,7 +113,7 @@ def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
 def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
     tmp_path: Path,
 ) -> None:
-    scenario = tiny("[trials]\ncount = 2\n" + HALF)
+    scenario = tiny("[trials]\ncount = 2\n" + HALF, steps=ORDER_FIRST)
     terminal = StopAt("2/2", io.StringIO())
 
     async def stopped() -> None:
@@ -269,8 +271,9 @@ class StopUnderLoad(Terminal):
     stop: "Callable[[], object] | None" = None
 
     def __call__(self, text: str) -> None:
-        begun = re.match(r"baseline ([0-9]+)/", text)
-        if begun and int(begun[1]) >= 1 and self.stop is not None:
+        done = re.match(r"baseline .* ([0-9]+) done", text)
+        # Twice what all visits of the warm-up ask for.
+        if done and int(done[1]) >= 60 and self.stop is not None:
             stop, self.stop = self.stop, None
             stop()
 

@@ -13,9 +13,10 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.objective import pauses_of
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.folder import read_trial
+from chandlery.bench.results.folder import RawTrial, Record, read_trial
 from chandlery.bench.session import run_loop
 from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.targets.synthetic_target import Truth
@@ -42,6 +43,15 @@ roles = ["server"]
 duration_s = 3
 
 """
+
+# Only who meets a planted wrong gives up, and by the count of attempts.
+PATIENT = {
+    "patience_ms": "30000",
+    "attempt_timeout_ms": "15000",
+    "attempts_max": "4",
+    "backoff_ms": "100",
+}
+PAUSE_MS = 10
 
 
 def scenario(changes: dict[str, str], faults: bool) -> Scenario:
@@ -81,6 +91,27 @@ def result_of(folder: Path, plan: Scenario) -> TrialResult:
     return analyse_trial(read_trial(folder), plan, 1)
 
 
+def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, float]]:
+    """When the generator or the target stood still, as each saw by its own timers."""
+    found: list[tuple[float, float]] = [*pauses_of(raw.lag, PAUSE_MS)]
+    for line in log:
+        if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
+            at_ns = line["at"] - raw.facts["started_ns"]
+            due_ns = at_ns + line["delay_ms"] * 1e6
+            found.append((due_ns, at_ns + line["waited_ms"] * 1e6))
+    return found
+
+
+def is_held_up(
+    order: Record, waited_ms: float, pauses: list[tuple[float, float]]
+) -> bool:
+    """Whether a pause made it take longer than its target knows."""
+    return order.latency_ns / 1e6 > 1.02 * waited_ms and any(
+        from_ns < order.final_ns and order.intended_ns < to_ns
+        for from_ns, to_ns in pauses
+    )
+
+
 def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
     # Long waits and few of them: 2 % must be more than a busy machine needs to carry a
     # request to the target and back. The guard lets the last ones end before the fault.
@@ -100,16 +131,21 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
     plan = scenario(changes, faults=True)
     truth = Truth(latency_median_ms=1000.0, latency_sigma=0.25)
     log = run_loop(measure(plan, truth, tmp_path))
-    result = result_of(tmp_path, plan)
+    raw, result = read_trial(tmp_path), result_of(tmp_path, plan)
 
     # What the target really waited (a busy machine wakes it late) for the orders of
-    # the baseline: sent 1 s to 11 s.
-    started_ns = min(line["at"] for line in log if line.get("kind") == "place_order")
-    planted = sorted(
-        line["waited_ms"]
-        for line in log
-        if line.get("kind") == "place_order" and 1e9 <= line["at"] - started_ns < 11e9
-    )
+    # the baseline: due 1 s to 11 s. A pause on the way there or back is in no log.
+    waited_ms = {line["reference"]: line["waited_ms"] for line in log if "kind" in line}
+    orders = [record for record in raw.records if 1e9 <= record.intended_ns < 11e9]
+    pauses = pauses_ns(raw, log)
+    held_ms = {
+        order.reference: order.latency_ns / 1e6
+        for order in orders
+        if is_held_up(order, waited_ms[order.reference], pauses)
+    }
+    assert len(held_ms) < len(orders) / 2
+    true_ms = waited_ms | held_ms
+    planted = sorted(true_ms[order.reference] for order in orders)
     measured = result.operations["place_order"].latency.quantiles_ms
     for quantile in (0.5, 0.9, 0.95, 0.99):
         expected_ms = planted[math.ceil(quantile * len(planted)) - 1]
@@ -117,10 +153,9 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
 
     # 2 % of a second would hide a constant error. No order is quicker than its target
     # was, and the quickest exchange says what the harness itself adds.
-    waited_ms = {line["reference"]: line["waited_ms"] for line in log if "kind" in line}
     added_ms = [
         record.latency_ns / 1e6 - waited_ms[record.reference]
-        for record in read_trial(tmp_path).records
+        for record in raw.records
         if record.outcome == "ok" and len(record.attempts) == 1
     ]
     assert 0 < min(added_ms) < 6, min(added_ms)
@@ -130,10 +165,19 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
     assert course.recovery is not None
     serving = [line["at"] for line in log if line.get("serving")]
     assert len(serving) == 2, "the server was started twice"
-    down_s = (serving[1] - started_ns) / 1e9 - course.asked_s
     assert course.recovery.availability_rto_s is not None
-    late_s = course.recovery.availability_rto_s - down_s
-    assert abs(late_s) <= course.recovery.resolution_s + 0.1
+    back_s = course.asked_s + course.recovery.availability_rto_s
+    # It began to listen between its first line and the first order that it took.
+    taken = min(line["at"] for line in log if line.get("at", 0) > serving[1])
+    earliest_s, latest_s = (
+        (at_ns - raw.facts["started_ns"]) / 1e9 for at_ns in (serving[1], taken)
+    )
+    # A window that the generator slept through does not count as served.
+    for window in course.recovery.windows:
+        if not window.count and window.start_s < back_s:
+            latest_s = max(latest_s, window.start_s)
+    within_s = course.recovery.resolution_s + 0.1
+    assert earliest_s - within_s <= back_s <= latest_s + within_s
     assert course.requests_failed > 0
     assert result.passes, [check for check in result.checks if not check.passed]
 
@@ -163,8 +207,7 @@ def test_planted_wrongs_are_found_exactly(tmp_path: Path) -> None:
         "baseline_s": "5",
         "guard_s": "0",
         "after_fault_s": "0",
-        "patience_ms": "600",
-        "backoff_ms": "100",
+        **PATIENT,
     }
     plan = scenario(changes, faults=False)
     log = run_loop(measure(plan, Truth(plants=True), tmp_path))

@@ -30,8 +30,9 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
         "synthetic",
         tmp_path,
         ("kill", "partition", "delay"),
-        hold_s_min=1.5,
-        hold_s_max=2.0,
+        hold_s_min=2.5,
+        hold_s_max=3.0,
+        sessions_per_s=24.0,  # every operation is asked for, wherever a fault falls
     )
     matrix = run_loop(run_matrix(plan, Terminal()))
     assert isinstance(matrix, Matrix)

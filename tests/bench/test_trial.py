@@ -41,10 +41,13 @@ SHORT = {
     "warmup_s": 0,
     "baseline_s": 1,
     "guard_s": 0.5,
-    "after_fault_s": 5,
-    "duration_s": 1.2,
+    "after_fault_s": 8,
+    "duration_s": 2,
 }
 SHORTER = {**SHORT, "duration_s": 0.5, "after_fault_s": 2}
+HASTY = {**SHORT, "after_fault_s": 4, "patience_ms": 1000}
+# The last shoppers are still there, however long a server takes to start.
+PATIENT = {**HASTY, "patience_ms": 60_000, "backoff_ms": 1000, "attempts_max": 100}
 
 
 def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
@@ -63,11 +66,12 @@ def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
 
 
 async def trial(
-    folder: Path, with_cgroups: bool, *kinds: str, text: str = FAULT
+    folder: Path,
+    settings: dict[str, float],
+    *kinds: str,
+    text: str = FAULT,
+    with_cgroups: bool = False,
 ) -> None:
-    settings = SHORT if with_cgroups else SHORTER
-    if text is FOREVER:
-        settings = {**SHORT, "after_fault_s": 4, "patience_ms": 1000}
     spec = parse_target("synthetic")
     launcher = make_launcher(spec, folder, kinds, has_cgroups=with_cgroups)
     try:
@@ -79,12 +83,12 @@ async def trial(
 
 @pytest.mark.skipif(no_cgroups() is not None, reason=f"{no_cgroups()}")
 def test_a_cut_is_begun_felt_and_healed(tmp_path: Path) -> None:
-    run_loop(trial(tmp_path, True, "partition"))
+    run_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
     events = read_lines(tmp_path / "events.jsonl")
     assert [line["event"] for line in events] == ["asked", "done", "running"]
     assert events[1]["method"] == "kernel"
     done_ns, healed_ns = events[1]["at_ns"], events[2]["at_ns"]
-    assert healed_ns - done_ns > 1e9
+    assert healed_ns >= 3.5e9, "after baseline, guard and its own duration"
     attempts = [
         attempt
         for record in read_history(tmp_path / "history.jsonl")
@@ -98,7 +102,7 @@ def test_a_cut_is_begun_felt_and_healed(tmp_path: Path) -> None:
 
 def test_what_cannot_be_made_is_said_not_to_be_run(tmp_path: Path) -> None:
     kinds = ("partition", "delay", "disk-full", "clock-offset")
-    run_loop(trial(tmp_path, False, *kinds))
+    run_loop(trial(tmp_path, SHORTER, *kinds))
     events: dict[str, list[dict[str, Any]]] = {}
     for line in read_lines(tmp_path / "events.jsonl"):
         events.setdefault(line["fault"], []).append(line)
@@ -127,7 +131,7 @@ def events_of(folder: Path) -> list[tuple[str, str]]:
 
 
 def test_the_dead_stay_dead_until_the_last_shopper_has_left(tmp_path: Path) -> None:
-    run_loop(trial(tmp_path, False, "kill", text=FOREVER))
+    run_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
     names = ["asked", "done", "dead", "mended"]
     assert events_of(tmp_path) == [("kill", name) for name in names]
     _, done_ns, _, mended_ns = (
@@ -144,7 +148,7 @@ def test_the_dead_stay_dead_until_the_last_shopper_has_left(tmp_path: Path) -> N
 
 
 def test_a_crashed_process_is_started_again_by_its_machine(tmp_path: Path) -> None:
-    run_loop(trial(tmp_path, False, "crash", text=FOREVER))
+    run_loop(trial(tmp_path, PATIENT, "crash", text=FOREVER))
     assert events_of(tmp_path) == [("crash", "asked"), ("crash", "done")]
     last = max(read_history(tmp_path / "history.jsonl"), key=lambda r: r.final_ns)
     assert last.outcome == "ok"

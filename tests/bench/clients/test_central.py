@@ -223,10 +223,10 @@ async def test_what_is_no_answer_is_as_good_as_none() -> None:
 async def test_without_name_servers_the_last_answer_is_used(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.clients.central.TIMEOUT_S", 0.05)
     server, names = await serve(ttl_s=0)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     server.is_silent = True
+    monkeypatch.setattr("chandlery.bench.clients.central.TIMEOUT_S", 0.05)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     assert await names.base_url(1) is None, "never resolved"
     server.transport.close()

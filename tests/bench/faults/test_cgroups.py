@@ -74,11 +74,13 @@ async def server(
         await process.wait()
 
 
-async def answers(port: int, data: bytes = b"hello") -> bool:
+async def answers(
+    port: int, data: bytes = b"hello", within_s: float = PATIENCE_S
+) -> bool:
     """Whether an echo comes back before the silence is believed."""
     writer = None
     try:
-        async with asyncio.timeout(SILENCE_S):
+        async with asyncio.timeout(within_s):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(data)
             return await reader.readexactly(len(data)) == data
@@ -93,7 +95,7 @@ async def test_an_isolated_component_is_silent_and_its_neighbour_is_not() -> Non
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
             cgroups.isolate("a")
-            assert not await answers(a)
+            assert not await answers(a, within_s=SILENCE_S)
             assert await answers(b)
             cgroups.heal()
             assert await answers(a)
@@ -104,7 +106,7 @@ async def test_one_way_is_enough_to_stop_a_connection(way: PacketDirection) -> N
     with Cgroups.claim() as cgroups:
         async with server(cgroups, "a") as a:
             cgroups.isolate("a", [way])
-            assert not await answers(a)
+            assert not await answers(a, within_s=SILENCE_S)
             cgroups.heal()
             assert await answers(a)
 
@@ -119,7 +121,7 @@ async def test_a_cut_concerns_the_ports_named_alone() -> None:
             (third / "cgroup.procs").write_text(str(os.getpid()))
             try:
                 cgroups.cut("c", [a, 9])
-                assert not await answers(a)
+                assert not await answers(a, within_s=SILENCE_S)
                 assert await answers(b)
                 cgroups.heal()
                 assert await answers(a)
@@ -139,7 +141,9 @@ async def test_a_cut_also_stops_what_the_other_side_sends_unasked() -> None:
                 async with asyncio.timeout(PATIENCE_S):
                     await reader.readexactly(1)
                 cgroups.cut("c", [a])
-                await _hears(reader)  # what was under way already
+                async with asyncio.timeout(PATIENCE_S):
+                    while await _hears(reader):
+                        pass  # what was under way already
                 assert not await _hears(reader)
                 cgroups.heal()
                 async with asyncio.timeout(PATIENCE_S):
@@ -174,7 +178,7 @@ async def test_loss_of_everything_is_silence() -> None:
             cgroups.lose("a", 0.0)
             assert await answers(a)
             cgroups.lose("a", 0.9999999)
-            assert not await answers(a)
+            assert not await answers(a, within_s=SILENCE_S)
 
 
 def test_nothing_is_left_behind() -> None:

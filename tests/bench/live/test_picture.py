@@ -1,12 +1,14 @@
 """The picture of a running target, in Python and in a browser: what happens to a part
 is seen, whoever did it, and what a click or a key asks for is done."""
 
+import asyncio
 import os
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -19,6 +21,7 @@ from chandlery.common.processes.control import call_control
 from tests.browser import Chromium, Guest
 
 STARTS = "all are selling"
+DEADLINE_S = 60
 
 
 @pytest.fixture(scope="module")
@@ -44,29 +47,34 @@ def network(
     subprocess.run((*chandlery, "down", folder), check=True, capture_output=True)
 
 
-async def states_of(observer: Observer) -> dict[str, str]:
-    state = await observer.state()
-    return {part["id"]: part["state"] for part in state["parts"]}
+async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
+    """The first picture in which a part is in this state: an action may go on by
+    itself, and a picture has no parts if the supervisor answers late."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            state = await observer.state()
+            if (name, wanted) in [(one["id"], one["state"]) for one in state["parts"]]:
+                return state
+            await asyncio.sleep(0.05)
 
 
 async def test_a_part_that_is_killed_from_a_terminal_is_dark(network: Path) -> None:
     descriptor = read_json(network / "descriptor.json")
     async with Observer(descriptor) as observer:
-        state = await observer.state()
+        state = await shown(observer, "node2", "up")
         people, *nodes = state["parts"]
         assert people["kind"] == "people"
         assert [node["label"] for node in nodes] == ["Node 1", "Node 2"]
         pairs = {(link["from"], link["to"]) for link in state["links"]}
         assert {("people", "node1"), ("node1", "node2"), ("node2", "node1")} <= pairs
         call_control(descriptor["control"], "kill", component="node2")
-        assert (await states_of(observer))["node2"] == "down"
+        await shown(observer, "node2", "down")
         await observer.act("node2", "restart")
-        while (await states_of(observer))["node2"] != "up":
-            pass
+        await shown(observer, "node2", "up")
         await observer.act("node1", "pause")
-        assert (await states_of(observer))["node1"] == "frozen"
+        await shown(observer, "node1", "frozen")
         await observer.act("node1", "resume")
-        assert (await states_of(observer))["node1"] == "up"
+        await shown(observer, "node1", "up")
 
 
 async def test_a_part_is_cut_off_and_joined(
@@ -79,11 +87,10 @@ async def test_a_part_is_cut_off_and_joined(
                 await observer.act("node2", "cut")
             return
         await observer.act("node2", "cut")
-        state = await observer.state()
-        assert {part["id"]: part["state"] for part in state["parts"]}["node2"] == "cut"
+        state = await shown(observer, "node2", "cut")
         assert all(link["cut"] == ("node2" in link.values()) for link in state["links"])
         await observer.act("node2", "join")
-        assert (await states_of(observer))["node2"] == "up"
+        await shown(observer, "node2", "up")
 
 
 def test_parts_have_names_that_people_say() -> None:

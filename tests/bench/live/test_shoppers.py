@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -88,10 +89,14 @@ def test_nobody_counts_whom_the_load_generator_kept_waiting(tmp_path: Path) -> N
     assert shoppers.told() == "Everybody is served."
 
 
-def test_time_goes_on_while_the_shop_stands_still(tmp_path: Path) -> None:
+def test_time_goes_on_while_the_shop_stands_still(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(time=lambda: 1040.0)
+    monkeypatch.setattr("chandlery.bench.live.shoppers.time", clock)
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(20)))
     assert shoppers.wait_s() == pytest.approx(0.1)
-    now = {"began_at": time.time() - 40, "waiting": 3, "buying_since_ns": int(25e9)}
+    now = {"began_at": 1000.0, "waiting": 3, "buying_since_ns": int(25e9)}
     write_json(tmp_path / NOW, now)
     shoppers.read()
     assert shoppers.wait_s() is None

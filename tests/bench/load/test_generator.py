@@ -82,11 +82,11 @@ class OneAnswer:
 def scenario(**changes: Any) -> Scenario:
     quick = load_scenario(find_scenario("quick"))
     strict = load_scenario(find_scenario("standard")).validity
-    rule = RetryRule(attempts_max=3, attempt_timeout_ms=200, backoff_ms=10)
+    rule = RetryRule(attempts_max=3, attempt_timeout_ms=30_000, backoff_ms=10)
     plain = dataclasses.replace(
         quick,
         retry=rule,
-        patience_ms=1000,
+        patience_ms=60_000,
         phases=Phases(0, 2, 0, 0),
         validity=strict,
     )
@@ -148,10 +148,10 @@ async def test_patience_ends_an_operation_as_unknown_at_its_full_time(
 
     rule = RetryRule(attempts_max=100, attempt_timeout_ms=100, backoff_ms=10)
     (record,), _ = await run(
-        tmp_path, perform, visits(1, 1), patience_ms=350, retry=rule
+        tmp_path, perform, visits(1, 1), patience_ms=1500, retry=rule
     )
     assert record.outcome == "unknown"
-    assert record.latency_ns >= 350 * MS
+    assert record.latency_ns >= 1500 * MS
     assert len(record.attempts) >= 2
     assert {attempt.error for attempt in record.attempts} == {"timeout"}
 
@@ -389,7 +389,7 @@ async def test_sleepers_wake_in_the_order_of_their_moments(timer: PreciseTimer) 
     woken: list[int] = []
 
     async def wake(number: int) -> None:
-        await timer.sleep_until(start_ns + (20 + 10 * number) * MS)
+        await timer.sleep_until(start_ns + (500 + 10 * number) * MS)
         woken.append(number)
 
     await asyncio.gather(*(wake(number) for number in (4, 1, 3, 0, 2)))

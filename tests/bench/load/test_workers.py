@@ -63,7 +63,7 @@ from chandlery.bench.workload.scenario import Scenario, make_plan
 from tests.bench.made_run import record
 from tests.bench.test_campaign import StopAt, tiny
 from tests.bench.test_cli import DEADLINE_S, short_scenario
-from tests.bench.test_known_truth import scenario, vars_of
+from tests.bench.test_known_truth import PATIENT, scenario, vars_of
 
 SEED = 11
 SHORT = {
@@ -72,8 +72,7 @@ SHORT = {
     "baseline_s": "5",
     "guard_s": "0",
     "after_fault_s": "0",
-    "patience_ms": "600",
-    "backoff_ms": "100",
+    **PATIENT,
 }
 
 
@@ -140,7 +139,7 @@ def test_three_generators_do_the_one_schedule_and_find_what_is_planted(
 
 @pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
 def test_with_places_each_generator_has_the_customers_of_one(tmp_path: Path) -> None:
-    plan = scenario({**SHORT, "baseline_s": "2", "patience_ms": "5000"}, faults=False)
+    plan = scenario({**SHORT, "baseline_s": "2"}, faults=False)
     plan = dataclasses.replace(plan, sites=sites_of("london,tokyo"))
     run_loop(measure(plan, [LoadWorker(), LoadWorker()], tmp_path))
     quickest_ms = [float("inf")] * 2

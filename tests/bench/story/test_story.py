@@ -26,6 +26,12 @@ BOOK = Book(
 PATIENCE_S = 60.0
 
 
+@pytest.fixture(autouse=True)
+def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A picture has no parts if the supervisor answers late."""
+    monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", PATIENCE_S / 2)
+
+
 async def until(story: Story, wanted: Any) -> dict[str, Any]:
     """The first state of which `wanted` is true."""
     async with asyncio.timeout(PATIENCE_S):
@@ -49,7 +55,12 @@ async def test_the_next_shop_is_started_while_people_read(tmp_path: Path) -> Non
     assert {*psutil.Process().children(recursive=True)} <= before
 
 
-async def test_a_killed_server_stays_dead_until_it_is_started(tmp_path: Path) -> None:
+async def test_a_killed_server_stays_dead_until_it_is_started(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The crash counts from when `act` returns: nothing may be sold after that.
+    monkeypatch.setattr("chandlery.bench.live.picture.REFUSED_WITHIN_S", PATIENCE_S)
+
     def part(state: dict[str, Any]) -> str:
         return next(
             str(part["state"])
