@@ -13,7 +13,11 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException, TimeoutException
+from selenium.common.exceptions import (
+    ElementClickInterceptedException,
+    StaleElementReferenceException,
+    TimeoutException,
+)
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
@@ -29,6 +33,15 @@ SCHEMES = ("http", "https")
 DESKTOP = (1200, 1000)
 PHONE = (375, 812)
 VANISHING = (StaleElementReferenceException,)  # the page renders itself anew
+# A click is a press and a release at one place: the driver says nothing where the page
+# replaces or moves the control between them.
+AIM = """
+const [element, css] = arguments;
+element.scrollIntoView({ block: "center" });
+window.isClickDue = true;
+const hear = ({ target }) => target.closest(css) && (window.isClickDue = false);
+window.addEventListener("click", hear, { capture: true });
+"""
 
 
 def open_window(size: tuple[int, int], downloads: Path) -> webdriver.Chrome:
@@ -128,8 +141,7 @@ class Shopper:
 
     def heading(self) -> str:
         """The view's title, once it is shown and nothing is under way."""
-        ready = "#main:not([aria-busy]) h1"
-        return str(self.wait_for(ready).text)
+        return self.text("#main:not([aria-busy]) h1")
 
     def click(self, css: str) -> None:
         """Once it is there and enabled; again if the page renders just then."""
@@ -138,11 +150,12 @@ class Shopper:
             element = self.find(f"{css}:not(:disabled)")
             if element is None:
                 return False
-            self.driver.execute_script(
-                "arguments[0].scrollIntoView({block: 'center'})", element
-            )
-            element.click()
-            return True
+            self.driver.execute_script(AIM, element, css)
+            try:
+                element.click()
+            except ElementClickInterceptedException:
+                return False
+            return not self.driver.execute_script("return window.isClickDue")
 
         self.until(clicked, f"{css}, to be clicked")
 

@@ -17,6 +17,7 @@ from chandlery.common.relay import (
     Streams,
     TcpRelay,
 )
+from tests.central_baseline.waiting import until
 
 PATIENCE_S = 10.0
 # How long a silence is listened to before it is believed.
@@ -90,8 +91,8 @@ async def test_a_one_way_cut_lets_the_question_through_and_not_the_answer() -> N
     async with relayed() as (relay, (reader, writer), heard):
         relay.back.weather = LinkConditions(cut=True)
         writer.write(b"second")
+        await until(lambda: b"".join(heard) == b"firstsecond")
         assert await is_silent(reader)
-        assert b"".join(heard) == b"firstsecond"
 
 
 async def test_no_new_connection_gets_through_a_cut() -> None:
@@ -121,8 +122,8 @@ async def test_a_long_way_costs_a_new_connection_a_round_trip_more() -> None:
         began_s = loop.time()
         assert await ask(streams, b"old") == b"old"
         old_s = loop.time() - began_s
+        began_s = loop.time()  # the handshake may begin before the dialler goes on
         another = await asyncio.open_connection("127.0.0.1", relay.port)
-        began_s = loop.time()
         assert await ask(another, b"new") == b"new"
         another[1].close()
         assert old_s >= 0.1

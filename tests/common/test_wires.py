@@ -45,9 +45,11 @@ async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[byt
             await relay.stop()
 
 
-async def round_trips(streams: Streams, data: bytes) -> float:
+async def round_trips(
+    streams: Streams, data: bytes, since_s: float | None = None
+) -> float:
     """How many its echo takes. A busy machine adds to that, and takes nothing away."""
-    began_s = time.monotonic()
+    began_s = time.monotonic() if since_s is None else since_s
     assert await ask(streams, data) == data
     return (time.monotonic() - began_s) / (2 * (WAY_S - module.EARLY_S))
 
@@ -55,8 +57,9 @@ async def round_trips(streams: Streams, data: bytes) -> float:
 async def test_a_new_connection_shakes_hands_first(wires: Wires) -> None:
     async with wired(wires) as (relay, streams, _):
         assert await round_trips(streams, b"old") >= 0.95
+        dialled_s = time.monotonic()  # the handshake does not wait for the dialler
         another = await asyncio.open_connection("127.0.0.1", relay.port)
-        assert await round_trips(another, b"new") >= 1.5
+        assert await round_trips(another, b"new", dialled_s) >= 1.5
         another[1].close()
 
 

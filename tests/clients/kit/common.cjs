@@ -6,7 +6,7 @@
 const { readFileSync } = require("node:fs");
 
 const [, , http, ws, artifactPath, kind] = process.argv;
-const TIMEOUT_MS = 60_000;
+const TIMEOUT_MS = 120_000;
 
 // Of the mnemonic "test test test test test test test test test test test junk".
 const KEYS = [

@@ -88,11 +88,10 @@ async function watching() {
     );
     waiting.push(new Promise((resolve) => stops.push(client.watchPendingTransactions({ onTransactions: resolve }))));
   }
-  const sent = [];
-  const timer = setInterval(() => sent.push(addOption(`watched ${sent.length}`).then(wait)), 300);
-  await Promise.all(waiting);
-  clearInterval(timer);
-  await Promise.all(sent);
+  const heard = Promise.all(waiting);
+  const isHeard = () => Promise.race([heard, new Promise((resolve) => setTimeout(resolve, 300))]);
+  // viem begins to listen some time later. One after the other, or two would have one nonce.
+  for (let at = 0; !(await isHeard()); at++) await wait(await addOption(`watched ${at}`));
   for (const stop of stops) stop();
   check(true, "blocks, events and pending transactions by WebSocket and by filters");
 }

@@ -16,6 +16,7 @@ import pytest
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.config import Settings
 from chandlery.common.ports import free_ports
+from chandlery.common.timing import wait_until
 from chandlery.shop_contract.jsonrpc import JsonRpc
 from tests.browser import (
     DESKTOP,
@@ -38,6 +39,19 @@ def chandlery(*words: str | int | Path) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+def caught_up(urls: list[str]) -> JsonRpc:
+    """The first of these nodes, once it has every block that one of them has now: a
+    page tells of a block as soon as the quickest node does."""
+    nodes = [JsonRpc(url) for url in urls]
+
+    def height(node: JsonRpc) -> int:
+        return int(node.call("eth_blockNumber"), 16)
+
+    newest = max(map(height, nodes))
+    wait_until(lambda: height(nodes[0]) >= newest, f"block {newest}", UP_TIMEOUT_S)
+    return nodes[0]
+
+
 @dataclass(frozen=True)
 class ChainShop:
     """What `chandlery shop demo` left running."""
@@ -50,7 +64,8 @@ class ChainShop:
 
     @property
     def rpc(self) -> JsonRpc:
-        return JsonRpc(self.urls[0])
+        """The first node, not behind any other. All of them must be up."""
+        return caught_up(self.urls)
 
 
 def open_to_everybody(node: Path) -> str:
@@ -286,5 +301,11 @@ def order_number(shopper: Shopper) -> int:
 
 def until_kept(shopper: Shopper) -> None:
     """Wait until a reload needs no server."""
-    script = "return caches.match('static/config.json').then(Boolean)"
+    script = """
+        const both = [
+          caches.match("static/config.json"),
+          navigator.serviceWorker.getRegistration(),
+        ];
+        return Promise.all(both).then(([kept, found]) => !!(kept && found?.active));
+    """
     shopper.until(lambda: shopper.driver.execute_script(script), "the page is kept")

@@ -28,8 +28,8 @@ def open_addresses(board: Shopper, key: Path, number: int) -> str:
     assert "a button that shows its address" in board.text("#key-state")
     board.click(f"#address-{number}")
     shown = f"[data-address='{number}']"
-    board.until(lambda: board.text(shown), "the address")
-    return board.text(shown)
+    # It is empty for a moment whenever the board is drawn anew.
+    return str(board.until(lambda: board.text(shown), "the address"))
 
 
 def work_through(board: Shopper, number: int) -> None:

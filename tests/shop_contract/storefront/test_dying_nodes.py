@@ -12,6 +12,7 @@ from tests.browser import Shopper
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
+    caught_up,
     design,
     order_number,
     until_kept,
@@ -75,7 +76,7 @@ def come(chain_shop: ChainShop, visit: Visit, node: str) -> Shopper:
 
 def order_count(shop: ChainShop) -> int:
     call = {"to": shop.shop, "data": "0x" + encode_call("order_count").hex()}
-    return int(JsonRpc(shop.urls[1]).call("eth_call", call, "latest"), 16)
+    return int(caught_up(shop.urls[1:]).call("eth_call", call, "latest"), 16)
 
 
 def order(shopper: Shopper, quantity: int) -> int:

@@ -18,6 +18,8 @@ AHEAD_S = 0.1  # of the liar before the others, or these may answer all question
 # A world as the page opens it, with the liar in front of the others.
 WORLD = """
 AbortSignal.timeout = () => new AbortController().signal; // nobody is too slow here
+const { Servers } = await load("servers");
+Servers.prototype.patience = () => 60_000; // or the quickest answer would be enough
 const { ChainWorld } = await load("worlds/chain");
 const config = await (await fetch("/shop/static/config.json")).json();
 sessionStorage.setItem("chandlery demo key", given[0].slice(2));

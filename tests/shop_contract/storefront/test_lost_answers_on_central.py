@@ -52,6 +52,12 @@ def come(visit: Visit, shop: CentralShop, token: str) -> Shopper:
     return visit(shop.url + "/", before=SIGNED_IN % token + FAULTY_NETWORK)
 
 
+def assert_one_order(shop: CentralShop, token: str, shopper: Shopper) -> None:
+    """The shop is asked once the page shows the order: a second may be on its way."""
+    number = order_number(shopper)
+    assert shop.orders(token) == [number]
+
+
 def test_what_is_refused_after_a_lost_answer_is_still_bought_once(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
@@ -62,7 +68,7 @@ def test_what_is_refused_after_a_lost_answer_is_still_bought_once(
     shopper.click("#buy")
     said = shopper.news("overloaded")
     shopper.click("#buy")
-    assert central_shop.orders(token) == [order_number(shopper)]
+    assert_one_order(central_shop, token, shopper)
     assert "This attempt did nothing" in said
 
 
@@ -76,6 +82,7 @@ def test_a_basket_whose_answer_is_lost_is_paid_once(
     shopper.news("not known")
     shopper.click("#buy-basket")
     shopper.news("are placed: ")
+    assert shopper.heading() == "My orders"
     assert len(central_shop.orders(token)) == 2
     assert shopper.find("#open-purchases:not([hidden])") is None
 
@@ -139,7 +146,7 @@ def test_a_session_that_ends_after_a_lost_answer_costs_no_second_order(
     enter_by_token(shopper, token)
     shopper.go("design")
     shopper.click("#buy")
-    assert central_shop.orders(token) == [order_number(shopper)]
+    assert_one_order(central_shop, token, shopper)
 
 
 def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
@@ -161,7 +168,7 @@ def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
     assert "€7.50" in another.text("#total")
     assert "3 \u00d7 small tealight with cedar" in another.text("#open-purchases")
     another.click("#buy")
-    assert central_shop.orders(token) == [order_number(another)]
+    assert_one_order(central_shop, token, another)
     heal(shopper)
     shopper.until(
         lambda: not shopper.text("#main").count("not known"), "the first tab to know"
@@ -178,7 +185,7 @@ def test_an_answer_that_nobody_could_read_costs_no_second_order(
     shopper.open()  # too early to have read that
     assert "It is order" in shopper.text("#open-purchases")
     shopper.click("#buy")
-    assert central_shop.orders(token) == [order_number(shopper)]
+    assert_one_order(central_shop, token, shopper)
     shopper.go("design")
     assert shopper.find("#open-purchases:not([hidden])") is None
 
@@ -220,7 +227,7 @@ def test_a_browser_that_keeps_nothing_buys_once_and_says_what_that_means(
     shopper.news("not known")
     assert "do not reload it" in shopper.text("#open-purchases")
     shopper.click("#buy")
-    assert central_shop.orders(token) == [order_number(shopper)]
+    assert_one_order(central_shop, token, shopper)
 
 
 def test_what_was_done_without_an_answer_is_shown_and_not_done_again(

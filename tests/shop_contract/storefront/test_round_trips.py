@@ -35,6 +35,23 @@ window.trips = 0;
   new MutationObserver(look).observe(document, { subtree: true, childList: true });
 }
 """
+# Chain and clock stand still: a block that comes between two answers is asked for
+# again, and so is one that has been the newest for a second.
+AT_ONE_BLOCK = """
+{
+  const [send, now, height] = [window.fetch, Date.now(), "%s"];
+  Date.now = () => now;
+  window.fetch = async (url, init) => {
+    if (!init?.body) return send(url, init);
+    const body = init.body.replaceAll('"latest"', `"${height}"`);
+    const asked = [JSON.parse(body)].flat();
+    const told = await (await send(url, { ...init, body })).json();
+    for (const answer of [told].flat())
+      if (asked[answer.id]?.method === "eth_blockNumber") answer.result = height;
+    return new Response(JSON.stringify(told));
+  };
+}
+"""
 PRELOADED = """
 const entries = performance.getEntriesByType("resource");
 return entries.filter(({ name }) => name.endsWith("/config.json"))[0].initiatorType;
@@ -50,12 +67,14 @@ def test_candles_are_shown_after_two_trips_the_first_beside_the_page_itself(
     world: str,
     is_known: bool,
 ) -> None:
+    before = COUNTING
     if world == "chain":
+        before = AT_ONE_BLOCK % chain_shop.rpc.call("eth_blockNumber") + COUNTING
         url, who = f"{chain_shop.urls[0]}/shop/", f"#key={chain_shop.keys[9]}"
     else:
         token = central_shop.customer_token("far") if is_known else ""
         url, who = f"{central_shop.url}/", f"#token={token}"
-    shopper = visit(url, who if is_known else "", before=COUNTING)
+    shopper = visit(url, who if is_known else "", before=before)
     assert "each" in shopper.text("#price")
     assert shopper.driver.execute_script(PRELOADED) == "link"
     trips = shopper.driver.execute_script("return window.tripsUntilShown")
