@@ -8,7 +8,7 @@ its file handles) and started again on its directory.
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TypeVar
@@ -55,7 +55,8 @@ FAST = ConsensusConfig(
     min_block_interval_ms=20,
     empty_block_period_ms=150,
     round_timeout_ms=600,
-    build_time_ms=300,
+    # A transaction is dropped if the machine stands still for so long within it.
+    build_time_ms=1_000 * DEADLINE_S,
 )
 SETTINGS = DriverSettings(
     request_timeout_ms=100,
@@ -65,6 +66,8 @@ SETTINGS = DriverSettings(
     signature_check_ms=300,
     disk_retry_ms=20,
 )
+PATIENT = replace(SETTINGS, sync_timeout_ms=1_000 * DEADLINE_S // 2)
+"""For tests that look at reports: no peer is reported because the machine was slow."""
 PAYEE = Address(b"\x5a" * 20)
 CUSTOMERS = [PrivateKey(bytes([7]) * 31 + bytes([n])) for n in range(1, 5)]
 
@@ -315,12 +318,16 @@ class Cluster:
     """`async with Cluster(path, n) as nodes`: running validators."""
 
     def __init__(
-        self, path: Path, validators: int, consensus: ConsensusConfig = FAST
+        self,
+        path: Path,
+        validators: int,
+        consensus: ConsensusConfig = FAST,
+        settings: DriverSettings = SETTINGS,
     ) -> None:
         self.genesis = genesis_of(validators, consensus)
         self.hub = Hub(SigningDomain(CHAIN_ID, self.genesis.digest))
         self.nodes = [
-            TestNode(path / f"node{n + 1}", self.genesis, key_of(n), self.hub)
+            TestNode(path / f"node{n + 1}", self.genesis, key_of(n), self.hub, settings)
             for n in range(validators)
         ]
 

@@ -111,11 +111,12 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
         assert first.driver.rules.gas_limit == first.pool.limits.transaction_gas
         assert first.pool.limits.transaction_gas == 7_000_000
 
+        newest = first.driver.head.header.number  # empty blocks may have come between
         await late.start()  # its blocks end before the height
-        await late.reach(height + 2)
+        await late.reach(newest)
         follower = TestNode(tmp_path / "new", cluster.genesis, key_of(9), cluster.hub)
         await follower.start()  # from the genesis
-        await follower.reach(height + 2)
+        await follower.reach(newest)
         await first.kill()
         await first.start()  # its head is above the height
         cluster.nodes.append(follower)

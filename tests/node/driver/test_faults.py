@@ -1,7 +1,7 @@
 """Crashes, lost messages and lost logs: nothing final is lost, nothing signed twice."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -162,7 +162,8 @@ async def test_a_prepared_block_outlives_the_crash_of_all(tmp_path: Path) -> Non
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster, lambda _, __, m: isinstance(m, CommitMessage))
         raw = transfer(0, 0)
-        await cluster.nodes[0].driver.submit([raw])
+        # Every pool has it before a timer can ring: the first block is not empty.
+        await asyncio.gather(*(node.driver.submit([raw]) for node in cluster.nodes))
 
         def prepared() -> bool:
             states = [node.safety.load().prepared for node in cluster.nodes]
@@ -321,6 +322,8 @@ async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
         await last.reach(one.driver.head.header.number)
         signed_at = last.safety.load().height
         assert signed_at > 0
+        # What it has just signed may not have left it yet.
+        await last.reach(signed_at)
         await last.kill()
         # Everything of the node goes back to before it had signed anything.
         fresh.write_bytes(copy)
@@ -374,6 +377,13 @@ class Diverging(PyEvmExecutor):
     """Breaks on one block that all others execute."""
 
     poison = transfer(0, 3)
+
+    def build(
+        self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
+    ) -> BuiltBlock:
+        """Leaves that block to another proposer: nobody executes its own."""
+        before = raws.index(self.poison) if self.poison in raws else len(raws)
+        return super().build(parent, env, raws[:before], limits)
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
         if self.poison in block:

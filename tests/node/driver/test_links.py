@@ -34,7 +34,7 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
-from tests.node.driver.cluster import Cluster, genesis_of, key_of, transfer
+from tests.node.driver.cluster import PATIENT, Cluster, genesis_of, key_of, transfer
 from tests.node.driver.test_faults import Witness, until
 
 DOMAIN = SigningDomain(7_001, Hash32(b"\x22" * 32))
@@ -257,7 +257,7 @@ async def test_who_publishes_no_url_any_more_takes_it_back() -> None:
 
 def in_a_row(path: Path, validators: int = 4) -> Cluster:
     """Each has a link with the one before and the one after."""
-    cluster = Cluster(path, validators)
+    cluster = Cluster(path, validators, settings=PATIENT)
     for at, node in enumerate(cluster.nodes):
         for other in cluster.nodes[at + 2 :]:
             cluster.hub.part(node.address, other.address)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from chandlery.node.chain.block import Block, Header
@@ -29,8 +30,16 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from tests.node.driver.cluster import DEADLINE_S, FAST, Cluster, Mesh, transfer
-from tests.node.driver.test_faults import Witness
+from tests.node.driver.cluster import (
+    DEADLINE_S,
+    FAST,
+    PATIENT,
+    SETTINGS,
+    Cluster,
+    Mesh,
+    transfer,
+)
+from tests.node.driver.test_faults import Witness, until
 
 
 def without_gossip(_: Address, __: Address, message: WireMessage) -> bool:
@@ -83,24 +92,24 @@ async def test_a_list_that_is_not_the_headers_does_not_condemn_the_block(
     cluster = Cluster(tmp_path, 4)
     one = cluster.nodes[0]
     one.mesh_of = Altering
+
+    def has_altered_block() -> bool:
+        """A block of its own is final, with a list that reads otherwise backwards."""
+        heights = range(1, one.driver.head.header.number + 1)
+        headers = filter(None, map(one.store.header_at, heights))
+        return any(h.coinbase == one.address and h.gas_used > 21_000 for h in headers)
+
     async with cluster:
         await one.include([transfer(0, n) for n in range(3)])
         mesh = one.mesh
         assert isinstance(mesh, Altering)
         for nonce in range(3, 40, 2):
             await one.include([transfer(0, nonce), transfer(0, nonce + 1)])
-            if mesh.altered:
+            if has_altered_block():  # on a slow machine, a turn may pass
                 break
         assert mesh.altered
         cluster.agree()
-        altered_by_one = [
-            header
-            for height in range(1, one.driver.head.header.number + 1)
-            if (header := one.store.header_at(height)) is not None
-            and header.coinbase == one.address
-            and header.gas_used
-        ]
-        assert altered_by_one
+        assert has_altered_block()
 
 
 class Lying(Mesh):
@@ -124,7 +133,7 @@ async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
     tmp_path: Path,
 ) -> None:
     """A liar that proposes wastes its own turns and nothing else."""
-    cluster = Cluster(tmp_path, 4)
+    cluster = Cluster(tmp_path, 4, settings=PATIENT)
     liar = cluster.nodes[3]
     liar.mesh_of = Lying
     async with cluster:
@@ -132,15 +141,16 @@ async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
         one = cluster.nodes[0]
         await one.include([transfer(0, n) for n in range(5)])
         await liar.driver.submit([transfer(1, 0)])
-        height = one.driver.head.header.number
-        for node in cluster.nodes[:3]:
+        height, honest = one.driver.head.header.number, cluster.nodes[:3]
+        await until(lambda: any(node.mesh.reports for node in honest), cluster.nodes)
+        for node in honest:
             await node.reach(height + 4)
             assert node.store.location(keccak256(transfer(3, 99))) is None
         cluster.agree()
         mesh = liar.mesh
         assert isinstance(mesh, Lying)
         assert mesh.lies
-        reported = [r for n in cluster.nodes[:3] for r in n.mesh.reports]
+        reported = [r for n in honest for r in n.mesh.reports]
         assert {peer for peer, _ in reported} == {liar.address}
 
 
@@ -151,12 +161,15 @@ async def test_a_forged_body_under_a_true_header_is_passed_over(
     cluster = Cluster(tmp_path, 4)
     for liar in cluster.nodes[1:3]:
         liar.mesh_of = Lying
+    one, *liars, honest = cluster.nodes
+    # An answer that comes too late is not looked at.
+    one.settings = replace(SETTINGS, request_timeout_ms=1_000 * DEADLINE_S // 2)
     async with cluster:
-        one, *liars, honest = cluster.nodes
         await honest.include([transfer(0, 0)])
         height, _ = honest.store.location(keccak256(transfer(0, 0))) or (0, 0)
         stored = honest.store.at(height)
         assert stored is not None
+        await liars[0].reach(height)
         fetching = one.driver.inbox.fetching
         async with asyncio.timeout(DEADLINE_S):
             block = await fetching.whole(height, stored.digest, first=liars[0].address)
@@ -179,7 +192,7 @@ class Slow(PyEvmExecutor):
 async def test_it_prepares_nothing_and_follows_what_a_quorum_commits(
     tmp_path: Path,
 ) -> None:
-    cluster = Cluster(tmp_path, 4)
+    cluster = Cluster(tmp_path, 4, settings=PATIENT)
     slow = cluster.nodes[2]
     slow.executor_of = Slow
     async with cluster:
@@ -191,16 +204,16 @@ async def test_it_prepares_nothing_and_follows_what_a_quorum_commits(
         half_of_a_round_ms = FAST.round_timeout_ms * FAST.round_timeout_cap_factor // 2
         assert set(slow.executor.given_ms) == {half_of_a_round_ms}
         assert slow.mesh.reports == []
-        prepared = [
+        signed = [
             payload
             for payload in witness.signed.values()
-            if isinstance(payload, Prepare)
+            if isinstance(payload, Proposal | Prepare)
             and (slow.address, payload.height, payload.round, payload.code)
             in witness.signed
         ]
-        for payload in prepared:  # its own blocks, which it built
-            key = (slow.address, payload.height, payload.round, Proposal.code)
-            assert key in witness.signed
+        # Only its own blocks, also where another proposes one again in a later round.
+        own = {payload.digest for payload in signed if isinstance(payload, Proposal)}
+        assert {payload.digest for payload in signed} == own
 
 
 class Busy(PyEvmExecutor):

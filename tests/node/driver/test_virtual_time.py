@@ -84,7 +84,8 @@ def runs(
     """Run four drivers through the scenario: (event log of each, virtual seconds)."""
     loop = VirtualLoop()
     logs: dict[int, list[str]] = {n: [] for n in range(4)}
-    genesis = genesis_of(4, ConsensusConfig())
+    # The executor measures its time to build on the real clock.
+    genesis = genesis_of(4, ConsensusConfig(build_time_ms=60_000))
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
     lanes = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
 

@@ -8,6 +8,7 @@ block.
 import multiprocessing
 import random
 import signal
+import time
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -24,6 +25,9 @@ from tests.node.execution.signing import Draft, address_of
 
 BLOCKS = 60
 FLUSH_BLOCKS = 2
+AHEAD_BLOCKS = 2 * FLUSH_BLOCKS
+"""How far a child gets while its parent is late with the kill; there it waits."""
+KILLED_WITHIN_S = 60
 MODULES = {"native": "chandlery_native", "pyevm": "eth"}
 # What the children need is imported once, by the process that they are forked from.
 PROCESSES = multiprocessing.get_context("forkserver")
@@ -35,13 +39,18 @@ def opened(kind: str, state: Path) -> Executor:
     return open_executor(kind, state, genesis_for(), settings=settings)
 
 
-def commit_all(kind: str, state: Path, blocks: list[bytes], told: Connection) -> None:
+def commit_some(
+    kind: str, state: Path, blocks: list[bytes], most: int, told: Connection
+) -> None:
     """Go on where the state is, and tell every height that is durable."""
     store.FLUSH_BLOCKS = FLUSH_BLOCKS
     executor = opened(kind, state)
-    for block in blocks[executor.head[0] :]:
+    left = blocks[executor.head[0] :]
+    for block in left[:most]:
         executor.commit(executor.execute(block).digest)
         told.send(executor.head[0])
+    if len(left) > most:
+        time.sleep(KILLED_WITHIN_S)
 
 
 def run_and_kill(
@@ -49,7 +58,10 @@ def run_and_kill(
 ) -> tuple[int, bool]:
     """(the height that the child last told, whether it was killed)."""
     heard, told = PROCESSES.Pipe(duplex=False)
-    child = PROCESSES.Process(target=commit_all, args=(kind, state, blocks, told))
+    most = after + AHEAD_BLOCKS
+    child = PROCESSES.Process(
+        target=commit_some, args=(kind, state, blocks, most, told)
+    )
     child.start()
     told.close()
     durable = 0

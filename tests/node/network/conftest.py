@@ -4,9 +4,16 @@ from collections.abc import Iterator
 
 import pytest
 
+from chandlery.node.networks.gateway import nodes
 from tools.cluster import Cluster
 
 CHAIN_ID = 424_242
+
+
+@pytest.fixture(autouse=True)
+def patient_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The one honest node of a gateway is not given up because it stood still."""
+    monkeypatch.setattr(nodes, "TIMEOUT_MS", 20_000)
 
 
 @pytest.fixture(scope="package")

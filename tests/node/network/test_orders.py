@@ -109,7 +109,9 @@ def test_every_block_has_a_certificate_that_an_independent_program_accepts(
     cluster: Cluster,
 ) -> None:
     genesis_hash = bytes(cluster.nodes[0].eth.get_block(0)["hash"])
-    for height in range(1, cluster.nodes[0].eth.block_number + 1):
+    newest = cluster.nodes[0].eth.block_number
+    cluster.wait_for_height(newest)
+    for height in range(1, newest + 1):
         members = _validators(cluster.nodes[0], height - 1)
         block_hash = bytes(cluster.nodes[1].eth.get_block(height)["hash"])
         certificate = _ask(cluster.nodes[2], "qbft_getCommitCertificate", hex(height))

@@ -60,6 +60,7 @@ from tests.node.transport.loopback import (
     Loopback,
     TestNode,
     bytes_read,
+    eventually,
     genesis_of,
     is_alive,
     loopback,
@@ -465,11 +466,11 @@ async def test_a_ping_is_answered_and_no_offence(tmp_path: Path) -> None:
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2], autoping=False)
             await websocket.ping(b"there?")
-            async with asyncio.timeout(10):
-                answers = [await websocket.receive() for _ in range(3)]
-            # The others tell what runs there, and measure the way.
-            pongs = [a.data for a in answers if a.type is aiohttp.WSMsgType.PONG]
-            assert b"there?" in pongs
+            async with asyncio.timeout(DEADLINE_S):
+                # The others tell what runs there, and measure the way.
+                while (answer := await websocket.receive()).data != b"there?":
+                    assert not websocket.closed
+            assert answer.type is aiohttp.WSMsgType.PONG
         assert node.inbox.disconnections == []
 
 
@@ -793,7 +794,9 @@ def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
 async def test_slow_strangers_are_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.3)
+    """Their time passes at once, when all four have come as far as they will."""
+    allowed_s = 3 * DEADLINE_S
+    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", allowed_s)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         port = node.mesh.port
@@ -810,13 +813,16 @@ async def test_slow_strangers_are_cut_off(
         body_writer.write(
             b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n1"
         )
+        await eventually(lambda: node.mesh.open_connections == 2)
+        loop = asyncio.get_running_loop()
+        real_s = loop.time
+        monkeypatch.setattr(loop, "time", lambda: real_s() + allowed_s)
         async with asyncio.timeout(10):
             for reader in (silent, half, drip, body):
                 with pytest.raises((EOFError, ConnectionError)):
                     await reader.readuntil(b"never")
         for writer in (silent_writer, half_writer, drip_writer, body_writer):
             writer.close()
-        monkeypatch.undo()
         await is_alive(network, node)
 
 

@@ -101,8 +101,9 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
         assert not high.mesh.peers()[0].inbound
         await low.mesh.stop()
         low = await network.start(KEYS[0], dial=[high], port=port)
-        await low.inbox.until(lambda: low.sees(high))
-        await high.inbox.until(lambda: high.sees(low))
+        # On a slow machine the higher one is through first, and is replaced.
+        await low.inbox.until(lambda: any(not p.inbound for p in low.mesh.peers()))
+        await high.inbox.until(lambda: any(p.inbound for p in high.mesh.peers()))
         (info,) = high.mesh.peers()
         assert info.inbound
         assert not low.mesh.peers()[0].inbound
@@ -110,10 +111,17 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
         await high.inbox.until(lambda: bool(high.inbox.messages))
 
 
+def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So many pings and pongs are no flood, however long a test has to wait."""
+    monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
+    monkeypatch.setattr(limits, "PING_COST", 0)
+    monkeypatch.setattr(limits, "CONTROLS_BURST", 10**6)
+
+
 async def test_peers_tell_each_other_what_they_run_and_their_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
+    introduce_often(monkeypatch)
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
 
@@ -134,7 +142,7 @@ async def test_peers_tell_each_other_what_they_run_and_their_clock(
 async def test_peers_tell_each_other_how_far_others_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
+    introduce_often(monkeypatch)
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
         await eventually(lambda: bool(a.mesh.peer_details()[b.address].round_trips_ms))

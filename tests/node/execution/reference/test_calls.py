@@ -126,7 +126,7 @@ def test_a_call_of_a_thousand_frames_works_in_a_thread(chain):
     at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
     results = []
     thread = threading.Thread(
-        target=lambda: results.append(call(chain, at, gas=10**12))
+        target=lambda: results.append(call(chain, at, gas=10**12, time_ms=60_000))
     )
     thread.start()
     thread.join()
@@ -138,7 +138,7 @@ def test_a_trace_of_a_thousand_frames_works_in_a_thread(chain):
     view, env, depths = chain.view(), chain.env(), []
 
     def trace() -> None:
-        call = Call(ALICE, at, gas=10**12)
+        call = Call(ALICE, at, gas=10**12, time_ms=60_000)
         node = view.trace_call(call, env, {}, TracerConfig("callTracer"))
         depth = 1
         while "calls" in node:

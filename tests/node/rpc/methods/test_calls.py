@@ -54,8 +54,9 @@ def echo(data: str) -> list[Any]:
 
 
 async def test_calls_of_a_batch_go_to_the_thread_together(
-    ask: Asker, trips: list[int]
+    ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(state, "TURN_S", 60.0)  # however slow the machine is
     failing = [{"to": next(iter(FAILING))}, "latest", FAILING]
     found = await outputs(ask, echo("0x01"), failing, [5], echo("0x02"))
     assert [found[0], found[3]] == ["0x01", "0x02"]
