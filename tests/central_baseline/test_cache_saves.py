@@ -1,21 +1,22 @@
 """PostgreSQL's own counters say what the cache saves of the browse mix."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 
 import asyncpg
 import pytest
 
-from chandlery.central_baseline.shop.catalogue_view import MOMENT_S
+from chandlery.central_baseline.shop.catalogue_view import KEEP_EVERY_S, MOMENT_S
 from tests.central_baseline.client import DESIGN, Client, UpRung, client_of
 from tests.central_baseline.test_replicated import dsns, until_healthy
 from tests.central_baseline.web_shop import superuser_dsn
 
-SESSIONS = 15
-# Each read of the catalogue scans it once.
+SESSIONS = 30
+# Each read of the catalogue scans this table once, and no health check or poll does.
 COUNTED = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::bigint
-FROM pg_stat_user_tables WHERE relname = 'shop_state'
+FROM pg_stat_user_tables WHERE relname = 'options'
 """
 
 
@@ -90,11 +91,15 @@ async def test_the_cache_at_least_halves_the_reads_of_the_catalogue(
     """Without it, each server reads for itself, and as often as somebody looks."""
     await until_cached(client)
 
-    async def cost() -> int:
+    async def cost() -> float:
+        """Reads for shoppers: less the copies that servers take by the clock."""
         before = await selects(client.rung)
+        began = time.monotonic()
         for _ in range(SESSIONS):
             await browse(client)
-        return await selects(client.rung) - before
+        reads = await selects(client.rung) - before
+        servers = len(client.rung.admin["urls"])
+        return max(0, reads - servers * (time.monotonic() - began) / KEEP_EVERY_S)
 
     with_cache = await cost()
     await client.rung.control("kill", component="cache", restart_after_s=-1)
@@ -102,5 +107,5 @@ async def test_the_cache_at_least_halves_the_reads_of_the_catalogue(
         without = await cost()
     finally:
         await client.rung.control("restart", component="cache")
-    print(f"{with_cache} selects with the cache, {without} without")
-    assert with_cache * 2 <= without
+    print(f"{with_cache:.0f} selects with the cache, {without:.0f} without")
+    assert with_cache * 2 < without
