@@ -186,10 +186,13 @@ async def close_session(database: Database, token: str) -> None:
 
 
 async def read_profile(database: Readable, account_id: int) -> Profile:
-    """The profile of an account that exists."""
+    """The profile of an account that exists; that of a new one, from a standby that has
+    not heard of it yet."""
     rows = await database.read(
         "SELECT delivery, profile_version FROM accounts WHERE id = $1", account_id
     )
+    if not rows:
+        return Profile(None, 0)
     return Profile(rows[0]["delivery"], rows[0]["profile_version"])
 
 
@@ -215,7 +218,7 @@ async def read_owed(database: Readable, account: Account) -> int:
         Party.OWNER in account.roles,
         TILL,
     )
-    owed: int = rows[0]["owed"]
+    owed: int = rows[0]["owed"] or 0  # a standby may not have heard of the account yet
     return owed
 
 

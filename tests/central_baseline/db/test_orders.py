@@ -8,7 +8,7 @@ from dataclasses import replace
 import asyncpg
 import pytest
 
-from chandlery.central_baseline.db import orders
+from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     Database,
@@ -52,6 +52,15 @@ async def purchase_of(
     decided = decide(buyer, request, payment, seen)
     assert isinstance(decided, Purchase)
     return decided
+
+
+async def test_a_standby_that_lacks_an_account_tells_of_a_new_one(
+    database: Database,
+) -> None:
+    lacking = Account(10**12, "not replayed yet", frozenset())
+    profile = await accounts.read_profile(database, lacking.id)
+    assert profile == accounts.Profile(None, 0)
+    assert await accounts.read_owed(database, lacking) == 0
 
 
 async def test_each_gets_the_order_of_its_own_purchase(
