@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -89,10 +90,14 @@ class Cluster:
         """Until the nodes have reached the height."""
         for at in range(len(self.nodes)) if nodes is None else nodes:
             wait_until(
-                lambda at=at: (self.height(at) or 0) >= height,  # type: ignore[misc]
+                partial(self._has_height, at, height),
                 f"{self.names[at]} at height {height}",
                 DEADLINE_S,
             )
+
+    def _has_height(self, at: int, height: int) -> bool:
+        found = self.height(at)
+        return found is not None and found >= height
 
     def transfer(self, sender: LocalAccount, nonce: int, value: int = 1) -> bytes:
         """A signed transfer."""

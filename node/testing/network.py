@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 DEADLINE_S = 60.0
-REQUEST_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 10.0  # on a busy machine a sound validator stands still for seconds
 STOP_TIMEOUT_S = 10.0
 LOG_TAIL_LINES = 5
 

@@ -37,20 +37,13 @@ filterwarnings =
     ignore::DeprecationWarning:web3.*
     ignore::DeprecationWarning:websockets.*
 """
-PATIENT = """
+SLOW_GOSSIP = """
 import pytest
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    for name in {names!r}:
-        monkeypatch.setattr("chandlery.node.testing." + name, 30.0)
+    monkeypatch.setattr("chandlery.node.testing.web3_clients.GOSSIP_S", 30.0)
 """
-ANSWERS, GOSSIP = "network.REQUEST_TIMEOUT_S", "web3_clients.GOSSIP_S"
-
-
-def lengthen(suite: pytest.Pytester, *timeouts: str) -> None:
-    """On a busy machine a validator that is well may stand still for seconds."""
-    suite.makeconftest(PATIENT.format(names=timeouts))
 
 
 @pytest.fixture
@@ -123,7 +116,7 @@ def test_the_networks_of_the_guide_survive_a_killed_validator_and_a_liar(
 ) -> None:
     examples = [text for text in EXAMPLES if "qbft_network" in text]
     assert len(examples) == 2
-    lengthen(suite, ANSWERS, GOSSIP)
+    suite.makeconftest(SLOW_GOSSIP)
     suite.makepyfile(**{f"test_{at}": text for at, text in enumerate(examples)})
     suite.runpytest_subprocess("-q").assert_outcomes(passed=2)
 
@@ -166,7 +159,6 @@ def test_a_failing_simulation_shows_its_plan_and_its_seed(
 def test_a_failing_network_test_shows_every_round_state_and_the_seed(
     suite: pytest.Pytester,
 ) -> None:
-    lengthen(suite, ANSWERS)
     suite.makepyfile(
         """
         import pytest
@@ -191,7 +183,6 @@ def test_a_failing_network_test_shows_every_round_state_and_the_seed(
 def test_a_partition_stops_a_network_and_healing_frees_it(
     suite: pytest.Pytester,
 ) -> None:
-    lengthen(suite, ANSWERS)
     suite.makepyfile(
         """
         def test_it(make_qbft_network):
