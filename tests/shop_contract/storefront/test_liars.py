@@ -48,6 +48,10 @@ const bought = await world.buy({
 const { buyer, status } = await world.order(bought.id);
 return [bought.id, buyer === world.who, status];
 """
+OWN_ORDERS = """
+const { orders } = await world.ownOrders(1);
+return [bought.id, orders.map(({ id }) => id)];
+"""
 
 
 @pytest.fixture(scope="module")
@@ -164,6 +168,28 @@ def test_no_lie_is_shown(ask: Ask, quickest_liar: Liar) -> None:
             if quickest_liar.lies:
                 break  # else others were quicker than the liar
         assert quickest_liar.lies > 0, name
+
+
+def test_the_quickest_nodes_hide_no_order_by_being_behind(
+    ask: Ask, nodes: list[Liar]
+) -> None:
+    def behind(method: str, parameters: list[Any], answer: Any) -> Any:
+        for lie in (LIES["old state"], LIES["missing orders"]):
+            answer = lie(method, parameters, answer)
+        return answer
+
+    def late(method: str, parameters: list[Any], answer: Any) -> Any:
+        time.sleep(AHEAD_S * (method == "eth_call"))
+        return answer
+
+    for node, lie in zip(nodes, (behind, behind, late, late), strict=True):
+        node.lie = lie
+    try:
+        number, listed = ask(BUY.partition("return")[0] + OWN_ORDERS)
+    finally:
+        for node in nodes:
+            node.lie = truth
+    assert number in listed
 
 
 def order_count(shop: ChainShop) -> int:

@@ -93,10 +93,11 @@ export class Rpc {
   }
 
   // What the quickest `enough` nodes say, each by itself: a list of answers or a Refused. The
-  // longer it takes, the fewer are enough.
-  async told(calls, enough = this.nodes.length) {
+  // longer it takes, the fewer are enough. Answers that are `isOld` count for nothing, and are
+  // given behind the others.
+  async told(calls, enough = this.nodes.length, isOld = () => false) {
     const { nodes } = this;
-    const answers = [];
+    const [answers, old] = [[], []];
     await new Promise((done) => {
       let [open, needed] = [nodes.length, enough];
       const look = () => (!open || answers.length >= needed) && done();
@@ -104,7 +105,7 @@ export class Rpc {
       const heard = (answer, node) => {
         if (node) this.#servers.timed(node, performance.now() - began);
         open -= 1;
-        if (answer) answers.push(answer);
+        if (answer) (isOld(answer) ? old : answers).push(answer);
         look();
       };
       const settleFor = (fewer) => {
@@ -118,10 +119,10 @@ export class Rpc {
         this.#ask(node, calls).then((answer) => heard(answer, node), failed);
       }
     });
-    return answers.slice(0, enough);
+    return [...answers.slice(0, enough), ...old];
   }
 
-  // A number on which no single node decides: the middle one of what most say.
+  // A number on which no single node decides while others answer: the middle one of what most say.
   async agreed(...call) {
     const [number] = await this.allAgreed([call]);
     return number;

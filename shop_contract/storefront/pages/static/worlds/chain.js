@@ -273,9 +273,10 @@ export class ChainWorld {
   }
 
   // More than a third of the nodes say which orders may be wanted, so that none can hide
-  // one; what each order is, is proven then.
+  // one; what each order is, is proven then. A node that is behind is not one of them.
   async #newest(wanted, pages) {
     const last = await this.storage.orderCount();
+    const { number } = await this.contract.state.head();
     const end = Math.max(0, last - pages * READS * PAGE);
     const reads = [];
     for (let first = last - PAGE + 1; first + PAGE - 1 > end; first -= PAGE)
@@ -283,7 +284,8 @@ export class ChainWorld {
     if (!reads.length) return { orders: [], more: false };
     const calls = reads.map((read) => this.contract.asking("orders", ...read));
     const enough = Math.floor((this.rpc.nodes.length - 1) / 3) + 1;
-    const told = await this.rpc.told(calls, enough);
+    const isBehind = (answers) => Number(answers[0]) < Number(number);
+    const told = await this.rpc.told([["eth_blockNumber"], ...calls], enough, isBehind);
     if (!told.length) throw new NoAnswer("no node answers");
     const ids = new Set(told.flatMap((answers) => this.#wantedIn(answers, reads, wanted)));
     const found = await this.storage.orders([...ids].sort((a, b) => b - a));
@@ -292,7 +294,7 @@ export class ChainWorld {
 
   #wantedIn(answers, reads, wanted) {
     try {
-      return answers.flatMap((data, at) =>
+      return answers.slice(1).flatMap((data, at) =>
         this.contract.reading("orders", data).flatMap(([buyer, ...fields], n) => {
           const status = RULES.statuses[Number(fields[8]) - 1];
           return wanted({ buyer, status }) ? [reads[at][0] + n] : [];
