@@ -32,6 +32,12 @@ def open_addresses(board: Shopper, key: Path, number: int) -> str:
     return str(board.until(lambda: board.text(shown), "the address"))
 
 
+def address_reads(board: Shopper) -> int:
+    """How often the page has asked a server for an address."""
+    asked = "return performance.getEntriesByType('resource').map(({ name }) => name)"
+    return sum(url.endswith("/delivery") for url in board.driver.execute_script(asked))
+
+
 def work_through(board: Shopper, number: int) -> None:
     """Mould, ship and deliver an order."""
     for action, said in (
@@ -103,5 +109,9 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
     assert board.heading() == "The shop's board"
     key = central_shop.directory / "delivery.pem"
     assert open_addresses(board, key, number) == ADDRESS
+    # It is read again and again, while the buttons beside it stay the same.
+    button, reads = board.wait_for(f"#mould-{number}"), address_reads(board)
+    board.until(lambda: address_reads(board) > reads, "the address to be read again")
+    assert button.is_enabled()
     work_through(board, number)
     change_shelf(board)

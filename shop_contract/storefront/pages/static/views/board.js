@@ -52,7 +52,12 @@ export async function boardView(app) {
       orders.map((order) => [order.id, ...allowedActions(order, account, now)].join()),
     );
     const state = JSON.stringify([paused, possible]);
-    if (state === before && !(isChanged && opened.size)) return; // an address may have changed
+    if (state === before) {
+      // An address may have changed. Buttons stay, or a click on one would be lost.
+      for (const order of isChanged ? found.flatMap(({ orders }) => orders) : [])
+        showAgain(app, order, queues.querySelector(`[data-address="${order.id}"]`));
+      return;
+    }
     before = state;
     const parts = QUEUES.map(([status, name], at) =>
       queue(app, { catalogue, account, now, status, name, ...found[at] }),
@@ -94,13 +99,24 @@ function queue(app, { catalogue, account, now, status, name, orders, more }) {
 
 function addressButton(app, order, place) {
   const show = button("Show the address", `address-${order.id}`, "quiet");
-  const open = async () => {
-    place.textContent = await app.world.addressOf(order, key);
-    opened.add(order.id);
-  };
-  show.addEventListener("click", () => app.attempt(show, open));
-  if (opened.has(order.id)) open().catch(() => opened.delete(order.id));
+  show.addEventListener("click", () => app.attempt(show, () => showAddress(app, order, place)));
+  showAgain(app, order, place);
   return show;
+}
+
+async function showAddress(app, order, place) {
+  const address = await app.world.addressOf(order, key);
+  if (place.textContent !== address) place.textContent = address; // it may be selected
+  opened.add(order.id);
+}
+
+// One that cannot be read any more is not left standing: it may be the old one.
+function showAgain(app, order, place) {
+  if (!opened.has(order.id)) return;
+  showAddress(app, order, place).catch(() => {
+    opened.delete(order.id);
+    place.textContent = "";
+  });
 }
 
 async function keyPart(app, isOwner) {
