@@ -83,7 +83,7 @@ class Observer:
         """`cgroups` is the folder in which each part has its own: who is cut off there
         reaches nobody. People still reach whoever a `split` cuts off."""
         self._descriptor, self._drawing = descriptor, drawing_of(descriptor)
-        self._control = Control(descriptor["control"], ASK_TIMEOUT_S)
+        self._control = Control(descriptor["control"], START_TIMEOUT_S)
         self._locate = primary_locator(folder_of(self._control.path))
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
         self._split = split
@@ -116,7 +116,10 @@ class Observer:
     async def state(self) -> dict[str, Any]:
         """All but what shoppers met; without parts while the target starts or stops."""
         try:
-            self.components = await self._control.components(sampled=False)
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                self.components = await self._control.components(sampled=False)
+        except TimeoutError:
+            pass  # the machine is busy: its parts are as they were last seen
         except ControlError:
             self.components = []
         components = self.components

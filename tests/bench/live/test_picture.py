@@ -49,7 +49,7 @@ def network(
 
 async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
     """The first picture in which a part is in this state: an action may go on by
-    itself, and a picture has no parts if the supervisor answers late."""
+    itself, and a picture is the last one if the supervisor answers late."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             state = await observer.state()
@@ -75,6 +75,22 @@ async def test_a_part_that_is_killed_from_a_terminal_is_dark(network: Path) -> N
         await shown(observer, "node1", "frozen")
         await observer.act("node1", "resume")
         await shown(observer, "node1", "up")
+
+
+async def test_the_parts_stay_while_the_supervisor_is_slow(
+    network: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never(*_: object, **__: object) -> None:
+        await asyncio.Event().wait()
+
+    async with Observer(read_json(network / "descriptor.json")) as observer:
+        before = await shown(observer, "node1", "up")
+        monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", 0.01)
+        monkeypatch.setattr("chandlery.bench.live.picture.Control.components", never)
+        after = await observer.state()
+    assert [one["id"] for one in after["parts"]] == [
+        one["id"] for one in before["parts"]
+    ]
 
 
 async def test_a_part_is_cut_off_and_joined(

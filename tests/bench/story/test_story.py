@@ -28,7 +28,7 @@ PATIENCE_S = 60.0
 
 @pytest.fixture(autouse=True)
 def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A picture has no parts if the supervisor answers late."""
+    """A picture is the last one if the supervisor answers late."""
     monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", PATIENCE_S / 2)
 
 
