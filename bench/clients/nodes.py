@@ -304,6 +304,7 @@ HEIGHT_POLL_S = 0.02
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
+WOKEN_TOGETHER = 3  # each costs the load generator some tenths of a millisecond
 METHOD_NOT_FOUND = -32601
 # Timeout for reading a block from one node while others are available: doubled after
 # every timeout, until a block was read.
@@ -456,26 +457,31 @@ class Watcher:
             for height in range(first, number + 1):
                 try:
                     async with asyncio.timeout(None if alone else self._patience_s):
-                        taken = await self._take_in(node, head, height)
+                        block, receipts = await self._read(node, head, height)
                 except TimeoutError:
                     self._patience_s = min(2 * self._patience_s, HEAD_TIMEOUT_S_MAX)
                     raise
                 self._patience_s = HEAD_TIMEOUT_S
                 self.height = max(self.height, height)
-                self._note(node, *taken, seen_ns)
+                final_ns = time.monotonic_ns()
+                self._note(node, block, len(receipts), final_ns, seen_ns)
+                await self._tell(receipts, final_ns)
 
-    async def _take_in(
+    async def _read(
         self, node: int, head: dict[str, Any], height: int
-    ) -> tuple[dict[str, Any], int, int]:
-        """Resolve a block's transactions: returns the block, its number of receipts,
-        and when they were known."""
+    ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+        """A block and its receipts."""
         is_head = height == int(head["number"], 16)
         block = head if is_head else await self._block(node, height)
-        receipts = await self._receipts(node, block["number"])
-        final_ns = time.monotonic_ns()
-        for receipt in receipts:
+        return block, await self._receipts(node, block["number"])
+
+    async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
+        """Wake a block's shoppers, a few at a time and all with the same `final_ns`.
+        All at once they would keep whoever is due meanwhile from coming on time."""
+        for count, receipt in enumerate(receipts):
+            if count and not count % WOKEN_TOGETHER:
+                await asyncio.sleep(0)
             self._resolve(receipt, final_ns)
-        return block, len(receipts), final_ns
 
     async def _receipts(self, node: int, number: str) -> list[dict[str, Any]]:
         """All receipts of a block, in one call if the node supports it."""

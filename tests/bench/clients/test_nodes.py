@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from typing import Any, cast
 
 import pytest
@@ -242,3 +243,25 @@ async def test_a_limit_that_strikes_is_doubled_until_a_block_was_told(
     assert found.height == 5
     assert [block["number"] for block in found.blocks] == [5]
     assert found._patience_s == FIRST_S
+
+
+class Full(Slow):
+    """Each block holds fifty transactions."""
+
+    async def call(self, node: int, method: str, *params: Any) -> list[Any]:
+        told = {"blockNumber": params[0], "status": "0x1", "logs": []}
+        return [{**told, "transactionHash": hex(number)} for number in range(50)]
+
+
+async def test_a_full_block_leaves_the_generator_time_for_who_is_due() -> None:
+    found = Watcher(cast("Nodes", Full(silent=0)))
+    found.height = 4
+    waiting = [found.expect(hex(number)) for number in range(50)]
+    telling = asyncio.create_task(found._on_head(0, HEAD, 0))
+    woken = [0]  # so far, at each turn of the loop
+    while not telling.done():
+        await asyncio.sleep(0)
+        woken.append(sum(future.done() for future in waiting))
+    assert max(now - before for before, now in pairwise(woken)) <= rpc.WOKEN_TOGETHER
+    (block,) = found.blocks
+    assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
