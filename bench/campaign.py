@@ -319,6 +319,8 @@ class Campaign:
         self._pace = TimeEstimate()
         self._targets = {s.name: read_target(folder, s, scenario) for s in specs}
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
+        if all(self._targets[cell.target].tries.get(cell.key) for cell in self._cells):
+            self._spent_before_s = 0.0  # it goes on for its invalid trials alone
 
     async def run(self) -> None:
         """Run everything that is still missing."""

@@ -25,7 +25,13 @@ from chandlery.bench.compare import Request, resume, run_all
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import summary_lines, write_page
-from chandlery.bench.results.folder import TRIAL, RunFolder, read_json, write_json
+from chandlery.bench.results.folder import (
+    MANIFEST,
+    TRIAL,
+    RunFolder,
+    read_json,
+    write_json,
+)
 from chandlery.bench.session import run_loop
 from chandlery.bench.workload.scenario import (
     SHIPPED,
@@ -221,6 +227,17 @@ def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
     assert not result.is_valid
     page = write_page(result, tmp_path / "report.html").read_text()
     assert page.count("INVALID: generator lag p99") >= 3
+
+
+def test_a_run_that_goes_on_has_time_for_its_invalid_trials(tmp_path: Path) -> None:
+    late = {"lag_p99_ms": "0.1", "lag_share_of_p99": "0", "reruns_max": "1"}
+    result = campaign(tiny(baseline_s="0.3", time_budget_s="1", **late), tmp_path)
+    assert len(result.targets[0].trials) == 1
+    longer = tiny(baseline_s="0.3", time_budget_s="600", **late)
+    (result.folder / "scenario.toml").write_text(longer.source)
+    write_json(result.folder / MANIFEST, {**result.manifest, "spent_s": 600})
+    folder = run_loop(resume(result.folder, Terminal(io.StringIO())))
+    assert len(analyse_run(folder).targets[0].trials) == 2
 
 
 def test_no_more_trials_than_the_time_allows_and_the_rest_is_named(
