@@ -525,7 +525,7 @@ class Capacity:
     """`orders_per_s` was sustained. `refused_per_s` is the lowest higher rate that was
     refused while the load came as planned; None: there was none, and the target may
     carry more. `missed` of `trials` later ones at no more than that load missed the
-    objective."""
+    objective; `invalid` more were made, and tell nothing."""
 
     sessions_per_s: float
     orders_per_s: float
@@ -533,6 +533,7 @@ class Capacity:
     refused_per_s: float | None
     missed: int
     trials: int
+    invalid: int = 0
 
 
 def capacity_of(result: RunResult, target: TargetResult) -> Capacity | None:
@@ -548,12 +549,12 @@ def capacity_of(result: RunResult, target: TargetResult) -> Capacity | None:
         and probe.sessions_per_s > found.sessions_per_s
     ]
     lowest = min(refused, key=lambda probe: probe.sessions_per_s, default=None)
-    later = [
-        trial
+    lower = [
+        load.name
         for load in loads_of(result.scenario)
         if load.of_knee is not None and load.of_knee <= 1
-        for trial in target.at(load.name)
     ]
+    later = [trial for name in lower for trial in target.at(name)]
     return Capacity(
         found.sessions_per_s,
         found.goodput_orders_per_s,
@@ -561,6 +562,7 @@ def capacity_of(result: RunResult, target: TargetResult) -> Capacity | None:
         None if lowest is None else lowest.offered_orders_per_s,
         sum(trial.objective.held is False for trial in later),
         len(later),
+        sum(t.load_name in lower and not t.is_valid for t in target.trials),
     )
 
 

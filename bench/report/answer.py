@@ -15,6 +15,7 @@ validators is nobody.
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from math import isclose
 from statistics import median
 
 from chandlery.bench.analysis.advice import (
@@ -47,7 +48,7 @@ from chandlery.bench.analysis.run import (
     interval_of,
     values_of,
 )
-from chandlery.bench.analysis.statistics import Finding, Verdict, compare
+from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, Verdict, compare
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
     NOT_AVAILABLE,
@@ -209,7 +210,8 @@ def death_cell(result: RunResult, target: TargetResult) -> Cell:
     if not faults:
         return Cell("not tried")
     is_closed = death_of(result, target) is Death.CLOSED
-    impact = worst_of(faults).impact
+    worst = worst_of(faults)
+    impact = worst.impact
     if impact is None:
         return Cell("closed" if is_closed else "serves on", None, "bad" * is_closed)
     if impact.blocked:
@@ -217,6 +219,9 @@ def death_cell(result: RunResult, target: TargetResult) -> Cell:
             f"{impact.blocked:,} of {impact.buyers:,} could not buy in time, until "
             f"{seconds(until_s(impact))} after it; {impact.left:,} left"
         )
+        if len(result.load_names) > 1:
+            load = next(t.load_name for t in target.with_faults if worst in t.faults)
+            text += f" ({HIT[worst.kind][1]} {worst.component}, at the {load} load)"
         if is_closed:
             return Cell(f"closed: {text}", None, "bad")
         return Cell(text, None, "note")
@@ -366,6 +371,11 @@ def _dearer(result: RunResult, target: TargetResult) -> list[str]:
     return found
 
 
+def offered_per_s(trials: Sequence[TrialResult]) -> float:
+    """The orders a second that these trials were offered."""
+    return median(trial.offered_orders_per_s for trial in trials)
+
+
 def first_values(result: RunResult, target: TargetResult, metric: str) -> list[float]:
     """One value for each valid trial at the first load."""
     return values_of(target.at(result.load_names[0]), BY_NAME[metric])
@@ -507,13 +517,17 @@ def capacity_words(found: Capacity) -> str:
 
 
 def contradicted(found: Capacity) -> str:
-    """That later trials missed the objective at a lower load; nothing if none did."""
-    if not found.missed:
-        return ""
-    return (
-        f"; but {found.missed} of {plural(found.trials, 'later trial')} at a lower "
-        "load missed the objective"
-    )
+    """That later trials at a lower load missed the objective, or could not confirm it;
+    nothing if all held it."""
+    told = [
+        f"{some} of {plural(among, 'later trial')} at a lower load {what}"
+        for some, among, what in (
+            (found.missed, found.trials, "missed the objective"),
+            (found.invalid, found.trials + found.invalid, "could not be measured"),
+        )
+        if some
+    ]
+    return f"; but {listed(told)}" if told else ""
 
 
 def _worlds_crossed(result: RunResult) -> Iterator[tuple[str, str]]:
@@ -580,8 +594,10 @@ def verdict(result: RunResult) -> str:
         met = f"a whole place was {done} meanwhile, {plural(len(faults), 'time')}"
     if not faults:
         met = "nothing was broken meanwhile"
+    has_own = any(load.of_knee is not None for load in loads_of(result.scenario))
+    own = " (but for loads that follow each one's highest rate)" if has_own else ""
     text = (
-        f"The same shoppers came to {names} for the same candles; {met}, and "
+        f"The same shoppers came to {names} for the same candles{own}; {met}, and "
         f"{'none' if lost == 0 else number(lost)} of "
         f"{plural(acknowledged, 'acknowledged order')} "
         f"{'was' if lost <= 1 else 'were'} lost."
@@ -626,10 +642,9 @@ def target_figures(target: TargetResult) -> str:
 
 def _served(target: TargetResult, trials: Sequence[TrialResult]) -> str:
     done = median(trial.goodput_orders_per_s for trial in trials)
-    offered = median(trial.offered_orders_per_s for trial in trials)
     return (
-        f"{named(target)} finished {number(done)} orders/s of {number(offered)} "
-        f"offered; {_waits(trials)}"
+        f"{named(target)} finished {number(done)} orders/s of "
+        f"{number(offered_per_s(trials))} offered; {_waits(trials)}"
     )
 
 
@@ -680,13 +695,17 @@ def fault_sentence(course: FaultTimeline) -> str:
 
 
 UNTOLD = "cannot be told from this run"
-ONLY = "only on the chain can nobody alone change, forge or drop an order"
+ONLY = (
+    "only on the chain can nobody alone change, forge or drop an order: by its design, "
+    "and if each validator has an operator of its own"
+)
 ELSE_CHAIN = "if no one operator may keep the books, measure one beside it"
 ONE_ENTRANCE = (
     "Each centralized shop here takes its orders in one place; one with web servers "
     "and a balancer in a second place could go on, and was not measured"
 )
 STANDBY = "a database with standbys may do as well: measure one beside it"
+SAME_RATE = 0.05  # arrivals are drawn: two crowds of one rate differ by so much
 FIGURES = {
     Criterion.WAIT: ("an order waited {} on {}, not {}", "order_latency_ms_p50"),
     Criterion.COST: ("an order took {} of CPU on {}, not {}", "cpu_ms_per_order"),
@@ -870,35 +889,69 @@ class _Words:
         return first_median(self._result, self._targets[name], metric) or float("inf")
 
     def _price(self) -> list[str]:
-        """What an order costs on the chain, beside the best of the centralized."""
+        """What an order costs on the chain, beside the best of the centralized: at each
+        load, since a block's cost is shared by more orders as the load grows."""
         beaten = [name for _, names in self._advice.trusting.beaten for name in names]
         beaten.sort(key=self._wait_ms)
         others = [*self._advice.trusting.names, *beaten]
         others = [name for name in others if not self._standings[name].is_chain]
         if not others:
             return []
-        pair = others[0], self._advice.shared.names[0]
-        waits, costs = (
-            [first_median(self._result, self._targets[name], metric) for name in pair]
-            for _, metric in FIGURES.values()
-        )
-        told = []
-        if waits[0] and waits[1] and waits[1] > waits[0]:
-            first, second = milliseconds(waits[1]), milliseconds(waits[0])
-            told.append(f"an order waited {first} there, not {second}")
-        if costs[0] and costs[1] and costs[1] > costs[0]:
-            times = number(costs[1] / costs[0], 2)
-            took = "" if told else "an order "
-            told.append(f"{took}took {times} times the computing")
-        return [f"it costs: {', and '.join(told)}"] if told else []
+        chain = self._targets[self._advice.shared.names[0]]
+        told: list[str] = []
+        for index, load in enumerate(self._result.load_names):
+            ours, theirs = chain.at(load), self._targets[others[0]].at(load)
+            if not (price := _price_of(ours, theirs, is_told_whole=bool(told))):
+                continue
+            rate = _rates(offered_per_s(ours), offered_per_s(theirs))
+            fewest = min(len(ours), len(theirs))
+            if index and fewest < TRIALS_MIN:
+                price += f" (of {plural(fewest, 'trial')}: not a claim)"
+            first = f"it costs: {price}, beside {self._plain(others[0])} at {rate}"
+            told.append(f"at {rate} {price}" if told else first)
+        return told
+
+
+def _price_of(
+    chain: Sequence[TrialResult], other: Sequence[TrialResult], is_told_whole: bool
+) -> str:
+    """Wait and computing at one load: what is higher on the chain, or else both."""
+    told: list[str] = []
+    for criterion, (_, metric) in FIGURES.items():
+        sides = [values_of(trials, BY_NAME[metric]) for trials in (chain, other)]
+        if not all(sides):
+            continue
+        ours, theirs = map(median, sides)
+        if not theirs or (ours <= theirs and not is_told_whole):
+            continue
+        if criterion is Criterion.WAIT:
+            told.append(
+                f"waited {milliseconds(ours)} there, not {milliseconds(theirs)}"
+            )
+        elif (times := number(ours / theirs, 2)) == "1":
+            told.append("took about the same computing")
+        else:
+            told.append(f"took {times} times the computing")
+    return f"an order {', and '.join(told)}" if told else ""
+
+
+def _rates(chain: float, other: float) -> str:
+    """What two targets were offered: one rate, if it is nearly the same."""
+    text = f"{number(other)} orders a second"
+    if isclose(chain, other, rel_tol=SAME_RATE):
+        return text
+    return f"{text} (the chain at {number(chain)})"
 
 
 def _goes_on(target: TargetResult) -> str:
     """How a target that outlived a part went on."""
     worst = worst_of(faults_of(target))
     back_s = None if worst.recovery is None else worst.recovery.availability_rto_s
-    if back_s:
-        return f"serves again after {seconds(back_s)}"
+    if back_s and worst.recovery is not None:
+        text = f"serves again after {seconds(back_s)}"
+        in_time_s = 0.0 if worst.impact is None else until_s(worst.impact)
+        is_later = in_time_s > back_s + worst.recovery.resolution_s
+        return text + (f", and in time after {seconds(in_time_s)}" if is_later else "")
     if back_s is None and worst.impact is not None and worst.impact.blocked:
         ended = seconds(until_s(worst.impact))
         return f"had only begun to serve again when the load ended, {ended} later"

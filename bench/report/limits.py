@@ -22,9 +22,16 @@ from chandlery.bench.document import (
     plural,
     quantile_name,
 )
-from chandlery.bench.report.answer import PY_EVM, executors, pairs
+from chandlery.bench.report.answer import (
+    PY_EVM,
+    executors,
+    faults_of,
+    offered_per_s,
+    pairs,
+)
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S, DETECTION
 from chandlery.bench.results.folder import ELSEWHERE, SHELF_CPU_MS
+from chandlery.bench.workload.scenario import loads_of
 
 
 def limits_of(result: RunResult) -> list[str]:
@@ -393,6 +400,27 @@ def _lateness(busy: Busy) -> list[str]:
     ]
 
 
+def conditions_of_table(result: RunResult) -> str:
+    """What the figures of the first table hold for."""
+    first = result.load_names[0]
+    trials = [trial for target in result.measured for trial in target.at(first)]
+    lines = []
+    if trials:
+        at = f"the {first} load"
+        if loads_of(result.scenario)[0].of_knee is None:
+            at = f"{number(offered_per_s(trials))} orders a second"
+        is_near = not (result.scenario.sites or running_elsewhere(result.manifest))
+        near = ", with no distance between machines" if is_near else ""
+        lines.append(f"Waiting and computing are medians at {at}{near}.")
+    if any(faults_of(target) for target in result.measured):
+        lines.append(
+            "Of each shop's deaths the worst is told, with all who came to buy until "
+            "the next one or the end of the load; how long a standby takes to step in "
+            "is mostly a matter of timers."
+        )
+    return " ".join([*lines, *_detection(result)])
+
+
 def size_caveat(result: RunResult) -> str:
     """What a run of this size can claim."""
     spread = running_elsewhere(result.manifest) or remote_generators(result.manifest)
@@ -423,9 +451,14 @@ def trials_caveat(result: RunResult) -> str:
             "load, interleaved; an interval reaches from rank to rank and covers the "
             f"median with at least 95 %, a ratio's with at least 90 %{_chance(result)}"
         )
+    each = [
+        f"{target.name} {listed([str(len(target.at(n))) for n in result.load_names])}"
+        for target in result.measured
+    ]
+    loads = f" at the {listed(result.load_names)} load" * (len(result.load_names) > 1)
     return (
-        f"for some targets only {plural(fewest, 'valid trial')} at a load: no interval "
-        f"there, {TRIALS_MIN} are needed"
+        f"an interval needs {TRIALS_MIN} valid trials, and there were{loads}: "
+        f"{'; '.join(each)}"
     )
 
 

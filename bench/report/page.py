@@ -341,7 +341,10 @@ def page_of(result: RunResult) -> str:
     """The page as Markdown."""
     first = first_section(result)
     head = Text(first.title if result.is_abridged else f"**{first.title}**")
-    about = [Text(result.scenario.summary), head, *first.blocks, _conditions(result)]
+    summary = result.scenario.summary
+    if not result.is_complete:
+        summary = f"Planned: {summary} Fewer valid trials were had, as told below."
+    about = [Text(summary), head, *first.blocks, _conditions(result)]
     published = [section for section in sections_of(result) if section.published]
     body = as_markdown([Section("", about), *published])
     return f"# Measured: {result.scenario.name}\n\n{body}"

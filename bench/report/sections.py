@@ -72,6 +72,7 @@ from chandlery.bench.report.answer import (
 )
 from chandlery.bench.report.limits import (
     calibration_sentence,
+    conditions_of_table,
     limits_of,
     scheduling_sentence,
     size_caveat,
@@ -114,6 +115,7 @@ def first_section(result: RunResult) -> Section:
         [
             Text(reason),
             answer_table(result),
+            Text(conditions_of_table(result), "soft"),
             *([] if drawn is None else [drawn]),
             Text(f"{verdict(result)} {size_caveat(result)}", "soft"),
         ],

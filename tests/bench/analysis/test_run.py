@@ -80,3 +80,11 @@ def test_later_trials_that_contradict_a_search_are_named(result: RunResult) -> N
     assert "missed" not in searched(result, probe(100))
     above = searched(later, probe(100), of_knee=1.5)
     assert "missed" not in above, "more than the highest rate may well be too much"
+
+
+def test_so_are_later_trials_that_could_not_confirm_it(result: RunResult) -> None:
+    (target,) = result.targets
+    first, *others = target.trials
+    late = replace(target, trials=[replace(first, gates=LATE), *others])
+    told = "; but 1 of 3 later trials at a lower load could not be measured."
+    assert searched(replace(result, targets=[late]), probe(100)).endswith(told)

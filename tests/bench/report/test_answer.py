@@ -1,6 +1,7 @@
 """What a run shows: whom one has to trust, and what many trials allow to say."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,22 +16,26 @@ from chandlery.bench.analysis.run import (
 )
 from chandlery.bench.report.answer import (
     against_each,
+    answer,
     comparisons,
+    death_cell,
     quorum,
     target_line,
     trust_of,
     weakness,
 )
-from chandlery.bench.report.limits import limits_of
+from chandlery.bench.report.limits import conditions_of_table, limits_of
 from chandlery.bench.report.page import (
     WHAT_IS_INVALID,
     figures_of,
+    page_of,
     summary_lines,
     write_page,
 )
 from chandlery.bench.results.descriptor import parse_descriptor
+from chandlery.bench.workload.scenario import Load
 from chandlery.node.chain.validators import quorum as quorum_of_nodes
-from tests.bench.made_run import descriptor, make_series
+from tests.bench.made_run import descriptor, make_run, make_series
 from tests.bench.report.test_page import Loads, words_of
 
 CENTRAL = [10.0, 10.2, 9.9, 10.1, 10.3, 9.8]
@@ -227,3 +232,71 @@ def test_what_colluding_validators_could_do_follows_from_the_quorum() -> None:
 def test_shoppers_who_believe_one_node_are_told_what_they_give_away() -> None:
     assert "believed the one node they asked" in harm(4, is_verified=False)
     assert "believed" not in harm(4)
+
+
+def with_a_second_load(root: Path, chain_rate: float = 160.0) -> RunResult:
+    """Six trials at 10 orders a second; at a higher load six of the server, which is
+    offered 160, and three of the chain, which waits three times as long there."""
+    low = result_of(root / "low", CENTRAL, CHAIN)
+    high = result_of(root / "high", CENTRAL, [276.0] * 3)
+    targets = []
+    for target, more, rate in zip(
+        low.targets, high.targets, (160.0, chain_rate), strict=True
+    ):
+        trials = [
+            replace(trial, load_name="half", offered_orders_per_s=rate)
+            for trial in more.trials
+        ]
+        targets.append(replace(target, trials=[*target.trials, *trials]))
+    loads = (*low.scenario.loads, Load("half", None, 0.5, with_fault=False))
+    return replace(low, targets=targets, scenario=replace(low.scenario, loads=loads))
+
+
+@pytest.mark.parametrize(
+    ("chain_rate", "rates"),
+    [(158.0, "160 orders a second"), (80.0, "160 orders a second (the chain at 80)")],
+)
+def test_the_price_of_a_chain_is_told_at_each_load(
+    chain_rate: float, rates: str, tmp_path: Path
+) -> None:
+    _, reason = answer(with_a_second_load(tmp_path, chain_rate))
+    first, _, second = reason.partition(", beside one server at 10 orders a second. ")
+    assert first.endswith("not 10.1 ms, and took 4 times the computing")
+    assert second == (
+        f"At {rates} an order waited 276 ms there, not 10.1 ms, and took 4 times the "
+        "computing (of 3 trials: not a claim)."
+    )
+
+
+def test_the_first_screen_says_who_had_fewer_trials_than_planned(
+    tmp_path: Path,
+) -> None:
+    first = page_of(with_a_second_load(tmp_path)).partition("## What was found")[0]
+    assert "Fewer valid trials were had" in first
+    assert "at the low and half load: single 6 and 6; validators-4 6 and 3." in first
+    assert "(but for loads that follow each one's highest rate)" in first
+    whole = page_of(result_of(tmp_path / "whole", CENTRAL, CHAIN))
+    assert "Fewer valid trials" not in whole
+    assert "but for loads" not in whole
+
+
+def test_the_first_table_says_what_its_figures_hold_for(tmp_path: Path) -> None:
+    quiet = conditions_of_table(result_of(tmp_path / "quiet", CENTRAL, CHAIN))
+    assert quiet == (
+        "Waiting and computing are medians at 10 orders a second, with no distance "
+        "between machines."
+    )
+    with_deaths = conditions_of_table(analyse_run(make_run(tmp_path / "deaths")))
+    assert "the worst is told" in with_deaths
+    assert "Detection timers are as shipped" in with_deaths
+
+
+def test_among_several_loads_a_death_is_told_with_its_own(tmp_path: Path) -> None:
+    result = analyse_run(make_run(tmp_path))
+    single = result.targets[0]
+    assert death_cell(result, single).text.endswith("60 left")
+    loads = tuple(Load(name, 9.0, None, with_fault=True) for name in ("low", "high"))
+    result = replace(result, scenario=replace(result.scenario, loads=loads))
+    single = replace(single, trials=[replace(single.shown, load_name="high")])
+    told = death_cell(result, single).text
+    assert told.endswith("60 left (kill -9 of server1, at the high load)")
