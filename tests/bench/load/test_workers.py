@@ -356,8 +356,13 @@ def test_ctrl_c_while_generators_start_ends_the_run() -> None:
         async with open_pool(WorkerSettings(1)):
             raise AssertionError("it goes on")
 
-    with pytest.raises(KeyboardInterrupt):
-        run_loop(opened())
+    # Tests that were started in the background do not hear it.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            run_loop(opened())
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 @needs_distributed
