@@ -415,7 +415,8 @@ class Campaign:
             where = f"{number}/{len(self._cells)} {cell.target}"
             if len(self._cells) > len(self._targets):
                 where += f" {cell.load.name} {cell.repetition}"
-            self._say_pace(where, self._left_s())
+            again_s = self._cell_s(cell) if state.tries.get(key) else 0.0
+            self._say_pace(where, self._left_s() + again_s)
             try:
                 await self._trial(cell, state)
             except StorageError:

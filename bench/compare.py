@@ -290,6 +290,7 @@ async def resume(
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
     settings = restored_settings(manifest.get("generators"), crew)
+    terminal.say("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     async with shown_live(folder.path, terminal):
         await _complete(campaign, settings, manifest)
