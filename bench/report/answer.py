@@ -215,13 +215,16 @@ def death_cell(result: RunResult, target: TargetResult) -> Cell:
     if impact is None:
         return Cell("closed" if is_closed else "serves on", None, "bad" * is_closed)
     if impact.blocked:
+        until = f"{seconds(until_s(impact))} after it"
+        back_s = None if worst.recovery is None else worst.recovery.availability_rto_s
+        if is_closed and back_s is None and worst.running_s is None:
+            until = "the load ended"
         text = (
             f"{impact.blocked:,} of {impact.buyers:,} could not buy in time, until "
-            f"{seconds(until_s(impact))} after it; {impact.left:,} left"
+            f"{until}; {impact.left:,} left"
         )
-        if len(result.load_names) > 1:
-            load = next(t.load_name for t in target.with_faults if worst in t.faults)
-            text += f" ({HIT[worst.kind][1]} {worst.component}, at the {load} load)"
+        if load := _load_of(result, target, worst):
+            text += f" ({HIT[worst.kind][1]} {worst.component},{load})"
         if is_closed:
             return Cell(f"closed: {text}", None, "bad")
         return Cell(text, None, "note")
@@ -231,6 +234,12 @@ def death_cell(result: RunResult, target: TargetResult) -> Cell:
     if waited_ms < NOTICED_MS:
         return Cell("nobody notices", None, "good")
     return Cell(f"orders wait up to {milliseconds(waited_ms)}", None, "note")
+
+
+def _load_of(result: RunResult, target: TargetResult, fault: FaultTimeline) -> str:
+    """At which load a fault was made, to append; nothing if there is one load."""
+    name = next(t.load_name for t in target.with_faults if fault in t.faults)
+    return f" at the {name} load" if len(result.load_names) > 1 else ""
 
 
 def impact_words(fault: FaultTimeline) -> str:
@@ -516,6 +525,9 @@ def capacity_words(found: Capacity) -> str:
     return rate if found.refused_per_s is not None else f"at least {rate}"
 
 
+UNMEASURED = "could not be measured, as the load generator fell behind"
+
+
 def contradicted(found: Capacity) -> str:
     """That later trials at a lower load missed the objective, or could not confirm it;
     nothing if all held it."""
@@ -523,7 +535,7 @@ def contradicted(found: Capacity) -> str:
         f"{some} of {plural(among, 'later trial')} at a lower load {what}"
         for some, among, what in (
             (found.missed, found.trials, "missed the objective"),
-            (found.invalid, found.trials + found.invalid, "could not be measured"),
+            (found.invalid, found.trials + found.invalid, UNMEASURED),
         )
         if some
     ]
@@ -681,7 +693,8 @@ def _waits(trials: Sequence[TrialResult]) -> str:
     text = f"half {those} were acknowledged within {half}"
     if share < 0.95:
         text += f", {percent(1 - share)} not before the shopper gave up"
-    elif values_of(trials, BY_NAME["order_latency_ms_p95"]):
+    elif len(values_of(trials, BY_NAME["order_latency_ms_p95"])) == len(trials):
+        # Of the better trials alone, it could be below the median of all.
         text += f", 95 % within {_middle(trials, 'order_latency_ms_p95')}"
     return f"{refused.removeprefix(', ')}, {text}" if refused else text
 
@@ -699,6 +712,7 @@ ONLY = (
     "only on the chain can nobody alone change, forge or drop an order: by its design, "
     "and if each validator has an operator of its own"
 )
+FOUR_OR_MORE = "a chain of four or more validators"
 ELSE_CHAIN = "if no one operator may keep the books, measure one beside it"
 ONE_ENTRANCE = (
     "Each centralized shop here takes its orders in one place; one with web servers "
@@ -766,7 +780,8 @@ class _Words:
                 parts = [*self._unfit(), *self._decided(), *self._trusted()]
                 return f"Take {safe}.", self._said([*parts, *self._price()])
             case Case.BY_TRUST:
-                parts = [*self._decided(), *self._trusted(), *self._price()]
+                parts = [*self._decided(), *self._among_chains()]
+                parts += [*self._trusted(), *self._price()]
                 headline = (
                     f"Take {one} if one operator may keep the books, else {safe}."
                 )
@@ -843,20 +858,32 @@ class _Words:
         if tied:
             names = listed([*map(self._plain, tied)])
             found.append(f"that it costs more than {names} was not shown")
-        if len(chosen.names) > 1:
-            names = listed([*map(self._plain, chosen.names)])
-            found.append(f"which of {names} is better {UNTOLD}")
-        return found
+        return found + self._not_told_apart(chosen)
+
+    def _among_chains(self) -> list[str]:
+        """Why one was put before the others on which nobody alone can do harm."""
+        chosen = self._advice.shared
+        found = [
+            self._because(criterion, chosen, [*beaten])
+            for criterion, beaten in chosen.beaten
+            if criterion is not Criterion.VERIFIED  # told with whom one trusts
+        ]
+        return found + self._not_told_apart(chosen)
+
+    def _not_told_apart(self, chosen: Choice) -> list[str]:
+        names = listed([*map(self._plain, chosen.names)])
+        return [f"which of {names} is better {UNTOLD}"] * (len(chosen.names) > 1)
 
     def _because(self, criterion: Criterion, chosen: Choice, others: list[str]) -> str:
         winner = self._named(chosen)
+        first = self._plain(chosen.names[0])  # whose figures are told
         if criterion is Criterion.DEATH:
             deaths = (death_words(self._result, self._targets[n]) for n in others)
             alike: dict[str | None, list[str]] = {}
             for name, death in zip(others, deaths, strict=True):
                 alike.setdefault(death, []).append(self._plain(name))
             told = [f"on {listed(names)} {death}" for death, names in alike.items()]
-            goes_on = _goes_on(self._targets[chosen.names[0]])
+            goes_on = _goes_on(self._result, self._targets[chosen.names[0]])
             text = f"{listed(told)}; {winner} {goes_on}"
             lost = [f for name in others for f in faults_of(self._targets[name])]
             if any(fault.role == PLACE for fault in lost):
@@ -873,7 +900,7 @@ class _Words:
             + f" as on {self._plain(name)}"
             for name in others
         ]
-        return words.format(milliseconds(mine), winner, " or ".join(theirs))
+        return words.format(milliseconds(mine), first, " or ".join(theirs))
 
     def _has_copies(self, name: str) -> bool:
         descriptor = self._targets[name].descriptor
@@ -882,19 +909,28 @@ class _Words:
 
     def _trusted(self) -> list[str]:
         """What the chain gives, and what it does not."""
-        return [ONLY, *map(self._weakness, self._advice.shared.names)]
+        all_of = self._standings.values()
+        is_any_weak = any(one.is_chain and not one.survives_a_liar for one in all_of)
+        only = ONLY.replace("the chain", FOUR_OR_MORE) if is_any_weak else ONLY
+        names = self._advice.shared.names
+        told = [self._weakness(name) for name in names]
+        alike = {text.partition(": ")[2] for text in told}
+        if len(names) > 1 and len(alike) == 1:
+            told = [f"on each of these, {alike.pop()}"]
+        return [only, *told]
 
     def _wait_ms(self, name: str) -> float:
         _, metric = FIGURES[Criterion.WAIT]
         return first_median(self._result, self._targets[name], metric) or float("inf")
 
     def _price(self) -> list[str]:
-        """What an order costs on the chain, beside the best of the centralized: at each
+        """What an order costs on the chain, beside the best with one operator: at each
         load, since a block's cost is shared by more orders as the load grows."""
         beaten = [name for _, names in self._advice.trusting.beaten for name in names]
         beaten.sort(key=self._wait_ms)
         others = [*self._advice.trusting.names, *beaten]
-        others = [name for name in others if not self._standings[name].is_chain]
+        others = [name for name in others if not self._standings[name].survives_a_liar]
+        others.sort(key=lambda name: self._standings[name].is_chain)
         if not others:
             return []
         chain = self._targets[self._advice.shared.names[0]]
@@ -943,7 +979,7 @@ def _rates(chain: float, other: float) -> str:
     return f"{text} (the chain at {number(chain)})"
 
 
-def _goes_on(target: TargetResult) -> str:
+def _goes_on(result: RunResult, target: TargetResult) -> str:
     """How a target that outlived a part went on."""
     worst = worst_of(faults_of(target))
     back_s = None if worst.recovery is None else worst.recovery.availability_rto_s
@@ -951,7 +987,8 @@ def _goes_on(target: TargetResult) -> str:
         text = f"serves again after {seconds(back_s)}"
         in_time_s = 0.0 if worst.impact is None else until_s(worst.impact)
         is_later = in_time_s > back_s + worst.recovery.resolution_s
-        return text + (f", and in time after {seconds(in_time_s)}" if is_later else "")
+        text += f", and in time after {seconds(in_time_s)}" if is_later else ""
+        return text + _load_of(result, target, worst)
     if back_s is None and worst.impact is not None and worst.impact.blocked:
         ended = seconds(until_s(worst.impact))
         return f"had only begun to serve again when the load ended, {ended} later"
@@ -1014,9 +1051,9 @@ def _carried(result: RunResult, target: TargetResult) -> str:
     found = capacity_of(result, target)
     if found is not None:
         return f"{capacity_words(found)}{contradicted(found)}"
-    trial = target.shown
-    done, offered = trial.goodput_orders_per_s, trial.offered_orders_per_s
-    return f"{number(done)}/s of {number(offered)}/s offered"
+    trials = target.at(result.load_names[0]) or [target.shown]
+    done = median(trial.goodput_orders_per_s for trial in trials)
+    return f"{number(done)}/s of {number(offered_per_s(trials))}/s offered"
 
 
 def count_cell(verdicts: Sequence[OrderVerdict | None], kind: str) -> Cell:

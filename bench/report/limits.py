@@ -23,9 +23,11 @@ from chandlery.bench.document import (
     quantile_name,
 )
 from chandlery.bench.report.answer import (
+    EXECUTORS,
     PY_EVM,
     executors,
     faults_of,
+    named,
     offered_per_s,
     pairs,
 )
@@ -418,7 +420,16 @@ def conditions_of_table(result: RunResult) -> str:
             "the next one or the end of the load; how long a standby takes to step in "
             "is mostly a matter of timers."
         )
-    return " ".join([*lines, *_detection(result)])
+    lines += _detection(result)
+    if _balancing(result):
+        lines.append(
+            f"A chain's client looks for dead nodes every {CHECKED_EVERY_S:g} s, and "
+            "asks another by itself."
+        )
+    own = [named(t) for t in result.measured if {*executors(t)} & {*EXECUTORS.values()}]
+    if own:
+        lines.append(f"Chandlery's own QBFT nodes ran {listed(own)}.")
+    return " ".join(lines)
 
 
 def size_caveat(result: RunResult) -> str:

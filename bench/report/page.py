@@ -24,7 +24,6 @@ from typing import Any
 
 from chandlery.bench.analysis.cost import COST_FILE
 from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.objective import added_up
 from chandlery.bench.analysis.run import (
     FIGURES,
     METRICS,
@@ -60,7 +59,13 @@ from chandlery.bench.report.answer import (
     verdict,
 )
 from chandlery.bench.report.limits import remarks, size_caveat
-from chandlery.bench.report.sections import OWN, first_section, place_lines, sections_of
+from chandlery.bench.report.sections import (
+    OWN,
+    first_section,
+    place_lines,
+    sections_of,
+    unserved_of,
+)
 from chandlery.bench.results.descriptor import drawing_of
 from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
 
@@ -390,7 +395,7 @@ def _problems(target: TargetResult) -> list[str]:
     lines = [
         f"  warm-up included, unserved: {plural(one.quiet, 'time')} "
         f"{one.operation.replace('_', ' ')}, {OWN * one.is_own}{one.reason}"
-        for one in added_up(f for trial in target.trials for f in trial.failures)
+        for one in unserved_of(target)
         if one.quiet
     ]
     for trial in target.trials:

@@ -6,6 +6,7 @@ what a reader asks first comes first.
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from html import escape
 from importlib.resources import files
 from statistics import median
@@ -219,6 +220,17 @@ def _middle(values: Iterable[float | None]) -> str:
     return number(median(known), 2) if known else NOT_AVAILABLE
 
 
+def unserved_of(target: TargetResult) -> list[Failure]:
+    """The failures of all trials; apart are those of a trial whose load came wrong."""
+    return added_up(
+        failure
+        if all(gate.holds for gate in trial.gates)
+        else replace(failure, reason=f"{failure.reason}, in an INVALID trial")
+        for trial in target.trials
+        for failure in trial.failures
+    )
+
+
 def _unserved(result: RunResult) -> Section:
     """Failures by reason, the most frequent first."""
     rows: list[Row] = [
@@ -227,7 +239,7 @@ def _unserved(result: RunResult) -> Section:
             *(f"{failure.quiet:,}", f"{failure.broken:,}"),
         ]
         for target in result.measured
-        for failure in added_up(f for t in target.trials for f in t.failures)
+        for failure in unserved_of(target)
     ]
     header = (
         *("target", "unserved", "why"),

@@ -32,7 +32,7 @@ SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 with its terminating zero
 
 PLAIN = {
     "single": "one server",
-    "horizontal": "several web servers, one database",
+    "horizontal": "several web servers on one database",
     "replicated": "a replicated database",
     "cached": "a replicated database with a cache",
     "cdn": "edges in several regions",

@@ -86,5 +86,5 @@ def test_so_are_later_trials_that_could_not_confirm_it(result: RunResult) -> Non
     (target,) = result.targets
     first, *others = target.trials
     late = replace(target, trials=[replace(first, gates=LATE), *others])
-    told = "; but 1 of 3 later trials at a lower load could not be measured."
-    assert searched(replace(result, targets=[late]), probe(100)).endswith(told)
+    told = "; but 1 of 3 later trials at a lower load could not be measured"
+    assert told in searched(replace(result, targets=[late]), probe(100))

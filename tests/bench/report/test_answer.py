@@ -14,9 +14,11 @@ from chandlery.bench.analysis.run import (
     pooled,
     values_of,
 )
+from chandlery.bench.analysis.trial import Gate
 from chandlery.bench.report.answer import (
     against_each,
     answer,
+    answer_table,
     comparisons,
     death_cell,
     quorum,
@@ -32,6 +34,7 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_page,
 )
+from chandlery.bench.report.sections import unserved_of
 from chandlery.bench.results.descriptor import parse_descriptor
 from chandlery.bench.workload.scenario import Load
 from chandlery.node.chain.validators import quorum as quorum_of_nodes
@@ -300,3 +303,31 @@ def test_among_several_loads_a_death_is_told_with_its_own(tmp_path: Path) -> Non
     single = replace(single, trials=[replace(single.shown, load_name="high")])
     told = death_cell(result, single).text
     assert told.endswith("60 left (kill -9 of server1, at the high load)")
+
+
+def test_who_was_not_served_in_an_invalid_trial_is_told_apart(tmp_path: Path) -> None:
+    single = analyse_run(make_run(tmp_path)).targets[0]
+    late = replace(single.shown, gates=[Gate("generator lag p99", 90.0, 5.0, "ms")])
+    both = unserved_of(replace(single, trials=[late, single.shown]))
+    valid = unserved_of(single)
+    assert valid
+    assert [one for one in both if "INVALID" not in one.reason] == valid
+    assert len(both) == 2 * len(valid)
+
+
+def test_no_percentile_is_told_that_only_the_better_trials_carry(
+    tmp_path: Path,
+) -> None:
+    result = result_of(tmp_path, CENTRAL, CHAIN)
+    chain = result.targets[1]
+    assert "95 % within" in target_line(result, chain)
+    chain.trials[0].operations["place_order"].latency.quantiles_ms[0.95] = None
+    assert "95 % within" not in target_line(result, chain)
+
+
+def test_what_a_shop_carried_is_not_told_by_its_best_trial(tmp_path: Path) -> None:
+    result = result_of(tmp_path, CENTRAL, CHAIN)
+    best, *others = result.targets[1].trials
+    result.targets[1].trials[1:] = [replace(t, goodput_orders_per_s=4) for t in others]
+    assert best.goodput_orders_per_s == 10
+    assert answer_table(result).rows[1][5] == "4/s of 10/s offered"

@@ -22,10 +22,9 @@ def test_every_page_of_results_is_what_its_data_say(folder: Path) -> None:
     """Whoever edits a cell, or changes what pages say, makes the page again:
     `chandlery bench publish DIR --to DIR`."""
     result = read_run(RunFolder.open(folder))
+    assert not result.is_abridged
     assert (folder / "README.md").read_text() == page_of(result)
-    if not result.is_abridged:
-        told = json.loads(json.dumps(medians_of(result)))
-        assert read_json(folder / FIGURES) == told
+    assert read_json(folder / FIGURES) == json.loads(json.dumps(medians_of(result)))
 
 
 def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
@@ -58,6 +57,19 @@ def test_a_page_is_the_same_with_the_samples_and_without(
     assert (tmp_path / "page" / RESULTS).stat().st_size < 100_000
     again = publish(read_run(RunFolder.open(page.parent)), page.parent)
     assert again.read_text() == page_of(result)
+
+
+def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
+    tmp_path: Path,
+) -> None:
+    waits = {"single": [10.0] * 6, "validators-4": [80.0] * 6}
+    run = make_series(tmp_path / "runs", waits)
+    folder = publish(analyse_run(run), tmp_path / "page").parent
+    (folder / RESULTS).unlink()
+    page = publish(read_run(RunFolder.open(folder)), folder).read_text()
+    assert "this page advises nothing" in page
+    assert "| one server | 10 ms |" in page
+    assert re.search(r"\| a chain of 4 validators \| 80(\.1)? ms \|", page)
 
 
 def test_a_published_page_is_no_run_to_report_but_one_to_compare(

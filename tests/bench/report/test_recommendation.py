@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import answer
+from chandlery.bench.report.answer import answer, death_cell
 from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
 from tests.bench.made_run import (
     KILL_S,
@@ -309,7 +309,7 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop(steady(13)),
             "v": Shop(steady(80), validators=4),
         },
-        f"Take several web servers, one database{TRUST}",
+        f"Take several web servers on one database{TRUST}",
     ),
     "a little slower in one trial, and dearer": (
         {"single": Shop((13.0,)), "replicated": Shop((10.0,)), "v": CHAIN},
@@ -489,3 +489,30 @@ def test_the_price_of_a_chain_is_told_beside_the_quickest_that_it_beat(
     }
     _, reason = answer(make(tmp_path, shops))
     assert reason.partition("there, not ")[2].startswith("10"), reason
+
+
+def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
+    shops = {
+        "validators-1": Shop(steady(10.0), validators=1),
+        "validators-4": Shop(steady(40.0), validators=4),
+        "validators-4-plain": Shop(steady(40.0), validators=4),
+        "validators-7": Shop(steady(90.0), validators=7),
+    }
+    headline, reason = answer(make(tmp_path, shops))
+    assert headline.startswith("Take a chain of 1 validator if one operator may keep")
+    assert "on a chain of 4 validators, not 90.3 ms as on a chain of 7" in reason
+    assert "without TLS is better cannot be told from this run" in reason
+    assert "Only on a chain of four or more validators can nobody alone" in reason
+    assert reason.count("can stop it") == 1
+    assert "4 times the computing, beside a chain of 1 validator" in reason
+
+
+def test_a_shop_that_stays_closed_has_no_time_after_which_it_is_back(
+    tmp_path: Path,
+) -> None:
+    def stays_dead(trial: Path) -> None:
+        events = trial / "events.jsonl"
+        events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))
+
+    result = make(tmp_path, {"single": Shop(outage_s=FOR_GOOD_S, spoil=stays_dead)})
+    assert "until the load ended" in death_cell(result, result.targets[0]).text
