@@ -80,44 +80,55 @@ class DriverTasks:
 
 
 class Alarm:
-    """A timer on the monotonic clock; setting it again replaces the deadline."""
+    """A timer on the monotonic clock; setting it again replaces the deadline.
+
+    Most deadlines are put off or dropped before they come, several times a block. The
+    loop's timer stays as it is then, and looks what is wanted when it fires.
+    """
 
     def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
         self._clock = clock
         self._on_due = on_due
         self._handle: asyncio.TimerHandle | None = None
+        self._armed_ms = 0
+        """When the loop's timer fires, if there is one."""
         self._deadline_ms: int | None = None
         self._is_closed = False
 
     def close(self) -> None:
         """Ring no more, whatever is set."""
-        self.set(None)
         self._is_closed = True
+        self._disarm()
 
     def set(self, deadline_ms: int | None) -> None:
         """Set the deadline; None disables the timer."""
-        if deadline_ms == self._deadline_ms or self._is_closed:
-            return
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
         self._deadline_ms = deadline_ms
-        if deadline_ms is not None:
+        if deadline_ms is None or self._is_closed:
+            return
+        if self._handle is None or deadline_ms < self._armed_ms:
+            self._disarm()
             self._arm(deadline_ms)
 
     def _arm(self, deadline_ms: int) -> None:
         wait_ms = max(0, deadline_ms - self._clock.monotonic_ms())
         loop = asyncio.get_running_loop()
         self._handle = loop.call_later(wait_ms / 1000, self._ring)
+        self._armed_ms = deadline_ms
+
+    def _disarm(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
 
     def _ring(self) -> None:
-        deadline_ms = self._deadline_ms
+        self._handle, deadline_ms = None, self._deadline_ms
         if deadline_ms is None:
             return
-        if self._clock.monotonic_ms() < deadline_ms:  # the loop's clock may be ahead
+        # It was put off, or the loop's clock is ahead.
+        if self._clock.monotonic_ms() < deadline_ms:
             self._arm(deadline_ms)
             return
-        self._handle = self._deadline_ms = None
+        self._deadline_ms = None
         self._on_due()
 
 

@@ -298,7 +298,7 @@ class EngineLoop:
     def close(self) -> None:
         """Disable all timers."""
         for alarm in self._timers.values():
-            alarm.set(None)
+            alarm.close()
 
 
 def _height_of_vote(effect: Effect) -> int | None:

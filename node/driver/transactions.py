@@ -30,6 +30,8 @@ if TYPE_CHECKING:  # a dev chain has pool answers, but no consensus
 
 AFTER_COMMIT_MS = 1_000
 """How long the status for validators waits for a vote that it can leave with."""
+NEWS_EVERY_MS = 250
+"""Where blocks follow each other sooner, most votes leave without it."""
 
 
 class GossipRunner:
@@ -37,8 +39,8 @@ class GossipRunner:
 
     The status is sent periodically, and after commits: at once to those who follow,
     since they learn of a block by it; to validators with the first vote for the next
-    block, or after a while, since only one that fell behind needs it, and a message of
-    its own would wake them all.
+    block (a few times a second at most), or after a while, since only one that fell
+    behind needs it, and a message of its own would wake them all.
     """
 
     def __init__(self, context: "Context", gossip: Gossip) -> None:
@@ -46,7 +48,7 @@ class GossipRunner:
         self._context = context
         self._alarm = context.alarm(self._on_due)
         self._status_alarm = context.alarm(self.announce)
-        self._status_due_ms = 0
+        self._status_due_ms = self._news_from_ms = 0
         self._has_news = False
         """There were commits since the last status."""
 
@@ -61,8 +63,9 @@ class GossipRunner:
         """Send the status to all peers, now and after every interval."""
         self._has_news = False
         self._context.ports.network.broadcast(self.status)
-        interval_ms = self._context.settings.status_interval_ms
-        self._announce_at(self._context.now_ms + interval_ms)
+        now_ms = self._context.now_ms
+        self._news_from_ms = now_ms + NEWS_EVERY_MS
+        self._announce_at(now_ms + self._context.settings.status_interval_ms)
 
     def on_head(self) -> None:
         """There is a new block to tell of."""
@@ -79,7 +82,7 @@ class GossipRunner:
 
     def on_vote(self) -> None:
         """A vote of this node is about to leave, and the status may go with it."""
-        if self._has_news:
+        if self._has_news and self._context.now_ms >= self._news_from_ms:
             self.announce()
 
     def _announce_at(self, due_ms: int) -> None:

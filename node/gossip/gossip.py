@@ -333,10 +333,15 @@ class Gossip:
             self._repair_at_ms = at_ms + self._limits.repair_interval_ms
             return
         everyone = self._all_bits()
-        while self._relay and self._relay[0][0] <= at_ms:
-            _, hashes = self._relay.popleft()
+        while self._relay:
+            due_ms, hashes = self._relay[0]
+            raws = self._pool.get_many(hashes)
+            # What has left the pool goes early: nobody need be woken for it.
+            if due_ms > at_ms and any(raws):
+                return
+            self._relay.popleft()
             self.relay_count -= len(hashes)
-            for tx_hash, raw in zip(hashes, self._pool.get_many(hashes), strict=True):
+            for tx_hash, raw in zip(hashes, raws, strict=True):
                 mask = everyone if raw is None else self._seen.mask(raw)
                 if mask & everyone == everyone:
                     continue

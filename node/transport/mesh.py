@@ -45,6 +45,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
+from chandlery.node.consensus.messages import PrepareMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status
 from chandlery.node.gossip.records import AddressBook, RecordKind
@@ -488,6 +489,10 @@ class Mesh:
             if isinstance(message, Status):
                 peer.height = message.height
                 self.slots.on_height(message.height, time.monotonic())
+            elif isinstance(message, PrepareMessage):  # it comes more often
+                vote = message.signed
+                if vote.author == peer.address:
+                    peer.height = max(peer.height, vote.payload.height - 1)
             self._inbox.on_message(peer.address, message)
             yield item.cost
 

@@ -9,18 +9,23 @@ import json
 import random
 import selectors
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+import pytest
+
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.context import DriverPorts
+from chandlery.node.driver.context import Alarm, DriverPorts
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import Lanes
+from chandlery.node.driver.transactions import AFTER_COMMIT_MS, NEWS_EVERY_MS
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
 from chandlery.node.storage.safety_log import Binding
@@ -189,3 +194,63 @@ def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> Non
     waits, speed = waits_at(100, 400, tmp_path / "many")
     assert median(waits) <= 40
     assert speed <= 30
+
+
+def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told: dict[bytes, list[tuple[float, int]]] = {}
+    broadcast = Mesh.broadcast
+
+    def noted(mesh: Mesh, message: Any) -> None:
+        if isinstance(message, Status) and message.height:
+            at_ms = 1000 * asyncio.get_running_loop().time()
+            told.setdefault(mesh.own, []).append((at_ms, message.height))
+        broadcast(mesh, message)
+
+    async def scenario(drivers: list[Driver]) -> None:
+        for nonce in range(20):
+            await asyncio.sleep(0.06)
+            await drivers[0].submit([transfer(0, nonce)])
+        await asyncio.sleep(AFTER_COMMIT_MS / 1000 + 0.01)
+
+    monkeypatch.setattr(Mesh, "broadcast", noted)
+    runs(tmp_path, scenario)
+    assert len(told) == 4
+    for news in told.values():
+        gaps_ms = [round(b[0] - a[0]) for a, b in pairwise(news[:-1])]
+        assert NEWS_EVERY_MS <= min(gaps_ms) <= max(gaps_ms) <= NEWS_EVERY_MS + 60
+        assert news[-1][1] == 20
+
+
+@pytest.mark.parametrize(
+    ("deadlines_ms", "rung_ms"),
+    [
+        ([100], [100]),
+        ([100, 300], [300]),
+        ([300, 100], [100]),
+        ([100, None], []),
+        ([100, None, 300], [300]),
+        ([300, None, 100], [100]),
+        ([100, 300, 200], [200]),
+    ],
+)
+def test_an_alarm_rings_once_at_the_deadline_set_last(
+    deadlines_ms: list[int | None], rung_ms: list[int]
+) -> None:
+    loop, rung = VirtualLoop(), []
+    clock = LoopClock(loop)
+
+    async def main() -> None:
+        alarm = Alarm(clock, lambda: rung.append(clock.monotonic_ms()))
+        for deadline_ms in deadlines_ms:
+            alarm.set(deadline_ms)
+        await asyncio.sleep(1)
+        alarm.set(1_500)
+        alarm.close()
+        alarm.set(1_200)
+        await asyncio.sleep(1)
+
+    loop.run_until_complete(main())
+    loop.close()
+    assert rung == rung_ms

@@ -147,6 +147,20 @@ def test_transactions_that_were_included_in_time_are_never_repeated() -> None:
     assert [node.copies for node in mesh.nodes] == [0, 10, 10, 10]
 
 
+def test_nobody_is_woken_to_relay_what_has_left_the_pool() -> None:
+    pool = ListPool()
+    gossip = Gossip(pool)
+    gossip.on_connected(PEER, 0)
+    gossip.on_connected(OTHER, 0)
+    pool.put(b"waits")
+    for at_ms, raw in ((0, b"final"), (100, b"waits"), (200, b"final too")):
+        gossip.on_admitted([(keccak256(raw), raw)], PEER, at_ms)
+    assert gossip.tick(300) == []
+    assert gossip.deadline_ms() == 2_100
+    assert gossip.tick(2_100) == [Outgoing(OTHER, TransactionBatch((b"waits",)))]
+    assert (gossip.deadline_ms(), gossip.relay_count) == (None, 0)
+
+
 def test_a_batch_leaves_when_its_first_has_waited_or_when_it_is_full() -> None:
     pool = ListPool()
     gossip = Gossip(pool, GossipLimits(flush_ms=5, flush_count=3))

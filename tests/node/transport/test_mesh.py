@@ -9,7 +9,10 @@ from typing import Any, cast
 
 import pytest
 
+from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.config import P2pConfig
+from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.messages import Prepare, PrepareDraft
 from chandlery.node.gossip.messages import Blocks, Status, TransactionBatch
 from chandlery.node.metrics import LABELS
 from chandlery.node.primitives.types import ZERO_HASH, Address
@@ -47,6 +50,17 @@ async def test_a_message_reaches_every_peer_and_nobody_else(tmp_path: Path) -> N
         assert a.inbox.messages == []
         heights = {info.address: info.height for info in b.mesh.peers()}
         assert heights == {a.address: 7, c.address: 0}
+
+
+async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
+    async with loopback(tmp_path) as network:
+        a, b = await network.start_all()
+        domain = SigningDomain(network.genesis.chain_id, network.genesis.digest)
+        for height, key in ((8, KEYS[0]), (5, KEYS[0]), (20, KEYS[2])):
+            vote = PrepareDraft(Prepare(height, 0, ZERO_HASH))
+            a.mesh.broadcast(sign_draft(vote, domain, key))
+        await b.inbox.until(lambda: len(b.inbox.messages) == 3)
+        assert [info.height for info in b.mesh.peers()] == [7]
 
 
 async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
