@@ -40,8 +40,9 @@ def name_thread(name: str) -> None:
         comm.write_text(name)
 
 
-QUICK_S = 0.001
-"""Half of the latest calls took less: then they are quicker done than handed over."""
+QUICK_S = 0.003
+"""Half of the latest calls took less: then the loop may as well wait for them itself.
+A flush of half a millisecond takes two where nodes share disk and processors."""
 COMPARED = 9
 
 
