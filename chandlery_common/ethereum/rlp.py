@@ -63,11 +63,14 @@ def decode(data: bytes) -> Decoded:
     return item
 
 
+def payload_of_list(data: bytes) -> bytes:
+    """All items of one list, joined as they are encoded. Raises RlpError."""
+    return data[_start_of_list(data) :]
+
+
 def split_list(data: bytes, most: int | None = None) -> list[bytes]:
     """The items of one list, still encoded; at most `most`. Raises RlpError."""
-    is_list, start, end = _bounds(data, 0, len(data))
-    if not is_list or end != len(data):
-        raise RlpError("expected one list and nothing after it")
+    start, end = _start_of_list(data), len(data)
     items: list[bytes] = []
     while start < end:
         if len(items) == most:
@@ -116,8 +119,17 @@ def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
 
 def _prefix(length: int, offset: int) -> bytes:
     """The prefix for payloads of 256 bytes or more."""
+    if length < 0x10000:  # transactions and receipts
+        return ((offset + 57) << 16 | length).to_bytes(3, "big")
     size = from_int(length)
     return _BYTES[offset + 55 + len(size)] + size
+
+
+def _start_of_list(data: bytes) -> int:
+    is_list, start, end = _bounds(data, 0, len(data))
+    if not is_list or end != len(data):
+        raise RlpError("expected one list and nothing after it")
+    return start
 
 
 def _decode_at(data: bytes, at: int, limit: int, depth: int) -> tuple[Decoded, int]:

@@ -77,7 +77,8 @@ class FilePoolJournal:
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
-            if self._forget(tx_hash):
+            if tx_hash in self._waiting:  # most came to other nodes
+                self._forget(tx_hash)
                 self._unwritten.extend(_record(GONE, tx_hash))
 
     def write(self) -> None:
@@ -113,12 +114,10 @@ class FilePoolJournal:
         self._waiting[tx_hash] = raw
         self._waiting_bytes += _HEAD.size + 1 + len(raw)
 
-    def _forget(self, tx_hash: Hash32) -> bool:
+    def _forget(self, tx_hash: Hash32) -> None:
         raw = self._waiting.pop(tx_hash, None)
-        if raw is None:
-            return False
-        self._waiting_bytes -= _HEAD.size + 1 + len(raw)
-        return True
+        if raw is not None:
+            self._waiting_bytes -= _HEAD.size + 1 + len(raw)
 
     def _write_anew(self) -> None:
         """Replace the file by one of what waits; a crash leaves one of the two."""

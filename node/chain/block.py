@@ -231,7 +231,8 @@ class Block:
 
     def encode(self) -> bytes:
         """RLP [header, transactions, ommers, withdrawals]."""
-        items = (_embed(raw) for raw in self.transactions)
+        # A legacy transaction is already a list; a typed one becomes a byte string.
+        items = [t if t >= EMPTY_LIST else rlp.encode(t) for t in self.transactions]
         return rlp.encode_list(
             (self.header.encoded, rlp.encode_list(items), EMPTY_LIST, EMPTY_LIST)
         )
@@ -256,11 +257,6 @@ def _four(parts: list[bytes]) -> list[bytes]:
     if len(parts) != PARTS:
         raise rlp.RlpError(f"a block has {PARTS} parts, not {len(parts)}")
     return parts
-
-
-def _embed(raw: bytes) -> bytes:
-    """A legacy transaction is already a list; a typed one becomes a byte string."""
-    return raw if raw[:1] >= b"\xc0" else rlp.encode(raw)
 
 
 def _extract(item: bytes) -> bytes:

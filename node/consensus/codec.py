@@ -15,6 +15,7 @@ carries authors beside signatures and is read without recovering; `verify_eviden
 proves evidence to a third party.
 """
 
+import struct
 from collections.abc import Callable, Iterable, Sequence
 
 from chandlery.common.ethereum import rlp
@@ -64,6 +65,8 @@ MAX_PAYLOAD_BYTES = 128
 SIGNATURE_BYTES = 67
 """Encoded."""
 NO_SIGNATURE = rlp.encode(bytes(65))
+HASH_PREFIX, HASH_BYTES = b"\xa0", 33
+"""How each hash of a list begins, and its length with that."""
 
 
 class MessageInvalid(ValueError):
@@ -98,7 +101,7 @@ def encode_message(message: Message) -> bytes:
     ]
     if isinstance(message, ProposalMessage):
         parts.append(message.block.header.encoded)
-        parts.append(rlp.encode(message.block.transaction_hashes))
+        parts.append(_encode_hashes(message.block.transaction_hashes))
         parts.append(_encode_pairs(message.round_changes))
         parts.append(_encode_pairs(message.prepares))
     elif isinstance(message, RoundChangeMessage):
@@ -302,6 +305,21 @@ def _encode_pairs(pairs: Iterable[Signed[P]]) -> bytes:
     )
 
 
+def _encode_hashes(hashes: Sequence[Hash32]) -> bytes:
+    return rlp.encode_list((HASH_PREFIX.join((b"", *hashes)),))
+
+
+def _decode_hashes(data: bytes) -> tuple[Hash32, ...]:
+    """All have one length, so thousands are cut out without a look at each."""
+    items = rlp.payload_of_list(data)
+    count, rest = divmod(len(items), HASH_BYTES)
+    if count > MAX_PROPOSAL_TRANSACTIONS:
+        raise MessageInvalid(f"more than {MAX_PROPOSAL_TRANSACTIONS} transactions")
+    if rest or items[::HASH_BYTES] != HASH_PREFIX * count:
+        raise MessageInvalid("expected 32 bytes for each transaction")
+    return tuple([digest for (digest,) in struct.iter_unpack("x32s", items)])
+
+
 class _Decoder:
     """Decodes for one chain: every signature it meets is recovered."""
 
@@ -326,10 +344,7 @@ class _Decoder:
         return RoundChangeMessage(signed, self._pairs(_prepare, rest[0]))
 
     def _proposal(self, parts: Sequence[bytes]) -> ProposalMessage:
-        raw_hashes = rlp.split_list(parts[4], MAX_PROPOSAL_TRANSACTIONS + 1)
-        if len(raw_hashes) > MAX_PROPOSAL_TRANSACTIONS:
-            raise MessageInvalid(f"more than {MAX_PROPOSAL_TRANSACTIONS} transactions")
-        hashes = tuple(_hash(rlp.decode(raw)) for raw in raw_hashes)
+        hashes = _decode_hashes(parts[4])
         block = BlockReference(Header.decode(parts[3]), hashes)
         signed = self._signed(_proposal, parts[1], parts[2])
         if block.digest != signed.payload.digest:

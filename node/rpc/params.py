@@ -6,7 +6,6 @@ requests proofs for slot "0x0"); data of odd length is not.
 """
 
 import binascii
-import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -109,10 +108,12 @@ class Params:
 def parse_data(value: Any, name: str) -> bytes:
     """0x-prefixed bytes."""
     if isinstance(value, str) and value.startswith(PREFIX):
-        with contextlib.suppress(ValueError):
+        try:
             return binascii.unhexlify(value[2:])  # unlike fromhex, it rejects blanks
-        if HEX.match(value):
-            raise invalid_params(f"invalid {name}: hex string of odd length")
+        except ValueError:
+            if HEX.match(value):
+                words = f"invalid {name}: hex string of odd length"
+                raise invalid_params(words) from None
     raise invalid_params(f"invalid {name}: hex string without 0x prefix")
 
 

@@ -13,6 +13,7 @@ into 65 megabytes of objects, is rejected at its second byte.
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
+from itertools import islice
 from typing import Any, TypeAlias
 
 import msgpack
@@ -150,7 +151,16 @@ class Reader:
 
     def binaries(self, count: int, most: int) -> tuple[bytes, ...]:
         """An array of at most `count` items of at most `most` bytes each."""
-        return tuple([self.binary(most) for _ in range(self.count(count))])
+        count = self.count(count)
+        try:
+            values = tuple(islice(self._unpacker, count))
+        except (ValueError, msgpack.UnpackException) as error:
+            raise FrameError(f"malformed msgpack: {error}") from error
+        if len(values) < count:
+            raise FrameError("malformed msgpack: an array ends too early")
+        if set(map(type, values)) - {bytes} or max(map(len, values), default=0) > most:
+            raise FrameError(f"expected at most {most} bytes")
+        return values
 
     def _next(self) -> Any:
         try:

@@ -117,7 +117,7 @@ class TxPool:
             queue = self._queues.get(info.sender)
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
-            else:
+            elif account != (queue.nonce, queue.balance):
                 self._refresh(queue, account, batch)
             admission = self._admit(info, raw, queue, batch)
             admissions.append(admission)
@@ -153,7 +153,8 @@ class TxPool:
         old = queue.txs.get(nonce)
         if old is not None:
             return self._replace(old, info, raw, queue, batch)
-        if not self._make_payable(queue, nonce, info.max_cost, batch):
+        is_covered = queue.cost + info.max_cost <= queue.balance
+        if not (is_covered or self._make_payable(queue, nonce, info.max_cost, batch)):
             return queue.insufficient(info.max_cost)
         if len(queue.txs) >= self.limits.per_sender:
             detail = f"{len(queue.txs)} transactions of the sender wait already"
@@ -163,11 +164,11 @@ class TxPool:
             return Admission(Refusal.GAP_LIMIT, detail)
         if self._is_full(raw, batch) and not self._make_room(info, raw, queue, batch):
             return Admission(Refusal.POOL_FULL, f"{len(self._entries)} transactions")
-        before = queue.gapped
+        ready_end = queue.ready_end
         self._seq += 1
         entry = Entry(info, raw, self._seq, batch.at_ms)
         queue.put(entry)
-        self._gapped += queue.gapped - before
+        self._gapped += 1 - (queue.ready_end - ready_end)
         self._entries[info.hash] = entry
         self._bytes += len(raw)
         return ADMITTED

@@ -248,6 +248,33 @@ def test_what_a_message_holds_is_bounded() -> None:
         decode_message(encode_message(proposal), DOMAIN, HashVerifier())
 
 
+@pytest.mark.parametrize(
+    "named",
+    [
+        [bytes(31)],
+        [bytes(31), bytes(33)],
+        [X.digest, b"\1"],
+        [[bytes(31)]],
+        [b"\1"] * 33,
+        X.digest,
+    ],
+)
+def test_a_proposal_names_nothing_but_hashes(named: rlp.Item) -> None:
+    parts = rlp.split_list(encode_message(A.proposal(0, X)))
+    parts[4] = rlp.encode(named)
+    with pytest.raises(MessageInvalid, match=r"expected (32 bytes for each|one list)"):
+        decode_message(rlp.encode_list(parts), DOMAIN, HashVerifier())
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 8, 1_985, 1_986])
+def test_hashes_of_a_proposal_are_a_list_as_any_other(count: int) -> None:
+    hashes = tuple(keccak256(b"%d" % n) for n in range(count))
+    proposal = A.proposal(0, BlockReference(X.header, hashes))
+    data = encode_message(proposal)
+    assert rlp.to_list(rlp.decode(data))[4] == list(hashes)
+    assert decode_message(data, DOMAIN, HashVerifier()) == proposal
+
+
 def test_what_is_longer_than_any_is_not_looked_into() -> None:
     """A megabyte of tiny items would be a third of a second of decoding."""
     many = rlp.encode_list([b"\x01"] * 1_000_000)
