@@ -20,8 +20,9 @@ OLDER_EVM_VERSION = "london"  # its opcodes that the contract needs, Berlin has 
 
 
 @cache
-def compile_source(source: str) -> dict[str, Any]:
-    """The artifact document of a contract's source text."""
+def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
+    """The artifact document of a contract's source text; in half of the time if it need
+    not be deployed on older EVMs."""
     import vyper
     from vyper.compiler import compile_code
 
@@ -29,12 +30,15 @@ def compile_source(source: str) -> dict[str, Any]:
     output = compile_code(source, output_formats=formats)
     layout = output["layout"]["storage_layout"]
     pragma = "#pragma evm-version "
-    older = source.replace(pragma + EVM_VERSION, pragma + OLDER_EVM_VERSION)
+    older = output
+    if for_older:
+        text = source.replace(pragma + EVM_VERSION, pragma + OLDER_EVM_VERSION)
+        older = compile_code(text, output_formats=["bytecode"])
     return {
         "abi": output["abi"],
         "bytecode": output["bytecode"],
         "deployed_bytecode": output["bytecode_runtime"],
-        "older_bytecode": compile_code(older, output_formats=["bytecode"])["bytecode"],
+        "older_bytecode": older["bytecode"],
         "storage_layout": {name: place["slot"] for name, place in layout.items()},
         "compiler": vyper.__long_version__,
         "evm_version": EVM_VERSION,

@@ -36,12 +36,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from chandlery.shop_contract.build import ARTIFACT, HERE, compile_source
+
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("node", "shop_contract")
 SEEDS = 400
 """Within so many seeds each error below `seeds` is noticed."""
 TIMEOUT_S = 600
-NOT_COPIED = shutil.ignore_patterns("__pycache__", "rust", ".hypothesis")
+NOT_COPIED = shutil.ignore_patterns("rust", ".hypothesis")
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,8 @@ def copy_with(error: PlantedError) -> Iterator[Path]:
                 (copy / part.name).symlink_to(part)
         (copy / path).write_text(source)
         if path.suffix == ".vy":
-            _run(copy, "chandlery.shop_contract.build").check_returncode()
+            artifact = copy / path.parent.parent / ARTIFACT.relative_to(HERE)
+            artifact.write_text(json.dumps(compile_source(source, for_older=False)))
         yield copy
 
 
