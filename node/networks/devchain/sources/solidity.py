@@ -400,8 +400,23 @@ class _Failures:
         source = self._files.get(found.file) if found else None
         if found is None or source is None:
             return None
-        is_possible = not said or self._statement(found) in said
-        return (source.file, source.line_at(found.start)) if is_possible else None
+        statement = self._statement(found)
+        if said and (
+            statement not in said or self._has_rival(counters, statement, said)
+        ):
+            return None
+        return source.file, source.line_at(found.start)
+
+    def _has_rival(
+        self, counters: Sequence[int], found: SourceRange, said: Sequence[SourceRange]
+    ) -> bool:
+        """Whether the last decision was that of another statement which says the same:
+        both may end in one place."""
+        steps = [self._code[at] for at in counters]
+        decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
+        compared = self._compared(steps, next(decisions, len(steps)))
+        rival = compared and self._statement(compared)
+        return rival != found and rival in said
 
     # -- places
 
@@ -542,12 +557,16 @@ class _Failures:
             return step.place
         if step.code.opcode != JUMPI:
             return None
+        if compared := self._compared(steps, at):
+            return compared
+        raise _Unclear
+
+    def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
+        """The place of what a JUMPI decides by, if a statement may fail for it."""
         for each in steps[at + 2 :]:  # before the number of where to jump
             if each.code.opcode != ISZERO or self._is_inside(each.place):
-                if self._is_refusal(each):
-                    return each.place
-                break
-        raise _Unclear
+                return each.place if self._is_refusal(each) else None
+        return None
 
     def _is_refusal(self, step: Placed) -> bool:
         """Whether it compares what a statement fails for, or a function as a whole."""
