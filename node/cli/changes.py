@@ -18,7 +18,7 @@ from chandlery.common.commands import (
     print_json,
     print_table,
 )
-from chandlery.common.jsonrpc import call
+from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.node.app.diagnosis import difference, left_behind, loss
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
@@ -206,7 +206,12 @@ def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any])
         word = change.word
     except ValueError as error:
         raise CommandError(str(error)) from None
-    return _send(arguments, word, _shown(change.to_json(), status))
+    try:
+        return _send(arguments, word, _shown(change.to_json(), status))
+    except RpcAnswerError:  # a busy chain has gone on by dozens of blocks meanwhile
+        head = _status(arguments.rpc)["head"]["height"]
+        _check_notice(change.height, head, Exit.CHECK_FAILED)
+        raise
 
 
 def _send(arguments: argparse.Namespace, word: int, what: str) -> int:

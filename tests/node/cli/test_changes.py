@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
+from chandlery.common.jsonrpc import RpcAnswerError
 from chandlery.node.chain.changes import Change
 from chandlery.node.cli import changes
 from chandlery.node.cli import validators as transactions
@@ -121,6 +122,30 @@ def test_a_vote_that_comes_too_late_is_told_and_not_sent(
     assert run("vote") == 1
     assert "block 29 is too soon: the chain is at 9" in capsys.readouterr().err
     assert not sent
+
+
+@pytest.mark.parametrize(
+    ("head", "said"),
+    [(45, "block 50 is too soon: the chain is at 45"), (10, "reverted: no validator")],
+)
+def test_a_vote_that_the_chain_overtakes_is_told_as_one_that_came_too_late(
+    sent: list[bytes],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    head: int,
+    said: str,
+) -> None:
+    status = well()
+    show(monkeypatch, status, {WORD: ["0xaa"]})
+
+    def refused(*_: Any, **__: Any) -> None:
+        status["head"]["height"] = head
+        error = {"code": 3, "message": "execution reverted: no validator"}
+        raise RpcAnswerError("eth_call", error)
+
+    monkeypatch.setattr(changes, "send", refused)
+    assert run("vote") == 1
+    assert said in capsys.readouterr().err
 
 
 def test_a_vote_that_the_contract_refused_is_told_with_its_reason(

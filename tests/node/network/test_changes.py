@@ -80,7 +80,7 @@ def test_settings_change_under_load_and_who_comes_later_verifies_all(
         *("--gas-limit", str(GAS_LIMIT), "--empty-block-period-ms", str(PERIOD_MS)),
         *("--hardfork", "osaka"),
     )
-    assert "1 of 3 votes" in run(network, 0, "propose", "--at", "+60", *wanted)
+    assert "1 of 3 votes" in run(network, 0, "propose", "--at", "+500", *wanted)
     run(network, 1, "vote")
     assert "decided" in run(network, 2, "vote")
     listed = json.loads(called("changes", "list", network.urls[3], "--json").stdout)
