@@ -3,7 +3,7 @@
 import contextlib
 import os
 import signal
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
@@ -12,6 +12,7 @@ from tools.cluster import Cluster, chandlery
 
 TRIED_ROUNDS = 2
 RESUME_S = 30.0
+SURVIVED = ("already known", "nonce too low")
 ACKNOWLEDGED_BEFORE_DEATH = 3
 
 
@@ -86,10 +87,21 @@ class Load:
                     "eth_sendRawTransactionSync",  # type: ignore[arg-type]
                     ["0x" + raw.hex()],
                 )
-                self.acknowledged.append(
-                    bytes.fromhex(answer["result"]["transactionHash"][2:])
-                )
+                if "result" in answer:
+                    digest = answer["result"]["transactionHash"]
+                    self.acknowledged.append(bytes.fromhex(digest[2:]))
+                else:  # it was on its way when all died, and has survived
+                    assert answer["error"]["message"].startswith(SURVIVED), answer
                 nonce += 1
+
+    def wait_for(self, count: int, running: Future[None]) -> None:
+        """Until so many are acknowledged; raises what ended `run` before."""
+        wait_until(
+            lambda: len(self.acknowledged) >= count or running.done(),
+            "transfers are acknowledged",
+            RESUME_S,
+        )
+        assert len(self.acknowledged) >= count, running.exception()
 
 
 def kill_all_under_load(cluster: Cluster, times: int) -> None:
@@ -99,11 +111,7 @@ def kill_all_under_load(cluster: Cluster, times: int) -> None:
         for _ in range(times):
             running = pool.submit(load.run)
             enough = len(load.acknowledged) + ACKNOWLEDGED_BEFORE_DEATH
-            wait_until(
-                lambda enough=enough: len(load.acknowledged) >= enough,  # type: ignore[misc]
-                "transfers are acknowledged",
-                RESUME_S,
-            )
+            load.wait_for(enough, running)
             for pid in cluster.processes().values():
                 os.kill(pid, signal.SIGKILL)
             running.result()
