@@ -13,6 +13,7 @@ from typing import Any
 
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.validators import MessageCode, SigningDomain
+from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.simulation.clients import Client, account_of, burst
 from chandlery.node.simulation.history import History
 from chandlery.node.simulation.host import Host, Surroundings
@@ -190,6 +191,7 @@ class World:
         if self.wire.addresses is not None:
             self.wire.dial()
         self._note_resumed()
+        self._revive_late()
         self.loop.call_later(TICK_S, self._tick)
 
     # --- faults ---
@@ -363,6 +365,15 @@ class World:
     def _revive_all(self) -> None:
         for host in list(self.hosts.values()):
             self._revive(host)
+
+    def _revive_late(self) -> None:
+        """A flush that failed just before the healing ends its node just after it."""
+        healed_ms = self.history.healed_ms
+        for ended in self.history.ended:
+            is_late = 0 < healed_ms <= ended.at_ms <= healed_ms + TICK_S * 1000
+            host = self.hosts[ended.host]
+            if is_late and isinstance(ended.error, StorageFailed) and not host.is_up:
+                self._revive(host)
 
     def _revive(self, host: Host) -> asyncio.Task[None]:
         return self._spawn(host.start(), host.context)
