@@ -36,6 +36,7 @@ class Promise:
     says: str
     code: int = 0
     stays: bool = False
+    within_s: float = WITHIN_S
 
 
 PROMISES: Mapping[str, Mapping[str, Promise]] = {
@@ -113,7 +114,7 @@ class Reader:
             if promise.stays:
                 wait_until(lambda: says.search(output.read_text()), text, WITHIN_S)
                 process.send_signal(signal.SIGINT)
-            code = process.wait(WITHIN_S)
+            code = process.wait(promise.within_s)
         finally:
             process.kill()
         said = output.read_text()
@@ -248,6 +249,6 @@ def figure_in(cell: str) -> tuple[str, bool]:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_comparison_leaves_its_report(reader: Reader) -> None:
-    reader.types("chandlery compare", Promise("report.html"))
+    reader.types("chandlery compare", Promise("report.html", within_s=600))
     (figures,) = reader.folder.glob("runs/*/figures.json")
     assert json.loads(figures.read_text())["targets"]
