@@ -74,11 +74,10 @@ class SafetyState:
 
     @property
     def prepared(self) -> PreparedCertificate | None:
-        """The newest prepared certificate of that height."""
-        for record in reversed(self.records):
-            if record.prepared is not None and record.height == self.height:
-                return record.prepared
-        return None
+        """The prepared certificate of the latest round at that height; earlier
+        releases may have written it before one of an earlier round."""
+        held = [r.prepared for r in reversed(self.records) if r.height == self.height]
+        return max(filter(None, held), key=lambda found: found.round, default=None)
 
 
 class Permit(Enum):

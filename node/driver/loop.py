@@ -8,6 +8,7 @@ MAX_QUEUED are dropped and recovered by resending.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -165,11 +166,15 @@ class EngineLoop:
         return effects
 
     def _with_answers(self, effects: list[Effect]) -> list[Effect]:
-        """Replace effects whose answer is known by what the engine makes of it."""
+        """Replace effects whose answer is known by what the engine makes of it. That
+        comes last: the engine has asked for the others before, and records, votes and
+        timers must keep its order."""
         found: list[Effect] = []
-        for effect in effects:
+        waiting = deque(effects)
+        while waiting:
+            effect = waiting.popleft()
             if answer := self._answer_of(effect):
-                found += self._with_answers(self._step(answer))
+                waiting += self._step(answer)
             else:
                 found.append(effect)
         return found

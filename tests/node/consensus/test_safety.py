@@ -111,6 +111,14 @@ def test_of_two_certificates_of_a_height_the_newer_counts() -> None:
     assert SigningGuard(SafetyState(tuple(records))).prepared == LATER
 
 
+def test_the_later_certificate_counts_also_where_it_was_written_first() -> None:
+    """As earlier releases did when several messages had waited."""
+    made = SigningGuard(SafetyState())
+    change = made.note(RoundChange(1, 3, 0, X), HELD)
+    commit = made.note(Commit(1, 3, Y), LATER)
+    assert SigningGuard(SafetyState((commit, change))).prepared == LATER
+
+
 def test_a_round_change_resumes_only_with_its_own_prepares() -> None:
     """A COMMIT of the same round replaced the certificate it spoke of."""
     made = guard(RoundChange(1, 3, 0, X), held=HELD)
@@ -191,7 +199,10 @@ def test_in_one_life_the_guard_knows_what_a_restart_would_read_back(
     wishes: list[tuple[Payload, PreparedCertificate | None]],
 ) -> None:
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
-    for wish, held in wishes:
+    for wish, wished in wishes:
+        # Within a height an engine never goes back to an earlier certificate.
+        is_locked = made.prepared == LATER and wish.height == made.height
+        held = LATER if wished and is_locked else wished
         if made.permit(wish) is Permit.NEW:
             log.append(made.note(wish, held))
         newest = [r for r in log if r.height == log[-1].height]

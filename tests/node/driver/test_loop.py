@@ -239,6 +239,18 @@ async def test_an_answer_that_is_known_at_once_is_no_work_for_others() -> None:
     assert world.done == [[0], ("broadcast", 0)]
 
 
+async def test_what_follows_from_a_known_answer_overtakes_no_earlier_effect() -> None:
+    """The last record would be the older one, and a restart would go on from it."""
+    reference = BlockReference(finals(1)[0].header, ())
+    validate = ValidateBlock(1, 0, reference, KEY.address)
+    earlier = [validate, PersistSafetyRecord(record(1)), prepare(1)]
+    later = [PersistSafetyRecord(record(2)), prepare(2)]
+    world = World({TransactionsPending: [earlier], BlockValidated: [later]})  # type: ignore[dict-item]
+    world.answers[ValidateBlock] = BlockValidated(0, 1, reference.digest, True)
+    await world.run(pending(), until=4)
+    assert world.done == [[1, 2], ("broadcast", 1), ("broadcast", 2)]
+
+
 async def test_the_body_is_durable_before_the_record_and_the_signature() -> None:
     final = finals(1)[0]
     digest = final.header.digest
