@@ -16,7 +16,9 @@ model). Differences, and why:
 4. A round that ends while the validators present need those ahead for a quorum moves up
    to them (`Rounds._next_round`), and without a PROPOSAL it ends soon. The f+1 rule
    cannot: one validator alone may have waited through forty rounds. Bounded per step,
-   at timeouts only.
+   at timeouts only. A liar may draw one validator ahead that way, and then attend the
+   others' rounds without voting: so after two turns of everybody in vain they move up
+   to the foremost. With capped timers they would never catch up otherwise.
 5. A block is identified by its hash alone, which holds neither round nor seals: a
    proposal of a later round keeps block and coinbase. The coinbase rule stands for the
    model's check of the proposer in the block.

@@ -69,6 +69,7 @@ from chandlery.node.consensus.round_state import (
 from chandlery.node.consensus.timers import (
     HASTE,
     MAX_ROUNDS_A_STEP,
+    TURNS_IN_VAIN,
     EngineConfig,
     block_halvings,
 )
@@ -248,14 +249,27 @@ class Rounds:
             self._resend()
 
     def _next_round(self) -> int:
-        """One further, or as far as a quorum of those present has to come anyway."""
+        """One further, or as far as a quorum of those present has to come anyway.
+
+        Who is still two rounds behind does not come: it lies, or it is dead and others
+        pass on what it said last. And where round after round fails with those who do
+        come, one of them may only pretend to: then those ahead are needed after all.
+        """
         state = self._state
-        rounds = sorted([state.round, *self._rounds_of_present()])
+        coming = [r for r in self._rounds_of_present() if r >= state.round - 1]
+        rounds = sorted([state.round, *coming])
         following = state.round + 1
         if len(rounds) < state.validators.quorum:
+            state.in_vain = 0
             return following
-        common = rounds[state.validators.quorum - 1]
+        state.in_vain += 1
+        is_stuck = state.in_vain >= self._rounds_to_try
+        common = rounds[-1 if is_stuck else state.validators.quorum - 1]
         return max(following, min(common, state.round + MAX_ROUNDS_A_STEP))
+
+    @property
+    def _rounds_to_try(self) -> int:
+        return TURNS_IN_VAIN * len(self._state.validators)
 
     def _resend(self) -> None:
         """What this node said in the waiting round may have been lost."""
@@ -323,6 +337,8 @@ class Rounds:
     def _change(self, round_: int) -> None:
         """Move up and say so, with what was prepared before."""
         state, prepared = self._state, self._state.prepared
+        if round_ - state.round >= self._rounds_to_try:
+            state.in_vain = 0  # it is among others now
         self.enter(round_)
         if prepared is None:
             self._out.sign(RoundChangeDraft(RoundChange(state.height, round_)), state)

@@ -307,6 +307,8 @@ class HeightState:
     """Rounds in a row that failed although a quorum was present, or the PROPOSAL."""
     doublings: int = 0
     """How often this round's timeout is doubled, besides `patience`."""
+    in_vain: int = 0
+    """Timeouts in a row with enough validators in this round or near it, or ahead."""
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1

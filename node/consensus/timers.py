@@ -28,6 +28,8 @@ HASTE = 4
 MAX_ROUNDS_A_STEP = 1_000
 """How far one timeout may move up to validators ahead: a liar's claim of a round near
 the end of its range must not carry others there."""
+TURNS_IN_VAIN = 2
+"""So often everybody may propose in vain before validators move up to the foremost."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -432,6 +432,44 @@ def test_a_liar_ahead_moves_nobody_while_a_quorum_is_here() -> None:
     assert stage.fire(TimerKind.ROUND).round == 6
 
 
+def test_who_stands_still_in_an_early_round_is_not_counted_on() -> None:
+    """D is dead, and others pass on what it said last."""
+    stage = lonely(5)
+    stage.receive(A.round_change(40), C.round_change(5), D.round_change(3))
+    assert stage.fire(TimerKind.ROUND).round == 40
+
+
+def test_who_is_one_round_behind_is_counted_on() -> None:
+    stage = lonely(5)
+    stage.receive(A.round_change(40), C.round_change(5), D.round_change(4))
+    assert stage.fire(TimerKind.ROUND).round == 6
+
+
+def rounds_beside(ahead: int, behind: int, timeouts: int) -> list[int]:
+    """The rounds of B while A is ahead, and D attends, or nearly, and never votes."""
+    stage, rounds = lonely(5), []
+    for _ in range(timeouts):
+        now = stage.round
+        said = A.round_change(ahead), C.round_change(now), D.round_change(now - behind)
+        stage.receive(*said)
+        stage.now_ms += stage.timeout_ms() - 1
+        stage.receive(*said)
+        rounds.append(stage.fire(TimerKind.ROUND).round)
+    return rounds
+
+
+@pytest.mark.parametrize("behind", [0, 1])
+def test_who_attends_without_voting_keeps_nobody_from_those_ahead(behind: int) -> None:
+    assert rounds_beside(900, behind, 8) == [*range(6, 13), 900]
+
+
+def test_everybody_has_two_turns_before_the_next_step_up() -> None:
+    """Else a liar far ahead would choose whose turn it is."""
+    first = 12 + MAX_ROUNDS_A_STEP
+    expected = [*range(first, first + 8), first + 7 + MAX_ROUNDS_A_STEP]
+    assert rounds_beside(2**63, 0, 16)[7:] == expected
+
+
 def test_one_step_up_is_bounded() -> None:
     stage = lonely(5).receive(A.round_change(2**63), C.round_change(5))
     assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUNDS_A_STEP
