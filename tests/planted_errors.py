@@ -181,7 +181,8 @@ def _failing_test(copy: Path, tests: list[Path]) -> str:
         return "the tests hang"
     if done.returncode not in (0, 1):
         raise RuntimeError(f"the tests did not run: {done.stdout}{done.stderr}")
-    failed = re.search(r"(?m)^FAILED (.*?)(?: - |$)", done.stdout)
+    # ERROR: a test's fixture has noticed it.
+    failed = re.search(r"(?m)^(?:FAILED|ERROR) (\S+::.*?)(?: - |$)", done.stdout)
     return failed[1] if failed else ""
 
 
