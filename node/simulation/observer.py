@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence, Sized
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.consensus.messages import (
+    AnySigned,
     CommitMessage,
     Payload,
     ProposalMessage,
@@ -245,10 +246,15 @@ class Observer:
                 self._history.now_ms(),
                 self._name,
                 message,
-                self._records.holds(signed.payload),
+                self._records.holds(signed.payload) or self._is_old(signed),
                 has_body,
             )
         )
+
+    def _is_old(self, signed: AnySigned) -> bool:
+        """Whether it left in an earlier life: a host that lost its log since may be
+        sent it by others, and pass it on."""
+        return any(fact.message.signed == signed for fact in self._history.signed)
 
     def on_proposal(self, message: ProposalMessage) -> None:
         """Record proposals, which every PREPARE needs."""
