@@ -250,5 +250,5 @@ def figure_in(cell: str) -> tuple[str, bool]:
 @pytest.mark.timeout(900)
 def test_the_comparison_leaves_its_report(reader: Reader) -> None:
     reader.types("chandlery compare", Promise("report.html", within_s=600))
-    (figures,) = reader.folder.glob("runs/*/figures.json")
+    figures = reader.folder / "runs" / "latest" / "figures.json"
     assert json.loads(figures.read_text())["targets"]
