@@ -279,7 +279,6 @@ CACHED_RECEIPTS = 16
 """Blocks whose receipts are kept decoded."""
 # Receipts are mostly zero bytes (blooms): the fastest level shrinks them about tenfold.
 RECEIPTS_COMPRESSION = 1
-RECEIPTS_WINDOW_BITS = 13
 
 SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -296,15 +295,6 @@ CREATE TABLE validator_sets (digest BLOB PRIMARY KEY, addresses BLOB NOT NULL);
 CREATE TABLE evidence (digest BLOB PRIMARY KEY, content BLOB NOT NULL);
 """
 STORED = "SELECT height, digest, header, block, certificate FROM blocks"
-
-
-def _compressed(receipts: bytes) -> bytes:
-    """With a small window: a receipt is most like its neighbours, and zlib clears its
-    tables for each block, 128 KiB by itself."""
-    packer = zlib.compressobj(
-        RECEIPTS_COMPRESSION, zlib.DEFLATED, RECEIPTS_WINDOW_BITS, MEMORY_LEVEL
-    )
-    return packer.compress(receipts) + packer.flush()
 
 
 class SqliteBlockStore:
@@ -379,7 +369,9 @@ class SqliteBlockStore:
         expected = self._head.height + 1 if self._head else 1
         if height != expected:
             raise ValueError(f"block {height} does not follow {expected - 1}")
-        receipts = _compressed(rlp.encode(final.receipts)) if final.receipts else b""
+        receipts = b""
+        if final.receipts:
+            receipts = zlib.compress(rlp.encode(final.receipts), RECEIPTS_COMPRESSION)
         digest = final.header.digest
         header, block = pack(final.header.encoded, final.encoded, self._first)
         row = (height, digest, header, final.certificate, receipts, block)
