@@ -149,7 +149,7 @@ class SigningGuard:
             self._signed = {}
         self.height, self.round = payload.height, payload.round
         self._signed[payload.code] = payload
-        if prepared is not None:
+        if prepared and (not self.prepared or prepared.round >= self.prepared.round):
             self.prepared = prepared
         digest = (
             payload.prepared_digest

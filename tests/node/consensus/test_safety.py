@@ -199,10 +199,7 @@ def test_in_one_life_the_guard_knows_what_a_restart_would_read_back(
     wishes: list[tuple[Payload, PreparedCertificate | None]],
 ) -> None:
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
-    for wish, wished in wishes:
-        # Within a height an engine never goes back to an earlier certificate.
-        is_locked = made.prepared == LATER and wish.height == made.height
-        held = LATER if wished and is_locked else wished
+    for wish, held in wishes:
         if made.permit(wish) is Permit.NEW:
             log.append(made.note(wish, held))
         newest = [r for r in log if r.height == log[-1].height]
