@@ -249,6 +249,6 @@ def figure_in(cell: str) -> tuple[str, bool]:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_comparison_leaves_its_report(reader: Reader) -> None:
-    reader.types("chandlery compare", Promise("report.html", within_s=600))
+    reader.types("chandlery compare", Promise("report.html", within_s=360))
     figures = reader.folder / "runs" / "latest" / "figures.json"
     assert json.loads(figures.read_text())["targets"]

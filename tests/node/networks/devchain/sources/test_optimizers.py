@@ -3,7 +3,7 @@
 import json
 import os
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +17,7 @@ from tests.programs import javascript
 SOLC = Path(__file__).parents[4] / "clients/kit/solc.cjs"
 OPTIMIZED = {"optimizer": {"enabled": True}}
 CODES = [f"evm.{code}" for code in ("bytecode", "deployedBytecode")]
-MANY = [pytest.mark.long, pytest.mark.timeout(900)]
-CONTRACTS = [
-    pytest.param((0, 1, 2), id="three"),
-    *(pytest.param(range(at, at + 39), id=str(at), marks=MANY) for at in (3, 42, 81)),
-]
-"""How many lines are named is judged over all of a row: one contract has too few."""
+CONTRACTS = 3
 TIMEOUT_S = 300
 
 
@@ -64,13 +59,16 @@ def failures(folder: Path, build: Mapping[str, Any]) -> dict[str, str | None]:
     return found
 
 
-@pytest.mark.parametrize("numbers", CONTRACTS)
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(at, marks=pytest.mark.long) for at in range(1, 40))]
+)
 def test_a_line_is_right_or_absent_whatever_the_optimizer_shares(
-    numbers: Sequence[int], tmp_path: Path
+    seed: int, tmp_path: Path
 ) -> None:
+    numbers = range(seed * CONTRACTS, (seed + 1) * CONTRACTS)
     sources = {f"C{at}.sol": {"content": Writer(at).contract()} for at in numbers}
     plain = failures(tmp_path, compiled(sources, {}))
-    assert len(plain) > len(numbers)
+    assert len(plain) > CONTRACTS
     assert None not in plain.values()
     for settings, share in ((OPTIMIZED, 0.95), ({**OPTIMIZED, "viaIR": True}, 0.5)):
         found = failures(tmp_path, compiled(sources, settings))
@@ -82,7 +80,6 @@ def test_a_line_is_right_or_absent_whatever_the_optimizer_shares(
         }
         assert not wrong
         named = {plain[call] for call, line in found.items() if line}
-        print(f"{len(named)} of {len({*plain.values()})} lines are named: {settings}")
         assert len(named) >= share * len({*plain.values()})
 
 
