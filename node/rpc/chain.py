@@ -194,6 +194,8 @@ class Chain(ABC):
 
     def blob_base_fee(self, excess_gas: int, number: int | None = None) -> int:
         """What a unit of blob gas costs in a block, in wei; by itself the next one."""
+        if not excess_gas:  # by all rules: no state is read, which may be far away
+            return 1
         height = self.head.number + 1 if number is None else number
         return BlobRules.of(fork_at(self.forks, height)).base_fee(excess_gas)
 

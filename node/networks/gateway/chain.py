@@ -133,7 +133,7 @@ class ProvenChain:
 
     def header(self, number: int) -> Header:
         """A final header. Raises RemoteFailed."""
-        known = self.headers.get(number)
+        known = self.headers.get(number) if number else self.genesis.header
         if known is not None:
             return known
         return self._learn(*self.nodes.first(partial(self._certified, number)))

@@ -226,7 +226,7 @@ class GatewayChain(Chain):
     @property
     def forks(self) -> Sequence[ForkAt]:
         """As the validators decided."""
-        changes = read_changes(self.view(self.head.digest))
+        changes = read_changes(self.state_after(self.head))
         return Schedule(self._proven.genesis.consensus, changes).forks
 
     def settings_at(
@@ -278,13 +278,17 @@ class GatewayChain(Chain):
         return self._proven.certificate(number) if is_made else None
 
     def view(self, digest: Hash32) -> StateView:
-        state = self._states.get(digest)
+        number = self._proven.number_of(digest)
+        if number is None:
+            raise UnknownState(digest)
+        return self.state_after(self._proven.header(number))
+
+    def state_after(self, header: Header) -> StateView:
+        """Nobody is asked before it is read."""
+        state = self._states.get(header.digest)
         if state is None:
-            number = self._proven.numbers.get(digest)
-            if number is None:
-                raise UnknownState(digest)
-            state = ProvenState(self, self._proven, self._proven.headers[number])
-            self._states[digest] = state
+            state = ProvenState(self, self._proven, header)
+            self._states[header.digest] = state
             if len(self._states) > STATES:
                 del self._states[next(iter(self._states))]
         return cast("StateView", state)
@@ -328,7 +332,7 @@ class GatewayChain(Chain):
     async def pending(self) -> Pending:
         """The newest block: what waits elsewhere cannot be proven."""
         head = await self.blocking(lambda: self._whole(self.head.number))
-        return Pending(head, self.view(head.block.digest))
+        return Pending(head, self.state_after(head.header))
 
     def next_nonce(self, sender: Address) -> int:
         """The middle of what nodes tell: if it is too high, a transaction never moves.

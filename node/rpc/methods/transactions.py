@@ -96,9 +96,10 @@ class TransactionMethods:
         self._waiters[submitted].append(final)
         try:
             # It may have become final since its admission.
-            if self._chain.locate(submitted) is None:
-                await asyncio.wait_for(final, timeout_ms / 1000)
             receipt = await self._receipt(submitted)
+            if receipt is None:
+                await asyncio.wait_for(final, timeout_ms / 1000)
+                receipt = await self._receipt(submitted)
         except TimeoutError:
             raise not_final(hex_data(submitted), timeout_ms) from None
         finally:

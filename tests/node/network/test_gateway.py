@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +18,13 @@ from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
 from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.networks.gateway.chain import ProvenChain
-from chandlery.node.networks.gateway.gateway import Gateway
+from chandlery.node.networks.devchain.fork_client import OriginClient, Question
+from chandlery.node.networks.gateway import chain as chain_module
+from chandlery.node.networks.gateway import gateway as gateway_module
+from chandlery.node.networks.gateway.chain import ProvenChain, bytes_of
+from chandlery.node.networks.gateway.gateway import Gateway, GatewayChain
 from chandlery.node.networks.gateway.nodes import Nodes
+from chandlery.node.rpc.params import BlockId
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster
 
@@ -35,8 +39,8 @@ class Running:
 
     def __init__(self, cluster: Cluster) -> None:
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
+        self.thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self.thread.start()
         self.liar = Liar(cluster.urls[0])
         self.do(self.liar.start())
         genesis = load_genesis(cluster.directory)
@@ -53,7 +57,7 @@ class Running:
         self.do(self.gateway.close())
         self.do(self.liar.stop())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
+        self.thread.join()
         self._loop.close()
 
 
@@ -160,6 +164,76 @@ def test_a_transaction_is_sent_once_and_its_receipt_awaited(
     assert refused["error"]["code"] == 4
     cluster.nodes[1].eth.send_raw_transaction(cluster.transfer(sender, nonce + 1))
     cluster.nodes[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
+
+
+def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
+    cluster: Cluster, running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every method is given every usual kind of parameters."""
+    blocked_by: set[str] = set()
+    begin, method = OriginClient.begin, "eth_getTransactionReceipt"
+
+    def watched(client: OriginClient, questions: Sequence[Question]) -> Any:
+        if threading.current_thread() is running.thread:
+            blocked_by.add(method)
+            raise RemoteFailed("the liar could not answer: it shares the loop")
+        return begin(client, questions)
+
+    monkeypatch.setattr(OriginClient, "begin", watched)
+    monkeypatch.setattr(gateway_module, "STATES", 0)  # what is kept hides a question
+    sender, node = cluster.accounts[4], cluster.nodes[1].eth
+    nonce = node.get_transaction_count(sender.address)
+    sent = node.send_raw_transaction(cluster.transfer(sender, nonce))
+    receipt = running.w3.eth.wait_for_transaction_receipt(sent, 60)
+    at, number = sender.address, hex(receipt["blockNumber"])
+    blocks = [number, receipt["blockHash"].to_0x_hex(), "pending"]
+    call = {"from": at, "to": at}
+    kinds: list[list[Any]] = [
+        [],
+        [at],
+        [running.w3.eth.filter({}).filter_id],
+        [sent.to_0x_hex()],
+        *([which, ["trace"]] for which in (sent.to_0x_hex(), number)),
+        ["0x" + cluster.transfer(sender, nonce + 1).hex()],
+        ["0x2", number, [50]],
+        [call],
+        [{"fromBlock": number, "toBlock": number}],
+        *([block, *more] for block in blocks for more in ([], [True], ["0x0"])),
+        *([*first, number] for first in ([at], [at, "0x0"], [at, []], [call])),
+        [{at: ["0x0"]}, number],
+        [{"blockStateCalls": [{"calls": [call]}]}, number],
+    ]
+    answered = set()
+    methods = set(running.gateway.rpc.dispatcher.methods) - {"eth_sendRawTransaction"}
+    for method in sorted(methods):
+        for params in kinds:
+            answer = running.w3.provider.make_request(RPCEndpoint(method), params)
+            if "result" in answer:
+                answered.add(method)
+    assert not blocked_by
+    assert methods - answered == set()
+
+
+def test_the_first_and_the_newest_block_outlast_a_long_search(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chain_module, "KEPT", 1)
+    sender, node = cluster.accounts[4], cluster.nodes[1].eth
+    while node.block_number < 3:
+        raw = cluster.transfer(sender, node.get_transaction_count(sender.address))
+        node.wait_for_transaction_receipt(node.send_raw_transaction(raw))
+    nodes = Nodes(cluster.urls[1:2])
+    proven = ProvenChain(load_genesis(cluster.directory), nodes)
+    chain = GatewayChain(proven)
+    try:
+        proven.follow()
+        proven.read_ahead([1, 2])
+        balance = chain.state_after(chain.head).balance(bytes_of(sender.address))
+        assert balance == node.get_balance(sender.address, chain.head.number)
+        assert chain.require_block(BlockId(number=0)).digest == proven.genesis.digest
+    finally:
+        chain.close()
+        nodes.close()
 
 
 def test_who_is_behind_or_has_no_such_block_is_not_called_a_liar(
