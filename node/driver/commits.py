@@ -13,6 +13,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from statistics import median_low
 
 from chandlery.node.chain.block import Block, bits_of
 from chandlery.node.chain.changes import CHANGES_CONTRACT
@@ -45,6 +46,9 @@ CREDIT_MS = 80
 """So much of their spacing blocks may lack that follow a quiet time."""
 SLOWNESS = 3
 """What blocks take longer than the quickest counts so often."""
+LATELY_MS = 1_000
+"""The median of the blocks of this time tells that: one that was held up says nothing
+about the next, whose customers would wait for it three times more."""
 COMPARED = 128
 """Blocks of a proposer whose quickest tells what one takes while nothing is busy: its
 way to the others is in all of them."""
@@ -63,6 +67,12 @@ def hold_ms(waiting: int, included: int) -> int:
     return min(MAX_HOLD_MS, waiting // WAITING_PER_MS)
 
 
+def _keep(known: deque[tuple[int, int]], now_ms: int, value: int, for_ms: int) -> None:
+    known.append((now_ms, value))
+    while known[0][0] <= now_ms - for_ms:
+        known.popleft()
+
+
 class Spacing:
     """The least time between the beginnings of blocks, by what they took and held
     lately."""
@@ -73,6 +83,8 @@ class Spacing:
         self._took_ms: dict[Address, deque[int]] = {}
         self._included: deque[tuple[int, int]] = deque()
         """(when final, transactions) of the blocks of the last RATE_MS."""
+        self._longer_ms: deque[tuple[int, int]] = deque()
+        """(when final, time above the quickest) of those of the last LATELY_MS."""
 
     def add(
         self,
@@ -85,10 +97,9 @@ class Spacing:
         took_ms = final_ms - began_ms
         known_ms = self._took_ms.setdefault(proposer, deque(maxlen=COMPARED))
         known_ms.append(took_ms)
-        self._included.append((final_ms, included))
-        while self._included[0][0] <= final_ms - RATE_MS:
-            self._included.popleft()
-        slowed_ms = SLOWNESS * (took_ms - min(known_ms))
+        _keep(self._included, final_ms, included, RATE_MS)
+        _keep(self._longer_ms, final_ms, took_ms - min(known_ms), LATELY_MS)
+        slowed_ms = SLOWNESS * median_low(ms for _, ms in self._longer_ms)
         spacing_ms = min(MAX_HOLD_MS, self._gathering_ms + slowed_ms)
         credit_ms = max(0, CREDIT_MS - slowed_ms)
         self.next_ms = max(self.next_ms, began_ms - credit_ms) + spacing_ms

@@ -117,6 +117,14 @@ def test_the_busier_the_machine_the_fewer_blocks() -> None:
     assert spacing_ms(5_000) == MAX_HOLD_MS
 
 
+def test_one_block_that_was_held_up_does_not_hold_up_the_next() -> None:
+    spacing = Spacing()
+    for began_ms in range(10_000, 10_500, 100):
+        spacing.add(began_ms, began_ms + 10, included=1)
+    spacing.add(10_500, 10_600, included=1)
+    assert spacing.next_ms <= 10_600
+
+
 class Ground:
     """What pacing needs of a driver, and what the engine was told, when."""
 
