@@ -17,6 +17,7 @@ import signal
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -198,7 +199,12 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
 
 
 def _be_last() -> None:
+    """Linux shares processors among sessions first, and nodes have their own: a nice
+    value alone would put the flooder behind this process only (sched(7), autogroup)."""
     os.nice(LOWEST_PRIORITY)
+    os.setsid()
+    with suppress(OSError):  # other systems have no such groups
+        Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
 
 
 async def measure(load: Load, kind: str, seconds: float) -> Row:

@@ -61,6 +61,7 @@ LOOK_S = 0.001
 CHUNK = 262_144
 HEARD = 200
 VERIFIER = Secp256k1Verifier()
+TLS = client_context()
 
 
 @dataclass
@@ -117,7 +118,7 @@ class Flooder:
         self, data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
     ) -> None:
         """A connection that says this over and over, and nothing of who it is."""
-        context = client_context() if tls else None
+        context = TLS if tls else None
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
         )
@@ -137,7 +138,7 @@ class Flooder:
     @contextlib.asynccontextmanager
     async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
         """For one connection after the other."""
-        connector = aiohttp.TCPConnector(ssl=client_context(), force_close=True)
+        connector = aiohttp.TCPConnector(ssl=TLS, force_close=True)
         async with aiohttp.ClientSession(connector=connector) as made:
             yield made
 
@@ -327,7 +328,9 @@ LARGE = b"x" * (limits.MAX_FRAME_BYTES + 1)
 DEEP_HELLO = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 512\r\n\r\n" + b"\x91" * 512
 )
-ENDLESS_HELLO = b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
+ENDLESS_HELLO = (
+    b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
+) + bytes(CHUNK)
 PACE_S = 0.04
 """Between eighteen votes that cost VOTE_COST: a little less than FRAMES_PER_S."""
 
@@ -363,7 +366,7 @@ class Flood:
 
 FLOODS = {
     "random bytes": Flood(_strange(lambda: os.urandom(CHUNK), False), 8),
-    "endless hellos": Flood(_strange(lambda: ENDLESS_HELLO + bytes(CHUNK), True), 100),
+    "endless hellos": Flood(_strange(lambda: ENDLESS_HELLO, True), 100),
     "deep hellos": Flood(_strange(lambda: DEEP_HELLO, True), 4),
     "silent connections": Flood(_strange(lambda: b"", False, 60.0), 40),
     "half-open connections": Flood(_strange(lambda: b"\x16", False, DRIP_S), 500),
