@@ -63,3 +63,15 @@ class TokenBucket:
     def is_rested(self) -> bool:
         """True if it is at least half full, so it was not exhausted for a while."""
         return self._left >= self._most / 2
+
+
+class Buckets(dict[str, TokenBucket]):
+    """One for each name that is asked for; beyond `kept`, the oldest is forgotten."""
+
+    def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
+        self._kept, self._per_s, self._most = kept, per_s, most
+
+    def __missing__(self, name: str) -> TokenBucket:
+        if len(self) >= self._kept:
+            del self[next(iter(self))]
+        return self.setdefault(name, TokenBucket(self._per_s, self._most))

@@ -10,12 +10,11 @@ are served in turns, between which the node does its own work (`turns.py`).
 import asyncio
 import resource
 import ssl
-from collections import OrderedDict
 from functools import partial
 from typing import cast
 
 from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
-from chandlery.common.timing import TokenBucket
+from chandlery.common.timing import Buckets
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     ASKING,
@@ -135,7 +134,7 @@ class RpcServer:
         self._dispatcher = dispatcher
         self._config = config
         self._pages = pages
-        self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._buckets = Buckets(MAX_BUCKETS, config.rate_per_s)
         self._hosts = Hosts(config.allowed_hosts)
         self._is_public = not is_loopback(config.host)
         siblings = siblings or Siblings(None)
@@ -267,12 +266,7 @@ class RpcServer:
         return socket
 
     def _take_token(self, client: str) -> bool:
-        bucket = self._buckets.get(client)
-        if bucket is None:
-            bucket = self._buckets[client] = TokenBucket(self._config.rate_per_s)
-            if len(self._buckets) > MAX_BUCKETS:
-                self._buckets.popitem(last=False)
-        return bucket.take()
+        return self._buckets[client].take()
 
 
 def _origin_of(request: Request) -> str:

@@ -20,6 +20,9 @@ from cryptography.x509.oid import NameOID
 CERTIFICATE_FILE = "cert.pem"
 KEY_FILE = "key.pem"
 LIFETIME = timedelta(days=36_500)
+GROUP = "prime256v1"
+"""The one group of the key exchange, which every TLS 1.3 has (RFC 8446, 9.1). Otherwise
+a stranger chooses, and P-384 alone makes a handshake cost six times as much."""
 
 
 class TlsCertificateError(Exception):
@@ -93,6 +96,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
             )
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.set_ecdh_curve(GROUP)
         context.load_cert_chain(directory / CERTIFICATE_FILE, key_file)
         context.num_tickets = 0  # sessions are never resumed, so skip the tickets
     except (OSError, ValueError) as error:
@@ -104,6 +108,7 @@ def client_context() -> ssl.SSLContext:
     """TLS 1.3 without certificate checks: the handshake authenticates node keys."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.set_ecdh_curve(GROUP)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context

@@ -26,6 +26,12 @@ MAX_UNAUTHENTICATED_PER_ADDRESS = 32
 MAX_ACCEPTS_PER_S = 64
 """New connections per second; others wait in the system's queue, so that TLS handshakes
 cannot take the processor."""
+STRANGERS_PER_S = 8
+STRANGERS_BURST = 32
+"""Connections of one address that do not authenticate; further ones wait for their turn
+before anything is read."""
+TURN_S = 2.0
+"""One that would wait longer is closed."""
 HALF_OPEN_REPEATS = 1
 """Answers to a caller that does not complete the TCP handshake are repeated so often:
 three seconds, then the system forgets it (by default after a minute)."""

@@ -5,7 +5,7 @@ closed), each has HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES from accept 
 authentication (`UnauthenticatedConnection`), headers and the single body are small,
 nothing is decompressed, and the WebSocket is created only after authentication. A
 refused client has CLOSE_TIMEOUT_S to disconnect. New connections are accepted at a
-limited rate.
+limited rate, and those of an address whose earlier ones proved nothing at a lower one.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import sys
 import time
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Protocol, cast
 
 import uvloop
@@ -29,6 +30,7 @@ from chandlery.common.ports import (
     remedy,
     why_taken,
 )
+from chandlery.common.timing import Buckets
 from chandlery.node.gossip.records import ip_of
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
@@ -202,6 +204,9 @@ class Listener:
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
         """Connections by the protocol that serves their requests, the oldest first."""
+        self._turns = Buckets(
+            limits.MAX_STRANGERS, limits.STRANGERS_PER_S, limits.STRANGERS_BURST
+        )
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
@@ -273,14 +278,31 @@ class Listener:
                 await asyncio.sleep(limits.ACCEPT_RETRY_S)
                 continue
             address = ip_of(str(peer_name[0])) or str(peer_name[0])
-            self._make_room(address)
             task = asyncio.ensure_future(self._connect(raw, address))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             await asyncio.sleep(1 / limits.MAX_ACCEPTS_PER_S)
 
+    async def _has_turn(self, address: str) -> bool:
+        """Wait for it, unless that would take too long."""
+        turns = self._turns[address]
+        wait_s = turns.spend(1)
+        if wait_s > limits.TURN_S:
+            turns.spend(-1)
+            self._gate.on_refused(address, HandshakeRefused("it connects too often"))
+            return False
+        if wait_s:
+            await asyncio.sleep(wait_s)
+        return True
+
     async def _connect(self, raw: socket.socket, address: str) -> None:
         """Establish TLS, then hand over to HTTP."""
+        with ExitStack() as unserved:
+            unserved.enter_context(raw)
+            if not await self._has_turn(address):
+                return
+            unserved.pop_all()
+        self._make_room(address)
         loop = asyncio.get_running_loop()
         http = self._server()
         secured: asyncio.Future[None] = loop.create_future()
@@ -368,6 +390,7 @@ class Listener:
         if not websocket.can_prepare(request):
             raise HandshakeRefused("expected a WebSocket upgrade")
         connection.admit()
+        self._turns[connection.address].spend(-2)  # this one, and that of its hello
         websocket.headers["Server"] = self._gate.settings.agent or AGENT
         await websocket.prepare(request)
         wire_version = wire_version_of(agent)

@@ -33,6 +33,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits
 from chandlery.node.transport.certificates import (
+    GROUP,
     client_context,
     create_certificate,
     server_context,
@@ -856,6 +857,53 @@ async def test_with_too_many_strangers_the_oldest_makes_room(
         await is_alive(network, node)
         for _, writer in streams:
             writer.close()
+
+
+async def shakes_hands(
+    node: TestNode, source: str = "127.0.0.1", group: str = GROUP
+) -> bool:
+    """Whether a stranger gets through TLS."""
+    context = client_context()
+    context.set_ecdh_curve(group)
+    try:
+        _, writer = await asyncio.open_connection(
+            "127.0.0.1", node.mesh.port, ssl=context, local_addr=(source, 0)
+        )
+    except OSError:
+        return False
+    writer.transport.abort()
+    return True
+
+
+async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) -> None:
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        assert await shakes_hands(node)
+        assert not await shakes_hands(node, group="secp384r1")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 3)
+    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        tries = [await shakes_hands(node, "127.0.0.2") for _ in range(5)]
+        assert tries == [True, True, True, False, False]
+        async with hostile(network, node) as client:
+            await client.connect(KEYS[2])
+            await is_alive(network, node)  # four connections, of peers
+
+
+async def test_a_connection_beyond_the_burst_waits_for_its_turn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
 
 
 # Whole messages pass, however the stream is cut; the first piece of one does not.
