@@ -312,6 +312,7 @@ class SourceFiles:
 
 PUSH0 = 0x5F
 REFUSING = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
+TRUTH = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
 REASONS = {
     0x01: re.compile(rb"\bassert\b"),
     0x11: re.compile(rb"[-+*]"),
@@ -397,6 +398,8 @@ class _Failures:
             found = self._ran(counters)
         except _Unclear:
             found = said[0] if len(said) == 1 else None
+        if found and self._statement(found) not in said and self._demand(found) in said:
+            found = self._demand(found)
         source = self._files.get(found.file) if found else None
         if found is None or source is None:
             return None
@@ -565,8 +568,29 @@ class _Failures:
         """The place of what a JUMPI decides by, if a statement may fail for it."""
         for each in steps[at + 2 :]:  # before the number of where to jump
             if each.code.opcode != ISZERO or self._is_inside(each.place):
-                return each.place if self._is_refusal(each) else None
+                if self._is_refusal(each):
+                    return each.place
+                return self._demand(each.place) if self._is_own(each) else None
         return None
+
+    def _demand(self, place: SourceRange) -> SourceRange | None:
+        """The `require(ok)` behind the `bool ok = ...` that a place is in, if nothing
+        else uses that."""
+        whole, source = self._statement(place), self._files.get(place.file)
+        name = TRUTH.match(self._text(whole))
+        if name is None or source is None:
+            return None
+        word = re.escape(name[1])
+        uses = [
+            at
+            for at in self._statements
+            if at.file == whole.file
+            and at != whole
+            and source.has_both(at.start, whole.start)
+            and re.search(rb"\b%b\b" % word, self._text(at))
+        ]
+        demand = re.compile(rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % word)
+        return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
 
     def _is_refusal(self, step: Placed) -> bool:
         """Whether it compares what a statement fails for, or a function as a whole."""
@@ -583,6 +607,8 @@ class _Failures:
         """What was found behind a label, or the other statement that jumped there; None
         if that one has no place. Raises _Unclear if it went on to a further one."""
         label, *earlier = steps[at:]
+        if self._has_one_way(label):
+            return found
         pushed = (each for each in earlier if each.code.size)
         named = (each for each in pushed if each.code.pushed == label.code.at)
         jumper = label if has_gone_on(earlier, label) else next(named, label)
@@ -604,6 +630,12 @@ class _Failures:
         if whole != self._statement(found):
             raise _Unclear
         return jumper.place if self._is_known(jumper.place) else None
+
+    def _has_one_way(self, label: Placed) -> bool:
+        """Whether one place alone leads there: then nothing was joined at it."""
+        before = self._code.get(label.code.at - 1)
+        is_apart = before is not None and before.code.opcode in ENDS
+        return is_apart and len(self._jumpers[label.code.at]) == 1
 
     @cached_property
     def _jumpers(self) -> Mapping[int, Sequence[Placed]]:

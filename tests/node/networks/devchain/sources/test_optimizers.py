@@ -90,3 +90,18 @@ def test_of_two_statements_that_say_the_same_the_other_is_not_named(
     found = failures(tmp_path, compiled(sources, {**OPTIMIZED, "viaIR": True}))
     assert found["C.sol f1(4)"] in (None, 'C.sol:80 require(x != 4, "too little");')
     assert found["C.sol f1(5)"] == 'C.sol:84 revert("too little");'
+
+
+@pytest.mark.parametrize(
+    ("seed", "call", "line"),
+    [
+        (18, "f0(7)", "28 require(v2);"),
+        (86, "f1(1)", '68 require(v17, "too little");'),
+    ],
+)
+def test_the_require_is_named_and_not_where_its_truth_was_found(
+    seed: int, call: str, line: str, tmp_path: Path
+) -> None:
+    sources = {"C.sol": {"content": Writer(seed).contract()}}
+    found = failures(tmp_path, compiled(sources, {**OPTIMIZED, "viaIR": True}))
+    assert found[f"C.sol {call}"] == f"C.sol:{line}"
