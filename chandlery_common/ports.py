@@ -34,13 +34,19 @@ def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
 
 def is_taken(host: str, port: int) -> bool:
     """Whether somebody listens there already."""
+    error = refusal_of(host, port)
+    return error is not None and error.errno == errno.EADDRINUSE
+
+
+def refusal_of(host: str, port: int) -> OSError | None:
+    """Why this process could not listen there."""
     with socket.socket(family_of(host)) as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             holder.bind((host, port))
         except OSError as error:
-            return error.errno == errno.EADDRINUSE
-    return False
+            return error
+    return None
 
 
 def family_of(host: str) -> socket.AddressFamily:

@@ -518,7 +518,7 @@ def _certificate(status: Status) -> Iterator[Finding]:
         yield Finding(
             "the public port is closed",
             f"the public port is closed: {why}; it opens by itself within a minute "
-            "once they can",
+            "once that is mended",
         )
     days = status.get("certificate_days_left")
     if days is None or days > CERTIFICATE_DAYS:

@@ -39,8 +39,10 @@ from chandlery.node.app.restarts import (
     WHY_SILENT,
     certificate_days_left,
     certificate_hindrance,
+    port_hindrance,
     sign_again,
     until_certificate_usable,
+    until_port_usable,
     until_safe,
 )
 from chandlery.node.app.watches import DiskSpace, StallWatch, TroubleWatch
@@ -204,7 +206,9 @@ async def _run(
     """Returns what to do before the node is to be started again; None: it ended."""
     await until_there(_hosts(config))
     public = config.public
-    hindrance = certificate_hindrance(config.directory, public)
+    hindrance = certificate_hindrance(config.directory, public) or port_hindrance(
+        public
+    )
     if hindrance:
         config = replace(config, public=replace(public, port=0))
     again: list[asyncio.Task[Callable[[], None]]] = []
@@ -242,8 +246,9 @@ async def _signing(
 async def _serving(
     node: Node, directory: Path, public: PublicConfig
 ) -> Callable[[], None]:
-    """The public port opens once its certificate can be used."""
+    """The public port opens once it and its certificate can be used."""
     await until_certificate_usable(directory, public)
+    await until_port_usable(public)
     node.driver.stop()
     return lambda: None
 

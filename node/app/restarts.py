@@ -1,6 +1,7 @@
 """Reasons for which a running node starts again by itself."""
 
 import asyncio
+import errno
 import logging
 import time
 from datetime import UTC, datetime
@@ -9,6 +10,7 @@ from typing import Protocol
 
 from cryptography import x509
 
+from chandlery.common.ports import refusal_of
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import quorum
 from chandlery.node.config import PublicConfig
@@ -127,6 +129,27 @@ def certificate_hindrance(directory: Path, public: PublicConfig) -> str:
     return ""
 
 
+def port_hindrance(public: PublicConfig) -> str:
+    """Why the public port is not to be had; empty if it is, or if there is none."""
+    error = refusal_of(public.host, public.port) if public.port else None
+    if isinstance(error, PermissionError):
+        return (
+            f"port {public.port} needs a right that this process lacks: install the "
+            "unit that `chandlery node manifests` prints now, or choose one from 1024"
+        )
+    if error is not None and error.errno == errno.EADDRINUSE:
+        return f"another program listens on port {public.port}"
+    return ""
+
+
+async def until_port_usable(public: PublicConfig) -> None:
+    """Return when the public port is to be had; says at once why it is not."""
+    if why := port_hindrance(public):
+        log.error("the node runs without its public port: %s", why)
+    while port_hindrance(public):  # noqa: ASYNC110
+        await asyncio.sleep(CERTIFICATE_LOOK_S)
+
+
 async def until_certificate_usable(directory: Path, public: PublicConfig) -> None:
     """Return when the public port's certificate can be used; says at once why it
     cannot.
@@ -134,8 +157,8 @@ async def until_certificate_usable(directory: Path, public: PublicConfig) -> Non
     A validator does not stay down because of it: without a usable one the node runs
     without its public port, and opens that when the files can be read.
     """
-    why = certificate_hindrance(directory, public)
-    log.error("%s: the node runs without its public port until they can", why)
+    if why := certificate_hindrance(directory, public):
+        log.error("%s: the node runs without its public port until they can", why)
     while certificate_hindrance(directory, public):  # noqa: ASYNC110
         await asyncio.sleep(CERTIFICATE_LOOK_S)
     log.info("the certificate can be used: the node starts again with its public port")

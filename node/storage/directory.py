@@ -8,7 +8,7 @@ migrates older ones, one version at a time.
 
 Where a validator's log was lost with its disk, a file `returning` lies in its place:
 the node follows until it knows from the others what the log cannot have held
-(`node.app.returning`).
+(`node.app.restarts`).
 """
 
 import fcntl

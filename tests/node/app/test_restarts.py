@@ -1,8 +1,14 @@
 """A validator whose safety log is lost signs only what the log cannot have held."""
 
+import asyncio
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
+from chandlery.common.ports import free_ports
+from chandlery.node.app import restarts
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
     LOOKS_BEFORE_COUNTING,
@@ -83,6 +89,20 @@ async def test_a_certificate_that_cannot_be_read_is_named_and_waited_for(
     await until_certificate_usable(tmp_path, PUBLIC)
     assert certificate_hindrance(tmp_path, PUBLIC) == ""
     assert (certificate_days_left(tmp_path, PUBLIC) or 0) > 30
+
+
+async def test_a_public_port_of_another_program_is_named_and_waited_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "CERTIFICATE_LOOK_S", 0)
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as other:
+        public = PublicConfig(host="127.0.0.1", port=other.getsockname()[1])
+        assert f"listens on port {public.port}" in restarts.port_hindrance(public)
+        waiting = asyncio.create_task(restarts.until_port_usable(public))
+        await asyncio.sleep(0)
+        assert not waiting.done()
+    await waiting
+    assert restarts.port_hindrance(public) == ""
 
 
 def test_without_a_public_port_there_is_nothing_to_tell(tmp_path: Path) -> None:
