@@ -30,6 +30,7 @@ DEBIAN = {
     "strace": "strace",
     "ip": "iproute2",
     "logrotate": "logrotate",
+    "nft": "nftables",
     "systemd-analyze": "systemd",
 }
 NPM = {

@@ -1,0 +1,165 @@
+"""docs/together.md and docs/operating.md as they are written, on computers behind
+routers, under the systemd units that are printed."""
+
+import json
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from chandlery.common.timing import wait_until
+from chandlery.node.storage.directory import is_returning
+from tests.node.network.computers import Computer, internet
+
+WAIT_S = 90.0
+UNIT = "chandlery-me.service"
+HEIGHT = """curl -s -m 3 -H content-type:application/json \
+  -d '{"jsonrpc":"2.0","id":1,"method":"eth_blockNumber"}'"""
+PUBLIC = """
+[public]
+port = 443
+certificate = "fullchain.pem"
+key = "privkey.pem"
+url = "https://anna.example"
+"""
+RENEW = """
+mkdir -p /etc/letsencrypt/live/anna.example && cd /etc/letsencrypt/live/anna.example &&
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 \
+  -subj /CN=anna.example -addext subjectAltName=DNS:anna.example \
+  -keyout privkey.pem -out fullchain.pem &&
+install -o anna -m 600 fullchain.pem privkey.pem /home/anna/me/ && cat fullchain.pem
+"""
+
+
+@pytest.fixture
+def computers(tmp_path: Path) -> Iterator[list[Computer]]:
+    """Carla and Dora have no protocol in common."""
+    with internet(tmp_path) as net:
+        made = [
+            net.add("anna", has_router=True),
+            net.add("ben", has_router=True),
+            net.add("carla", has_router=True, has_6=False),
+            net.add("dora", has_router=False, has_4=False),
+            net.add("emil", has_router=True),
+        ]
+        net.boot()
+        yield made
+
+
+def height(computer: Computer, url: str = "http://127.0.0.1:8545") -> int:
+    """0 while nobody answers."""
+    code, output, _ = computer.tried(f"{HEIGHT} {url}")
+    return 0 if code else int(json.loads(output).get("result", "0"), 16)
+
+
+def goes_on(computers: Sequence[Computer], what: str) -> None:
+    """Each of them gets a block that none has now."""
+    newest = max(map(height, computers))
+    wait_until(lambda: min(map(height, computers)) > newest, what, WAIT_S, 1.0)
+    print(f"{what}: beyond block {newest}")
+
+
+def run_for_good(computer: Computer) -> None:
+    unit = computer.run("chandlery node manifests me")
+    (computer.disk / "units" / UNIT).write_text(unit)
+    computer.run(f"systemctl daemon-reload && systemctl enable --now {UNIT}", True)
+
+
+def found(founders: Sequence[Computer]) -> list[str]:
+    """Their lines."""
+    lines = [
+        each.run(f"chandlery node new me --address {each.name}.example:30301").strip()
+        for each in founders
+    ]
+    agree = f"chandlery genesis agree lines.txt --time {int(time.time())}"
+    hashes = set()
+    for each in founders:
+        (each.home / "lines.txt").write_text("\n".join(lines))
+        hashes.add(each.run(agree).splitlines()[0])
+        run_for_good(each)
+    assert len(hashes) == 1
+    goes_on(founders, "founded")
+    return lines
+
+
+def join(computer: Computer, member: Computer, line: str, more: str = "") -> str:
+    """The address of its node."""
+    shutil.copyfile(member.home / "me/genesis.json", computer.home / "genesis.json")
+    computer.run(
+        f"chandlery join genesis.json --peer {line} --dir me --no-start "
+        f"--address {computer.name}.example:30301 {more}"
+    )
+    run_for_good(computer)
+    wait_until(lambda: not computer.tried("chandlery status me")[0], "runs", WAIT_S)
+    return str(json.loads(computer.run("chandlery status me --json"))["node"])
+
+
+def reboot_each(computers: Sequence[Computer]) -> None:
+    for number, each in enumerate(computers):
+        if number % 2:
+            each.run(f"systemctl stop {UNIT}", as_root=True)
+        each.cut_power()
+        goes_on([other for other in computers if other is not each], f"no {each.name}")
+        each.boot()
+        goes_on(computers, f"{each.name} is back")
+
+
+def open_to_everybody(anna: Computer, reader: Computer) -> None:
+    """And renew the certificate."""
+
+    def renew() -> None:
+        (reader.home / "anna.pem").write_text(anna.run(RENEW, as_root=True))
+
+    def is_read() -> bool:
+        return height(reader, "--cacert anna.pem https://anna.example") > 0
+
+    with (anna.home / "me/node.toml").open("a") as settings:
+        settings.write(PUBLIC)
+    renew()
+    anna.run(f"systemctl restart {UNIT}", as_root=True)
+    goes_on([anna, reader], "anna's unit is the old one")
+    assert "chandlery node manifests" in anna.tried("chandlery doctor me")[1]
+    run_for_good(anna)
+    anna.run(f"systemctl restart {UNIT}", as_root=True)
+    wait_until(is_read, "the public port", WAIT_S, 1.0)
+    process = anna.run(f"systemctl show -p MainPID {UNIT}", as_root=True)
+    renew()
+    wait_until(is_read, "the renewed certificate", WAIT_S, 1.0)
+    assert anna.run(f"systemctl show -p MainPID {UNIT}", as_root=True) == process
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_the_chain_goes_on_whenever_a_quorum_is_there(
+    computers: list[Computer],
+) -> None:
+    anna, ben, carla, dora, emil = computers
+    lines = found(computers[:4])
+    reboot_each(computers[:4])
+    open_to_everybody(anna, reader=dora)
+
+    carla.run("mkdir backup && cp me/key.json me/password backup")
+    carla.run(f"systemctl stop {UNIT} && rm -r me", as_root=True)
+    join(carla, anna, lines[0], "--key backup/key.json")
+    assert is_returning(carla.home / "me")
+    wait_until(
+        lambda: not is_returning(carla.home / "me"), "a new safety log", WAIT_S, 1.0
+    )
+    goes_on(computers[:4], "the one block that the new log forbids")
+    ben.cut_power()
+    goes_on([anna, carla, dora], "carla signs again")
+    ben.boot()
+
+    newcomer = join(emil, anna, lines[0])
+    anna.run(f"chandlery peers allow me {newcomer}")
+    goes_on(computers, "emil follows")
+    anna.run(f"chandlery validators propose {newcomer} --node me")
+    for each in (ben, carla):
+        each.run(f"chandlery validators vote {newcomer} --node me")
+    emil.run("chandlery validators accept --node me")
+    anna.cut_power()
+    goes_on(computers[1:], "four of five, emil among them")
+    anna.boot()
+    goes_on(computers, "all five")
