@@ -298,7 +298,8 @@ async def paced(
 @asynccontextmanager
 async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
     """Meanwhile, read every new block and its receipts."""
-    watcher = asyncio.create_task(_follow(nodes, progress))
+    height = int(await nodes.anywhere("eth_blockNumber"), 16)  # before any is sent
+    watcher = asyncio.create_task(_follow(nodes, progress, height))
     try:
         yield
     finally:
@@ -307,8 +308,7 @@ async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
             await watcher
 
 
-async def _follow(nodes: Nodes, progress: Progress) -> None:
-    height = int(await nodes.anywhere("eth_blockNumber"), 16)
+async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
     while True:
         newest = int(await nodes.anywhere("eth_blockNumber"), 16)
         if newest <= height:  # lower: another node answered, which is behind
@@ -387,8 +387,8 @@ async def measure(plan: Plan) -> dict[str, Any]:
 
         recoveries_us = [recovery_us()]
         before = await target.read(plan.profile)
-        begun = time.monotonic()
         async with followed(nodes, progress):
+            begun = time.monotonic()
             await paced(plan, plan.rate, nodes, send)
             await settled(lambda: progress.not_final <= 0, FINAL_TIMEOUT_S)
         wall_s = max(progress.final.values(), default=time.monotonic()) - begun
