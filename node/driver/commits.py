@@ -49,6 +49,8 @@ SLOWNESS = 3
 LATELY_MS = 1_000
 """The median of the blocks of this time tells that: one that was held up says nothing
 about the next, whose customers would wait for it three times more."""
+DECIDING_MS = 100
+"""A block that takes longer waits for something else than this machine."""
 COMPARED = 128
 """Blocks of a proposer whose quickest tells what one takes while nothing is busy: its
 way to the others is in all of them."""
@@ -142,11 +144,18 @@ class Pacing:
         self._is_told = False
         self._included = 0
         self._filled_ms = self._spaced_ms = 0
+        self._deciding_until_ms = 0
+
+    @property
+    def is_deciding(self) -> bool:
+        """Whether a block has just begun, here or at its proposer, and is not final."""
+        return self._context.now_ms < self._deciding_until_ms
 
     def on_proposed(self, height: int) -> None:
         """A block of this height is to be checked."""
         if self._proposed_ms is None and height == self._context.height + 1:
             self._proposed_ms = self._context.now_ms
+            self._deciding_until_ms = self._proposed_ms + DECIDING_MS
 
     def on_head(self, included: int) -> bool:
         """A block with `included` transactions is the head. True if the next one should
@@ -157,7 +166,7 @@ class Pacing:
             self._spacing.add(self._proposed_ms, final_ms, included, coinbase)
             self._proposed_ms = None
         self._included = included
-        self._filled_ms = self._spaced_ms = 0
+        self._filled_ms = self._spaced_ms = self._deciding_until_ms = 0
         if not self._is_proposer_expected_late():
             wait_ms = hold_ms(self._waiting, included)
             if not self._is_little(wait_ms):
@@ -183,6 +192,7 @@ class Pacing:
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._alarm.set(None if is_due else due_ms)
         if is_due:
+            self._deciding_until_ms = self._context.now_ms + DECIDING_MS
             self._on_begin()
         return is_due
 

@@ -149,7 +149,7 @@ class Driver:
             head=FinalBlock.of_genesis(genesis),
         )
         spreading = GossipRunner(context, gossip)
-        self._pacing = pacing = Pacing(context, spreading.hurry)
+        self.pacing = pacing = Pacing(context, spreading.hurry)
         self._fetching = fetching = Fetching(context)
         self._proposals = Proposals(context, fetching)
         self._commits = commits = Commits(context, pacing, self._on_head)
@@ -289,7 +289,7 @@ class Driver:
         """The verdict on a block that was executed here already, such as our own."""
         if not isinstance(effect, ValidateBlock):
             return None
-        self._pacing.on_proposed(effect.height)
+        self.pacing.on_proposed(effect.height)
         return self._proposals.verdict_on(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:

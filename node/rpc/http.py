@@ -29,7 +29,7 @@ from chandlery.node.rpc.errors import (
     LIMIT_EXCEEDED,
     error_answer,
 )
-from chandlery.node.rpc.turns import ClientTurns, is_order, is_receipt, start
+from chandlery.node.rpc.turns import ClientTurns, is_order, is_waiting, start
 
 JSON = "application/json"
 BODILESS = (204, 304)
@@ -711,7 +711,7 @@ class HttpConnection(asyncio.Protocol):
         request, refused, keeps = self._waiting[0]
         turns, kind = (
             self._site.turns,
-            (is_order(request.body), is_receipt(request.body)),
+            (is_order(request.body), is_waiting(request.body)),
         )
         if refused is None and not turns.has_room(*kind):
             self._waiting[0] = request, come_back(503, BUSY), keeps

@@ -145,7 +145,7 @@ class RpcServer:
         self.port = config.port
         # What connections need; see `http.Site`. Each port has its own line, so
         # that a crowd at the public one gets nothing refused to the operator.
-        self.turns = ClientTurns()
+        self.turns = ClientTurns(lambda: self._chain.is_deciding())
         self.heads = KnownHeads()
         self.bodies = PendingRequests()
         self.answers = UnreadResponses()

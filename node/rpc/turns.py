@@ -9,7 +9,9 @@ who have ordered learn that they have, then other reads; each in the order of ar
 
 Where the machine has more to do than it can, a loop that is never idle is given time
 late, also for a validator's message. So reads rest after a slice from which the machine
-took time: a process that sleeps is woken at once.
+took time: a process that sleeps is woken at once. And while a block is being
+decided on such a machine, few reads are served: that takes milliseconds where every
+validator has the processor when its message comes, and many times as long if not.
 
 Whoever would wait longer than MAX_WAIT_S is refused at once, which costs little, and
 may ask again.
@@ -24,6 +26,8 @@ from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
 from typing import Any, TypeVar
 
+from chandlery.common.timing import TokenBucket
+
 SLICE_S = 0.001
 QUIET_S = 0.000_1
 """A loop that does no more than this between two slices has nothing else to do."""
@@ -34,6 +38,14 @@ RESTS = 2
 """Times as long as the slice took; transactions do not wait for that."""
 MAX_REST_S = 0.02
 MAX_WAIT_S = 1.0
+FULL_S = 1.0
+"""So long after the last such slice the machine counts as full."""
+BESIDE_BLOCKS_PER_S = 500
+BESIDE_BLOCKS_BURST = 10
+"""Questions for receipts, and as many other reads, that are served there while a block
+is being decided."""
+GIVING_WAY_S = 0.005
+"""Then the line looks again so often."""
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +53,8 @@ SENDING = b'"eth_sendRaw'
 """In requests that go before reads; looked for at their beginning."""
 RECEIPTS = b"Receipt"
 """In those that go before other reads: eth_getTransactionReceipt and its kin."""
+HEIGHT = b'"eth_blockNumber"'
+"""And in what ethers and viem ask again and again before they ask for a receipt."""
 LOOKED_AT_BYTES = 200
 
 Turn = Callable[[], None]
@@ -56,10 +70,22 @@ def is_receipt(body: bytes) -> bool:
     return RECEIPTS in body[:LOOKED_AT_BYTES]
 
 
+def is_waiting(body: bytes) -> bool:
+    """Whether a request is one of somebody who waits for a receipt."""
+    return is_receipt(body) or HEIGHT in body[:LOOKED_AT_BYTES]
+
+
 class ClientTurns:
     """One line for all connections of an event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_deciding: Callable[[], bool] = lambda: False) -> None:
+        """`is_deciding`: whether validators are at a block now."""
+        self._is_deciding = is_deciding
+        self._rations = [
+            TokenBucket(BESIDE_BLOCKS_PER_S, BESIDE_BLOCKS_BURST) for _ in range(2)
+        ]
+        """Of questions for receipts, and of other reads."""
+        self._full_until_s = 0.0
         self._orders: deque[Turn] = deque()
         self._receipts: deque[Turn] = deque()
         self._reads: deque[Turn] = deque()
@@ -68,8 +94,9 @@ class ClientTurns:
         self._left_s = 0.0
         self._owed_s = 0.0
         """What the loop did for others since reads had their last slice."""
-        self._pace_s = 0.0
-        """How long a turn takes, with what happens between: a moving average."""
+        self._slice_s, self._slice_turns = 0.0, 1.0
+        """How long a slice takes, with what happens between, and how many it serves:
+        moving averages."""
 
     def has_room(self, is_order: bool = False, is_receipt: bool = False) -> bool:
         """Whether who comes now is served in time: only those before count."""
@@ -78,7 +105,7 @@ class ClientTurns:
             ahead += len(self._receipts)
             if not is_receipt:
                 ahead += len(self._reads)
-        return ahead * self._pace_s < MAX_WAIT_S
+        return ahead * self._slice_s / self._slice_turns < MAX_WAIT_S
 
     def add(self, turn: Turn, is_order: bool, is_receipt: bool = False) -> None:
         """Call it when it is its turn."""
@@ -99,24 +126,33 @@ class ClientTurns:
         others_s = began_s - self._left_s
         self._owed_s += others_s
         is_busy = others_s > QUIET_S and self._owed_s < SLICE_S / LEAST_SHARE
-        if not is_busy or self._orders:
-            self._serve(began_s)
+        has_given_way = (not is_busy or self._orders) and not self._serve(began_s)
         self._left_s = time.perf_counter()
         took_s, loop = self._left_s - began_s, asyncio.get_running_loop()
+        has_lost = took_s - (time.thread_time() - cpu_s) >= LOST_S
+        if has_lost:
+            self._full_until_s = self._left_s + FULL_S
         if not (self._orders or self._receipts or self._reads):
             self._is_running = False
-        elif self._orders or took_s - (time.thread_time() - cpu_s) < LOST_S:
+        elif has_given_way:
+            self._resting = loop.call_later(GIVING_WAY_S, self._run)
+        elif self._orders or not has_lost:
             loop.call_soon(self._run)
         else:
             rest_s = min(RESTS * took_s, MAX_REST_S)
             self._resting = loop.call_later(rest_s, self._run)
 
-    def _serve(self, began_s: float) -> None:
-        """One slice."""
-        served, now_s = 0, began_s
+    def _serve(self, began_s: float) -> bool:
+        """One slice; False if reads have to give way to a block."""
+        served, now_s, may_read = 0, began_s, True
+        is_rationed = began_s < self._full_until_s and self._is_deciding()
         while now_s < began_s + SLICE_S:
             line = self._orders or self._receipts or self._reads
             if not line:
+                break
+            is_limited = is_rationed and line is not self._orders
+            if is_limited and not self._rations[line is self._reads].take():
+                may_read = False
                 break
             try:
                 line.popleft()()
@@ -125,9 +161,10 @@ class ClientTurns:
             served += 1
             now_s = time.perf_counter()
         if served:
-            pace_s = (now_s - began_s + self._owed_s) / served
-            self._pace_s += (pace_s - self._pace_s) / 8
+            self._slice_s += (now_s - began_s + self._owed_s - self._slice_s) / 8
+            self._slice_turns += (served - self._slice_turns) / 8
             self._owed_s = 0.0
+        return may_read
 
 
 T = TypeVar("T")

@@ -37,7 +37,7 @@ from chandlery.node.rpc.http import (
     refusal,
 )
 from chandlery.node.rpc.params import Params, shown
-from chandlery.node.rpc.turns import ClientTurns, is_order, is_receipt, start
+from chandlery.node.rpc.turns import ClientTurns, is_order, is_waiting, start
 
 HEARTBEAT_S = 30.0
 """A client that says nothing for so long is asked whether it is there."""
@@ -484,7 +484,7 @@ class SocketClient:
                 await self._in_flight.acquire()
                 opening = Opening(subscriptions)
                 turn = partial(self._begin, message, opening, may_ask())
-                self._turns.add(turn, is_order(message), is_receipt(message))
+                self._turns.add(turn, is_order(message), is_waiting(message))
         finally:
             self._has_left = True
             subscriptions.close()

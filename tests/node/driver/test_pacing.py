@@ -218,6 +218,23 @@ def test_the_first_transaction_is_named_at_once_and_only_once(play: Play) -> Non
     assert play(scenario) == [7]
 
 
+def test_a_block_is_being_decided_until_it_is_final_or_takes_long(play: Play) -> None:
+    async def scenario(ground: Ground) -> None:
+        pacing = ground.pacing
+        pacing.on_head(0)
+        pacing.on_proposed(1)
+        states = [pacing.is_deciding]
+        pacing.on_head(0)
+        states.append(pacing.is_deciding)
+        await asyncio.sleep(1)
+        ground.admit(1, 1)
+        states.append(pacing.is_deciding)
+        await asyncio.sleep(1)
+        assert [*states, pacing.is_deciding] == [True, False, True, False]
+
+    play(scenario)
+
+
 def test_few_that_wait_already_are_a_reason_to_begin_now(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 50)

@@ -34,6 +34,7 @@ from chandlery.node.rpc.turns import (
     ClientTurns,
     is_order,
     is_receipt,
+    is_waiting,
 )
 
 TOKEN = "a-token-that-nobody-guesses"
@@ -354,6 +355,8 @@ def test_a_request_is_known_by_its_method() -> None:
     reading = b'{"jsonrpc":"2.0","id":1,"method":"eth_blockNumber","params":[]}'
     assert [is_order(body) for body in (sending, asking, reading)] == [1, 0, 0]
     assert [is_receipt(body) for body in (sending, asking, reading)] == [0, 1, 0]
+    other = reading.replace(b"blockNumber", b"chainId")
+    assert [is_waiting(body) for body in (asking, reading, other)] == [1, 1, 0]
 
 
 async def test_between_slices_the_loop_does_its_own_work(clock: Clock) -> None:
@@ -404,3 +407,29 @@ async def test_on_a_full_machine_reads_rest_and_transactions_do_not_wait(
     crowd.ask("order", is_order=True)
     await crowd.until_done(2)
     assert crowd.done == ["order", "read"]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("asks_receipts", [False, True])
+async def test_only_on_a_full_machine_readers_give_way_to_a_block(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, is_full: bool, asks_receipts: bool
+) -> None:
+    monkeypatch.setattr(turns_module, "BESIDE_BLOCKS_PER_S", 1e-6)
+    crowd, is_deciding = Crowd(clock), True
+    crowd.turns = ClientTurns(lambda: is_deciding)
+
+    def first() -> None:
+        clock.now_s += SLICE_S
+        clock.lost_s += SLICE_S * is_full
+
+    crowd.turns.add(first, True)
+    for _ in range(50):
+        crowd.ask("read", is_receipt=asks_receipts)
+    await crowd.until_done(turns_module.BESIDE_BLOCKS_BURST)
+    await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
+    if is_full:
+        crowd.ask("order", is_order=True)
+        await crowd.until_done(turns_module.BESIDE_BLOCKS_BURST + 1)
+        assert crowd.done == ["read"] * turns_module.BESIDE_BLOCKS_BURST + ["order"]
+        is_deciding = False
+    await crowd.until_done(50)
