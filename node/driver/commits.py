@@ -49,6 +49,11 @@ SLOWNESS = 3
 LATELY_MS = 1_000
 """The median of the blocks of this time tells that: one that was held up says nothing
 about the next, whose customers would wait for it three times more."""
+BUSY_MS = 100
+TRANSACTION_MS = 4
+"""Blocks are spaced by more than BUSY_MS only with this for each transaction of the
+last RATE_MS: where few come, the machine is busy with something else, which would take
+what longer waits save."""
 DECIDING_MS = 100
 """A block that takes longer waits for something else than this machine."""
 COMPARED = 128
@@ -102,14 +107,19 @@ class Spacing:
         _keep(self._included, final_ms, included, RATE_MS)
         _keep(self._longer_ms, final_ms, took_ms - min(known_ms), LATELY_MS)
         slowed_ms = SLOWNESS * median_low(ms for _, ms in self._longer_ms)
-        spacing_ms = min(MAX_HOLD_MS, self._gathering_ms + slowed_ms)
+        most_ms = min(MAX_HOLD_MS, max(BUSY_MS, TRANSACTION_MS * self._lately))
+        spacing_ms = min(most_ms, self._gathering_ms + slowed_ms)
         credit_ms = max(0, CREDIT_MS - slowed_ms)
         self.next_ms = max(self.next_ms, began_ms - credit_ms) + spacing_ms
 
     @property
+    def _lately(self) -> int:
+        return sum(included for _, included in self._included)
+
+    @property
     def _gathering_ms(self) -> int:
         """Nothing where transactions come alone: no other would join them."""
-        count = sum(included for _, included in self._included) * SPACING_MS / RATE_MS
+        count = self._lately * SPACING_MS / RATE_MS
         few, enough = COMPANY
         return round(SPACING_MS * max(0.0, min(1.0, (count - few) / (enough - few))))
 

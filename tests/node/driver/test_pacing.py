@@ -18,6 +18,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.consensus.events import Event, TransactionsPending
 from chandlery.node.driver.commits import (
+    BUSY_MS,
     CREDIT_MS,
     MAX_HOLD_MS,
     SPACING_MS,
@@ -115,6 +116,15 @@ def test_the_busier_the_machine_the_fewer_blocks() -> None:
     assert spacing_ms(10) == SPACING_MS
     assert SPACING_MS < spacing_ms(20) < spacing_ms(60) < spacing_ms(90)
     assert spacing_ms(5_000) == MAX_HOLD_MS
+
+
+def test_few_transactions_do_not_wait_long_for_a_machine_that_others_keep_busy() -> (
+    None
+):
+    spacing = Spacing()
+    spacing.add(0, 10)
+    spacing.add(10_000, 10_090, included=4)
+    assert spacing.next_ms == 10_000 + BUSY_MS
 
 
 def test_one_block_that_was_held_up_does_not_hold_up_the_next() -> None:
