@@ -28,8 +28,8 @@ MAX_ACCEPTS_PER_S = 64
 cannot take the processor."""
 STRANGERS_PER_S = 8
 STRANGERS_BURST = 32
-"""Connections of one address that do not authenticate; further ones wait for their turn
-before anything is read."""
+"""Connections of one address that do not authenticate, or end within CUT_SHORT_S;
+further ones wait for their turn before anything is read."""
 TURN_S = 2.0
 """One that would wait longer is closed."""
 HALF_OPEN_REPEATS = 1

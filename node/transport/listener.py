@@ -395,9 +395,12 @@ class Listener:
         await websocket.prepare(request)
         wire_version = wire_version_of(agent)
         peer = Peer(address, connection.address, True, websocket, wire_version)
+        began_s = time.monotonic()
         try:
             await self._run_peer(peer)
         finally:
+            if time.monotonic() - began_s < limits.CUT_SHORT_S:
+                self._turns[connection.address].spend(2)  # it came for the handshake
             connection.cut(
                 ""
             )  # closed on both sides; TLS would keep reading for its own close message

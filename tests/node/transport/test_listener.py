@@ -897,6 +897,22 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
             await is_alive(network, node)  # four connections, of peers
 
 
+async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 2)
+    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "CUT_SHORT_S", 3600.0)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        async with hostile(network, node) as client:
+            await (await client.connect(KEYS[2])).close()
+            await eventually(
+                lambda: not node.mesh._listener._turns["127.0.0.1"].is_rested
+            )
+        assert not await shakes_hands(node)
+
+
 async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
