@@ -127,6 +127,7 @@ class RpcServer:
         tls: ssl.SSLContext | None = None,
         siblings: Siblings | None = None,
         pages: Pages | None = None,
+        turns: ClientTurns | None = None,
     ) -> None:
         """Raises TokenTooShort."""
         self._tls = tls
@@ -145,7 +146,7 @@ class RpcServer:
         self.port = config.port
         # What connections need; see `http.Site`. Each port has its own line, so
         # that a crowd at the public one gets nothing refused to the operator.
-        self.turns = ClientTurns(lambda: self._chain.is_deciding())
+        self.turns = turns or ClientTurns()
         self.heads = KnownHeads()
         self.bodies = PendingRequests()
         self.answers = UnreadResponses()

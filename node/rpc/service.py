@@ -17,6 +17,7 @@ from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.methods.transactions import TransactionMethods
 from chandlery.node.rpc.simulate import SimulationMethods
+from chandlery.node.rpc.turns import ClientTurns
 
 if TYPE_CHECKING:
     from chandlery.node.rpc.pages import Pages
@@ -78,6 +79,7 @@ class RpcService:
             *(self._chain, self.dispatcher, self._config),
             siblings=Siblings(folder),
             pages=Pages(own, folder, (), self._public_urls),
+            turns=ClientTurns(self._chain.is_deciding),
         )
         await server.start()
         self._servers.append(server)
@@ -111,7 +113,8 @@ class RpcService:
         if public.certificate:
             tls = RenewedCertificate(self._directory or Path(), public).context
         settings = public_settings(self._config, public)
-        return RpcServer(self._chain, dispatcher, settings, tls, pages=pages)
+        turns = ClientTurns(self._chain.is_deciding)
+        return RpcServer(self._chain, dispatcher, settings, tls, None, pages, turns)
 
     async def stop(self) -> None:
         """Close connections and subscriptions."""
