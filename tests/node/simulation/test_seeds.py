@@ -12,7 +12,7 @@ from chandlery.node.simulation.run import Outcome, simulate, simulate_with
 CHUNK = 10
 CHUNKS = 200
 QUICK_CHUNKS = 3
-NOTICING = (36, 42, 46, 59, 67, 70, 137, 153, 211)
+NOTICING = (34, 36, 46, 59, 65, 70, 76, 137, 211)
 """With the first ones, these seeds notice every error of `planted_errors.txt`."""
 LONG_CHUNK = 250
 LONG_CHUNKS = 40
