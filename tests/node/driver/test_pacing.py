@@ -132,7 +132,7 @@ def test_one_block_that_was_held_up_does_not_hold_up_the_next() -> None:
     for began_ms in range(10_000, 10_500, 100):
         spacing.add(began_ms, began_ms + 10, included=1)
     spacing.add(10_500, 10_600, included=1)
-    assert spacing.next_ms <= 10_600
+    assert spacing.next_ms <= 10_500
 
 
 class Ground:

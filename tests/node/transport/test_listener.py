@@ -913,6 +913,23 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
         assert not await shakes_hands(node)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
+    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-3)
+    monkeypatch.setattr(limits, "TURN_S", 3600.0)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        assert await shakes_hands(node)
+        waiting = asyncio.create_task(shakes_hands(node))
+        for source in ("127.0.0.2", "127.0.0.3"):
+            assert await shakes_hands(node, source)
+        assert not waiting.done()
+    assert not await waiting, "a node that stops closes it"
+
+
 async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
