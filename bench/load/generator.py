@@ -65,6 +65,9 @@ TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
 
+COLLECTIONS = 500, 1, 2_000
+"""Young objects in small portions; all others after minutes."""
+
 SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 ATTRIBUTES = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
@@ -193,6 +196,24 @@ def scheduling_policy() -> Iterator[str]:
             _set_slice(0)
 
 
+@contextmanager
+def short_collections() -> Iterator[None]:
+    """Let the garbage collector hold up nobody who is due for long.
+
+    Objects from before the load are not looked at (the clock's start collected what was
+    garbage). With Python's thresholds, the visits under way at 700 a second were looked
+    at twice a second for 8 ms, and now and then for 40: more than a valid trial allows.
+    """
+    usual = gc.get_threshold()
+    gc.freeze()
+    gc.set_threshold(*COLLECTIONS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*usual)
+        gc.unfreeze()
+
+
 def _set_slice(slice_ns: int) -> bool:
     """Request a time slice within the default policy; 0 is the system's own."""
     number = SYSCALL_SCHED_SETATTR.get(platform.machine())
@@ -291,14 +312,10 @@ class Generator:
         """Run all visits to their end, from the clock's start on."""
         self._clock, self._history = clock, history
         watch = asyncio.create_task(watch_lag(clock, lag))
-        # Objects from before the load are permanent (the clock's start collected the
-        # rest); scanning them again would only cause stalls.
-        gc.freeze()
         try:
-            with scheduling_policy() as scheduling:
+            with short_collections(), scheduling_policy() as scheduling:
                 facts = await self._run()
         finally:
-            gc.unfreeze()
             watch.cancel()
             with suppress(asyncio.CancelledError):
                 await watch

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import gc
 import os
+import sys
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -26,6 +27,7 @@ from chandlery.bench.load.generator import (
     PreciseTimer,
     _backoff_ms,
     scheduling_policy,
+    short_collections,
 )
 from chandlery.bench.results.folder import (
     Audit,
@@ -359,6 +361,28 @@ def test_garbage_is_collected_before_the_beginning() -> None:
     finally:
         gc.enable()
     assert clock.now_ns() < 0
+
+
+def test_during_a_load_garbage_is_collected_in_small_portions() -> None:
+    usual, looked_at = gc.get_threshold(), []
+
+    def note(phase: str, info: dict[str, int]) -> None:
+        if phase == "start":
+            ages = range(info["generation"] + 1)
+            looked_at.append(sum(len(gc.get_objects(age)) for age in ages))
+
+    gc.collect()
+    with short_collections():
+        gone = weakref.ref(Knot())
+        gc.callbacks.append(note)
+        try:
+            under_way = [Knot() for _ in range(30_000)]
+        finally:
+            gc.callbacks.remove(note)
+    assert gone() is None
+    if sys.version_info[:2] != (3, 14):  # which chooses its portions itself
+        assert max(looked_at) < len(under_way) / 10
+    assert (gc.get_threshold(), gc.get_freeze_count()) == (usual, 0)
 
 
 # The precise timer: never early, in order, and cancelled sleepers do no harm.
