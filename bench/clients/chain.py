@@ -126,8 +126,10 @@ class ChainAdapter:
         self.reads = "node" if gateway is None else "proof"
         self._verifying = GatewayMeter(gateway)
         self._components = list(components)
-        self._watcher = Watcher(self._nodes)
-        self._health = Health(self._nodes)
+        # A crowd takes all connections; no shopper's receipt waits for another's.
+        self._followed = self._nodes.apart()
+        self._watcher = Watcher(self._followed)
+        self._health = Health(self._followed)
         self._shop = shop
         self._funders = funders
         self._wallets: Wallets | None = None
@@ -142,6 +144,7 @@ class ChainAdapter:
         await self._every.open()
         if self._nodes is not self._every:
             await self._nodes.open()
+        await self._followed.open()
         self._verifying.open()
         await self._watcher.open()
         self._health.open()
@@ -151,6 +154,7 @@ class ChainAdapter:
         await self._health.close()
         await self._watcher.close()
         await self._verifying.close()
+        await self._followed.close()
         if self._nodes is not self._every:
             await self._nodes.close()
         await self._every.close()

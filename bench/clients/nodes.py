@@ -62,6 +62,7 @@ class Nodes:
 
     def __init__(self, urls: Sequence[str], client: str = CLIENTS[0]) -> None:
         self.urls = list(urls)
+        self._client = client
         self._http = HttpClient(list(urls), client)
         self._out = [False] * len(self.urls)
         self._trips_s: list[list[float]] = [[] for _ in self.urls]
@@ -75,6 +76,13 @@ class Nodes:
         found._asked = numbers
         return found
 
+    def apart(self) -> "Nodes":
+        """The same nodes and what is known of them, with connections of their own, to
+        be opened: whoever asks there waits in no line of this client."""
+        found = copy(self)
+        found._http = HttpClient(self.urls, self._client)
+        return found
+
     async def open(self) -> None:
         """Make the connection pool."""
         await self._http.open()
@@ -86,13 +94,17 @@ class Nodes:
     def choose(self, home: int) -> int:
         """The node to use: `home` or, if it is down or far away, another one."""
         count = len(self.urls)
-        nodes = [(home + offset) % count for offset in range(count)]
-        up = [node for node in nodes if not self._out[node]]
-        return next((node for node in up if not self.farther_s(node)), nodes[0])
+        for offset in range(count):
+            node = (home + offset) % count
+            if not self._out[node] and not self.farther_s(node):
+                return node
+        return home % count
 
     def farther_s(self, node: int) -> float:
         """How much longer its answers take than those of the nearest one that is up; 0
         for all that are near."""
+        if max(self._trips_s[node], default=0.0) <= FARTHER_S:
+            return 0.0
         known_s = [t[-1] if len(t) == TRIPS else 0.0 for t in self._trips_s]
         up_s = [s for s, is_out in zip(known_s, self._out, strict=True) if not is_out]
         more_s = known_s[node] - min(filter(None, up_s), default=0.0)

@@ -77,9 +77,8 @@ _ERROR_SELECTOR = bytes.fromhex("08c379a0")  # Error(string)
 
 def encode_call(function: str, *arguments: object) -> bytes:
     """Call data of one function. Raises KeyError: no such function and arity."""
-    entry = _functions()[function, len(arguments)]
-    types = _types(entry["inputs"])
-    return function_abi_to_4byte_selector(entry) + abi_encode(types, arguments)
+    selector, types = _signature(function, len(arguments))
+    return selector + abi_encode(types, arguments)
 
 
 def decode_result(function: str, data: bytes) -> Any:
@@ -154,6 +153,13 @@ def _functions() -> dict[tuple[str, int], Any]:
         for entry in load_artifact().abi
         if entry["type"] == "function"
     }
+
+
+@cache
+def _signature(function: str, arity: int) -> tuple[bytes, list[str]]:
+    """The selector, whose hash takes longer than all else in a call, and the types."""
+    entry = _functions()[function, arity]
+    return function_abi_to_4byte_selector(entry), _types(entry["inputs"])
 
 
 @cache

@@ -265,3 +265,24 @@ async def test_a_full_block_leaves_the_generator_time_for_who_is_due() -> None:
     assert max(now - before for before, now in pairwise(woken)) <= rpc.WOKEN_TOGETHER
     (block,) = found.blocks
     assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
+
+
+@pytest.mark.parametrize("client", ["aiohttp", "httptools"])
+async def test_who_asks_apart_waits_for_no_connection_of_a_crowd(
+    client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)
+    async with two_nodes() as (known, servers):
+        crowd = Nodes(known.urls, client)
+        apart = crowd.apart()
+        await asyncio.gather(crowd.open(), apart.open())
+        servers[0].thawed.clear()
+        waiting = asyncio.create_task(crowd.call(0, "eth_blockNumber"))
+        await asyncio.sleep(0)
+        async with asyncio.timeout(DEADLINE_S):
+            assert await apart.call(1, "eth_blockNumber") == "0x7"
+        apart.leave_out(0)
+        assert crowd.choose(0) == 1
+        servers[0].thawed.set()
+        await waiting
+        await asyncio.gather(crowd.close(), apart.close())
