@@ -48,6 +48,8 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
         opened.enter_context(closing(connection))
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA synchronous = {synchronous}")
+        # Debian's build writes zeros over each body that is deleted; none is secret.
+        connection.execute("PRAGMA secure_delete = OFF")
         opened.pop_all()
         return connection
 
