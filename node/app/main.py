@@ -273,7 +273,7 @@ async def open_node(
         if is_returning(config.directory):
             chain.why_silent = WHY_SILENT
         rpc = RpcService(chain, config.rpc, config.directory, config.public)
-        rpc.dispatcher.kept = KeptAnswers(chain)
+        rpc.dispatcher.kept = KeptAnswers(chain, rpc.call_at_once)
         collector = _collector(chain, driver, rpc, mesh)
         names = config.rpc.allowed_hosts
         admin = AdminServer(config.metrics, chain.status, collector, names)

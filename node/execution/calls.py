@@ -9,6 +9,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
+from chandlery.node.chain.block import Header
 from chandlery.node.execution.executor import (
     ACCESS_TRACER,
     AccessList,
@@ -45,6 +46,12 @@ class BaseView:
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
         """Run a call on top of this state; nothing is kept."""
         return self._edited(env, overrides).run(call)
+
+    def output_at_once(self, call: Call, block: Header) -> bytes | None:
+        """What a call of little gas returns in a block, and would with any more gas.
+        None if it fails, or if this executor cannot tell that in a millisecond or two.
+        """
+        return None
 
     def estimate_gas(
         self, call: Call, env: BlockEnv, overrides: Overrides

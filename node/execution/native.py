@@ -211,6 +211,10 @@ class NativeView(BaseView):
         found, after = _told(lambda: self._native.build(*asked))
         return _built(found), NativeView(after)
 
+    def output_at_once(self, call: Call, block: Header) -> bytes | None:
+        run = getattr(self._native, "output_with_any_gas", None)  # older builds lack it
+        return run(_call(call), _env(block)) if run else None
+
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
@@ -293,7 +297,7 @@ def _error(item: tuple[Hash32, str, str]) -> TxError:
     return TxError(digest, ErrorKind(kind), message)
 
 
-def _env(env: BlockEnv) -> tuple[Any, ...]:
+def _env(env: BlockEnv | Header) -> tuple[Any, ...]:
     fields = (
         env.number,
         env.timestamp,

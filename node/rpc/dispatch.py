@@ -58,6 +58,8 @@ MAX_VALUES = 100_000
 """In a body: one of two bytes takes seventy when it is parsed."""
 QUICK_BYTES = 16_384
 """Longer requests are not looked up among kept answers."""
+AT_ONCE_S = 0.002
+"""What is left of a batch after so long is answered beside the loop."""
 MAX_NESTING = 100
 """Levels that are encoded in one go; orjson takes 254."""
 
@@ -96,7 +98,8 @@ class Dispatcher:
             self._bulk.pop(name, None)
 
     def at_once(self, body: bytes) -> bytes | None:
-        """The answer, if all that is asked was answered since the last block."""
+        """The answer, if all that is asked was answered since the last block, or takes
+        next to no time."""
         kept = self.kept
         if kept is None or len(body) > QUICK_BYTES:
             return None
@@ -119,22 +122,30 @@ class Dispatcher:
         self, kept: "KeptAnswers", request: Any
     ) -> tuple[bytes, list[str]] | None:
         """The answer to a request or a batch, and the methods asked for; None unless
-        all of it is kept."""
+        all of it is kept, or is found within AT_ONCE_S."""
         requests = request if type(request) is list else [request]
+        until_s = time.monotonic() + AT_ONCE_S
         if not 0 < len(requests) <= self._max_batch:
             return None
-        parts, names = [], []
+        parts, names, size = [], [], 0
         for each in requests:
             try:
                 request_id, name, params = _envelope(each)
             except RpcError:
                 return None
             question = kept.question(name, params)
-            result = None if question is None else kept.find(question)
-            if result is None or "id" not in each:
+            if question is None or "id" not in each:
                 return None
-            parts.append(_HEAD + orjson.dumps(request_id) + _RESULT + result + b"}")
+            result = kept.find(question)
+            if result is None and time.monotonic() < until_s:
+                result = kept.make(question)
+            if result is None:
+                return None
+            parts.append(_ANSWER % (orjson.dumps(request_id), result))
             names.append(name)
+            size += len(parts[-1])
+            if size > MAX_BATCH_BYTES:
+                return None
         is_batch = requests is request
         return (b"[" + b",".join(parts) + b"]" if is_batch else parts[0]), names
 
@@ -307,7 +318,7 @@ class _Answers:
         return b"[" + b",".join(given) + b"]" if given else None
 
 
-_HEAD, _RESULT = b'{"jsonrpc":"2.0","id":', b',"result":'
+_ANSWER = b'{"jsonrpc":"2.0","id":%b,"result":%b}'
 
 
 def _values_in(body: bytes) -> int:
@@ -448,8 +459,12 @@ class KeptAnswers:
     Only for chains whose state changes with blocks alone: not for dev chains.
     """
 
-    def __init__(self, chain: Chain) -> None:
+    def __init__(
+        self, chain: Chain, call: Callable[[bytes], bytes | None] = lambda _: None
+    ) -> None:
+        """`call` gives the encoded result of eth_call, where it can at once."""
         self._chain = chain
+        self._call = call
         self._block: Hash32 | None = None
         self._answers: dict[Question, bytes] = {}
         self._whole: dict[bytes, Whole] = {}
@@ -465,6 +480,14 @@ class KeptAnswers:
         """The encoded result."""
         self.block()
         return self._answers.get(question)
+
+    def make(self, question: Question) -> bytes | None:
+        """The encoded result of a brief call, which is kept from now on."""
+        name, params = question
+        result = self._call(params) if name == "eth_call" else None
+        if result is not None:
+            self.keep(question, result, self.block())
+        return result
 
     def block(self) -> Hash32:
         """The one for which answers are kept now."""

@@ -209,18 +209,19 @@ class RpcServer:
         self._origins.let_read(request, response)
 
     def at_once(self, request: Request) -> Response | None:
-        """The response to a question that was asked since the last block."""
-        if request.method != "POST" or request.target != "/":
+        """The response to who asks too often, or for what is known or brief."""
+        if request.method != "POST" or request.path != "/":
             return None
-        known = self._dispatcher.at_once(request.body)
-        if known is not None and not self._take_token(request.remote):
+        if not self._take_token(request.remote):
             return come_back(429, TOO_OFTEN)
+        known = self._dispatcher.at_once(request.body)
         return None if known is None else Response(known)
 
     async def answer(self, request: Request) -> Response:
-        """The response to a request that nothing forbids."""
+        """The response to a request that nothing forbids, and has none `at_once`."""
         if request.method == "POST" and request.path == "/":
-            return await self._post(request)
+            answer = await self._dispatcher.answer(request.body)
+            return Response(status=204) if answer is None else Response(answer)
         if request.method == "OPTIONS" and request.path == "/":
             return self._origins.preflight(request)
         is_reading = request.method in ("GET", "HEAD")
@@ -234,12 +235,6 @@ class RpcServer:
         if request.path in ASKING:
             return refusal(405, HOW_TO_ASK)
         return refusal(404, "JSON-RPC is served at /")
-
-    async def _post(self, request: Request) -> Response:
-        if not self._take_token(request.remote):
-            return come_back(429, TOO_OFTEN)
-        answer = await self._dispatcher.answer(request.body)
-        return Response(status=204) if answer is None else Response(answer)
 
     def upgrade(self, request: Request, flow: Flow) -> Response | Upgraded:
         """Open a WebSocket, or refuse to."""

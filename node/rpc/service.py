@@ -54,6 +54,7 @@ class RpcService:
             self._logs.table(),
         ):
             methods.update(table)
+        self.call_at_once = state.call_at_once
         self._bulk = {**state.bulk(), **self._transactions.bulk()}
         self.dispatcher = Dispatcher(methods, config.max_batch, self._bulk)
         self._chain = chain

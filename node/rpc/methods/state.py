@@ -1,14 +1,20 @@
 """Methods that read state: balances, code, storage, proofs, calls, gas estimates."""
 
 import time
+from binascii import hexlify
 from collections.abc import Mapping, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any
 
-from chandlery.node.execution.executor import CALL_TIME_MS, CallResult
+import orjson
+
+from chandlery.node.execution.calls import BaseView
+from chandlery.node.execution.executor import CALL_TIME_MS, Call, CallResult
 from chandlery.node.rpc.call_arguments import (
     CallLimits,
     PreparedCall,
+    parse_call,
     prepare,
     raise_on_failure,
 )
@@ -32,6 +38,12 @@ from chandlery.node.rpc.params import BlockId, Params, parse_slot
 MAX_PROOF_SLOTS = 1_024
 TURN_S = 0.005
 """Calls of one batch share a thread for so long; then others have it."""
+BRIEF_GAS = 300_000
+"""A call that needs less takes no longer than its way to a thread and back, or, if it
+was made to be slow, than a small block."""
+PLAIN = frozenset({"from", "to", "data", "input"})
+"""All that a page says of a call by which it reads a contract."""
+KNOWN_CALLS = 128
 
 
 class StateMethods:
@@ -129,6 +141,17 @@ class StateMethods:
         asked = await self._asked(raw)
         return await self._chain.blocking(lambda: _output(asked))
 
+    def call_at_once(self, params: bytes) -> bytes | None:
+        """The result of a brief, plain call at the head, as JSON like its parameters;
+        None leaves it to `call`. For chains whose states are on this machine."""
+        call = _plain_call(params, min(BRIEF_GAS, self._limits.gas))
+        if call is None:
+            return None
+        head = self._chain.head
+        view = self._chain.view(head.digest)
+        output = view.output_at_once(call, head) if isinstance(view, BaseView) else None
+        return None if output is None else b'"0x%b"' % hexlify(output)
+
     async def call_many(self, raws: list[Any]) -> list[Any]:
         """The output of each call, or its RpcError. They go to another thread and back
         together, since that costs more than a short call itself."""
@@ -213,6 +236,17 @@ class StateMethods:
             is_revert = result.error == "revert"
             answer["error"] = "execution reverted" if is_revert else result.error
         return answer
+
+
+@lru_cache(KNOWN_CALLS)
+def _plain_call(params: bytes, gas: int) -> Call | None:
+    """The call of a contract at the head that the parameters ask for, if they ask for
+    nothing more."""
+    match orjson.loads(params):
+        case [dict(asked)] | [dict(asked), "latest"] if asked.keys() <= PLAIN:
+            with suppress(RpcError):
+                return parse_call(asked, gas)
+    return None
 
 
 def _outputs_of(calls: Sequence[PreparedCall]) -> list[str | RpcError]:

@@ -130,3 +130,57 @@ async def test_a_batch_comes_at_once_when_all_of_it_is_known(chain: Chain) -> No
         assert chain.dispatcher.at_once(json.dumps([*batch, odd]).encode()) is None
     for body in (b"[]", b"{", json.dumps(batch * 5).encode()):
         assert chain.dispatcher.at_once(body) is None
+
+
+def brief_calls(chain: Chain) -> list[bytes]:
+    """Let calls with data come at once; gives the parameters of all that are tried."""
+    tried: list[bytes] = []
+
+    def call(params: bytes) -> bytes | None:
+        tried.append(params)
+        return b'"0x%b"' % chain.block if b"data" in params else None
+
+    chain.dispatcher.kept = KeptAnswers(chain, call)  # type: ignore[arg-type]
+    return tried
+
+
+async def test_a_brief_call_is_made_at_once_and_once_a_block(chain: Chain) -> None:
+    tried = brief_calls(chain)
+    assert [await chain.ask(ASKED) for _ in range(2)] == ["0x1", "0x1"]
+    chain.block = b"2"
+    assert await chain.ask(ASKED) == "0x2"
+    assert (len(tried), chain.computed) == (2, [])
+
+    assert await chain.ask("long") == "0x3201"
+    await chain.ask(ASKED, name="eth_getBalance")
+    assert len(tried) == 3
+
+
+async def test_a_batch_has_its_time_and_one_call_that_is_tried_in_vain(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def batch(*params: Any) -> bytes:
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call"}
+        return json.dumps([{**request, "params": [each]} for each in params]).encode()
+
+    tried = brief_calls(chain)
+    assert chain.dispatcher.at_once(batch("long", "longer", ASKED)) is None
+    assert tried == [b'["long"]']
+
+    clock = SimpleNamespace(monotonic=lambda: len(tried) * kept_answers.AT_ONCE_S * 0.4)
+    monkeypatch.setattr(kept_answers, "time", clock)
+    assert chain.dispatcher.at_once(batch(*({"data": n} for n in range(9)))) is None
+    assert len(tried) == 1 + 3
+
+
+async def test_kept_answers_make_no_batch_larger_than_computed_ones(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [ASKED]}
+    one = await chain.dispatcher.answer(json.dumps(request).encode()) or b""
+    monkeypatch.setattr(kept_answers, "MAX_BATCH_BYTES", 2 * len(one))
+    assert chain.dispatcher.at_once(json.dumps([request] * 2).encode())
+    body = json.dumps([request] * 3).encode()
+    assert chain.dispatcher.at_once(body) is None
+    last = json.loads(await chain.dispatcher.answer(body) or b"")[-1]
+    assert last["error"]["message"] == "response too large"

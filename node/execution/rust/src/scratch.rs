@@ -8,6 +8,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, Log, TxKind, U256};
+use revm::bytecode::opcode::{
+    CALL, CALLCODE, CREATE, CREATE2, DELEGATECALL, GAS, STATICCALL,
+};
 use revm::context::TxEnv;
 use revm::context::result::ResultAndState;
 use revm::context_interface::Block;
@@ -19,6 +22,7 @@ use revm::context_interface::result::{
 use revm::context_interface::transaction::{AccessList, RecoveredAuthorization};
 use revm::handler::SystemCallEvm;
 use revm::inspector::InspectEvm;
+use revm::interpreter::Instruction;
 use revm::state::AccountInfo;
 use revm::{Database, ExecuteEvm};
 use serde_json::Value;
@@ -41,6 +45,9 @@ use crate::watch::Watch;
 const STACK_LIMIT: &str = "stack limit reached";
 const STACK_UNDERFLOW: &str = "stack underflow";
 const MAX_ACCESS_LIST_RUNS: u32 = 32;
+/// What lets a run go another way with more gas, although it had enough.
+const SEEING_GAS: [u8; 7] =
+    [GAS, CALL, CALLCODE, DELEGATECALL, STATICCALL, CREATE, CREATE2];
 
 /// A call as the RPC describes it.
 #[derive(Clone)]
@@ -228,6 +235,22 @@ impl Scratch {
             self.overlay.add(ran.state);
         }
         Ok(outcome)
+    }
+
+    /// What a free call returns with its gas, and would with any more; nothing if it fails,
+    /// or if that is not sure. Precompiles are left out: they take long for their gas.
+    pub fn output_with_any_gas(&self, call: &Call) -> Result<Option<Bytes>, Trouble> {
+        let is_code = call.to.is_some_and(|to| !self.fork.precompiles().contains(&to));
+        if !is_code || call.gas_price > 0 || self.problem(call)?.is_some() {
+            return Ok(None);
+        }
+        let mut machine = Machine::new(self.context(call), Watch::default());
+        for opcode in SEEING_GAS {
+            machine.instruction.insert_instruction(opcode, Instruction::unknown(), 0);
+        }
+        let ran = machine.transact(call.env(self.view.chain_id));
+        let (outcome, _) = ended(ran, call.gas)?;
+        Ok(outcome.error.is_empty().then_some(outcome.output))
     }
 
     /// Runs a call until its access list has all that it touches: with other costs it may

@@ -6,7 +6,7 @@ use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{PyBytes, PyInt};
 
-use crate::convert::{EnvTuple, address, env, number, slices, word};
+use crate::convert::{CallTuple, EnvTuple, address, call, env, number, slices, word};
 use crate::errors::{Usage, raised};
 use crate::executor::{BuiltTuple, built_tuple, limits_of};
 use crate::scratch::Scratch;
@@ -86,6 +86,20 @@ impl View {
     /// This state to write to, in a block.
     fn scratch(&self, block_env: EnvTuple) -> PyResult<Scratch> {
         Ok(Scratch::new(self.inner.scratch(env(&block_env)?).map_err(raised)?))
+    }
+
+    /// What a call returns with its gas or any more; None if it fails, or if that is not
+    /// sure. For little gas: the GIL is kept.
+    fn output_with_any_gas<'py>(
+        &self,
+        py: Python<'py>,
+        asked: CallTuple<'py>,
+        block_env: EnvTuple,
+    ) -> PyResult<Option<Bound<'py, PyBytes>>> {
+        let scratch = self.inner.scratch(env(&block_env)?).map_err(raised)?;
+        let output =
+            scratch.output_with_any_gas(&call(asked, None)?).map_err(raised)?;
+        Ok(output.map(|output| PyBytes::new(py, &output)))
     }
 
     /// What the executor's `build` gives, and the view after that block.

@@ -1,0 +1,130 @@
+"""How a whole node, put together in this process, serves those who read."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+
+from chandlery.node.app.main import Node, open_node
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.config import load_config
+from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.rpc import turns
+from chandlery.node.storage.keystore import load_node_key
+
+pytest.importorskip("chandlery_native")
+
+READ = {
+    "to": f"0x{VALIDATOR_CONTRACT.hex()}",
+    "data": f"0x{keccak256(b'get_validators()')[:4].hex()}",
+}
+
+
+@pytest.fixture
+async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Node]:
+    """It listens and makes no blocks; its parameter are settings."""
+    plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0)
+    (place,) = create_network(tmp_path / "net", plan)
+    folder = place.directory
+    config = load_config(folder, getattr(request, "param", {}))
+    async with open_node(config, load_genesis(folder), load_node_key(folder)) as opened:
+        yield opened
+
+
+async def call(node: Node, *params: Any) -> dict[str, Any]:
+    asked = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": params}
+    url = f"http://127.0.0.1:{node.rpc.port}"
+    async with (
+        aiohttp.ClientSession() as session,
+        session.post(url, json=asked) as told,
+    ):
+        return dict(await told.json())
+
+
+@pytest.fixture
+def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """What was given to a thread."""
+    given: list[object] = []
+    blocking = node.chain.blocking
+
+    def noted(work: Callable[[], Any]) -> Any:
+        given.append(work)
+        return blocking(work)
+
+    monkeypatch.setattr(node.chain, "blocking", noted)
+    return given
+
+
+async def test_a_brief_call_at_the_head_needs_no_thread(
+    node: Node, beside: list[object]
+) -> None:
+    answer = await call(node, READ, "latest")
+    assert node.driver.head.validators.addresses[0].hex() in answer["result"]
+    assert await call(node, {"to": READ["to"], "input": READ["data"]}) == answer
+    assert not beside
+
+    assert await call(node, READ, "earliest") == answer
+    assert len(beside) == 1
+
+
+@pytest.mark.parametrize(
+    "params",
+    [
+        ({**READ, "gas": hex(21_100)}, "latest"),
+        ({**READ, "chainId": "0x1"}, "latest"),
+        ({**READ, "data": "0x12345678"}, "latest"),
+        ({**READ, "from": "0x12"}, "latest"),
+        (READ, "0x5"),
+        (READ, "latest", {READ["to"]: {"code": "0xfe"}}),
+    ],
+)
+async def test_whatever_else_is_said_of_a_call_counts(
+    node: Node, params: tuple
+) -> None:
+    assert "error" in await call(node, *params)
+
+
+@pytest.mark.parametrize("node", [{"rpc.call_gas_cap": 21_100}], indirect=True)
+async def test_the_operators_limit_of_gas_holds_for_brief_calls(node: Node) -> None:
+    assert "gas" in (await call(node, READ))["error"]["message"]
+
+
+@pytest.mark.parametrize("node", [{"rpc.rate_per_s": 2}], indirect=True)
+async def test_each_request_counts_once_and_none_beyond_the_limit_is_run(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frozen = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("chandlery.common.timing.time", frozen)
+    assert "result" in await call(node, READ, "earliest")
+    assert "result" in await call(node, READ)
+    monkeypatch.setattr(node.chain, "view", None)
+    refused = await call(node, {**READ, "from": READ["to"]})
+    assert refused["error"]["message"] == "too many requests from this address"
+
+
+@pytest.fixture
+def no_ration(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "BESIDE_BLOCKS_BURST", 0)
+
+
+@pytest.mark.usefixtures("no_ration")
+async def test_on_a_full_machine_readers_wait_while_a_block_is_decided(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "LOST_S", -1.0)  # every slice loses time
+    monkeypatch.setattr(turns, "FULL_S", 3_600.0)
+    monkeypatch.setattr("chandlery.node.driver.commits.DECIDING_MS", 3_600_000)
+    assert "result" in await call(node, READ)
+
+    node.driver.pacing.on_proposed(1)
+    waiting = asyncio.create_task(call(node, READ))
+    done, _ = await asyncio.wait([waiting], timeout=0.2)
+    assert not done
+    node.driver.pacing.on_head(0)
+    assert "result" in await waiting

@@ -1,0 +1,91 @@
+"""A call that is tried with little gas returns what it would with all, or nothing."""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+
+from chandlery.node.execution.executor import BlockEnv, Call
+from chandlery.node.primitives.types import Address
+from tests.node.execution.assembler import code
+from tests.node.execution.differential import genesis_with
+from tests.node.execution.programs import CALLS, CONTRACTS, programs
+from tests.node.execution.signing import address_of
+
+native = pytest.importorskip("chandlery.node.execution.native")
+
+BRIEF = Call(address_of("alice"), CONTRACTS[0], gas=100_000)
+TOLD = code(0, "MSTORE", 32, 0, "RETURN")
+"""Returns the top of the stack."""
+BURN = code(3_000_000, "MLOAD", "POP")
+"""Takes 17 million gas."""
+
+
+@contextmanager
+def state_with(*runtimes: bytes) -> Iterator[tuple]:
+    genesis = genesis_with(runtimes)
+    with closing(native.NativeExecutor(None, genesis)) as executor:
+        yield executor.view(genesis.digest), genesis.header
+
+
+def outputs(*runtimes: bytes, call: Call = BRIEF) -> tuple[bytes | None, bytes | None]:
+    """What comes at once, and what the call returns with all gas if it succeeds."""
+    with state_with(*runtimes) as (view, header):
+        whole = view.call(replace(call, gas=50_000_000), BlockEnv.of(header), {})
+        return view.output_at_once(call, header), None if whole.error else whole.output
+
+
+@pytest.mark.parametrize("read", [(1, "SLOAD"), ("TIMESTAMP",), ("CALLER", "BALANCE")])
+def test_a_read_comes_at_once(read: tuple) -> None:
+    at_once, whole = outputs(code(*read) + TOLD)
+    assert at_once == whole
+    assert any(at_once)
+
+
+@pytest.mark.parametrize("runtime", [BURN + code(1), code("GAS")], ids=["long", "gas"])
+def test_what_needs_more_gas_or_looks_at_it_is_left(runtime: bytes) -> None:
+    at_once, whole = outputs(runtime + TOLD)
+    assert at_once is None
+    assert whole
+
+
+@pytest.mark.parametrize("kind", CALLS)
+def test_a_call_of_another_contract_is_left(kind: str) -> None:
+    """The other would run out of gas, and this one tell that with what it has left."""
+    asks = code(0, 0, 0, 0, 0, CONTRACTS[1], 2**60, kind)
+    assert outputs(asks + TOLD, BURN) == (None, (1).to_bytes(32, "big"))
+
+
+@pytest.mark.parametrize("kind", ["CREATE", "CREATE2"])
+def test_a_creation_is_left(kind: str) -> None:
+    creates = code(BURN, 0, "MSTORE", 0, len(BURN), 32 - len(BURN), 0, kind)
+    at_once, whole = outputs(creates + TOLD)
+    assert at_once is None
+    assert any(whole)
+
+
+def test_what_fails_is_left() -> None:
+    assert outputs(code(32, 0, "REVERT")) == (None, None)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        replace(BRIEF, to=Address((4).to_bytes(20, "big"))),
+        replace(BRIEF, to=None),
+        replace(BRIEF, gas_price=10**10),  # the sender's balance tells the gas
+    ],
+    ids=["precompile", "creation", "paid"],
+)
+def test_only_a_free_call_of_code_is_tried(call: Call) -> None:
+    at_once, whole = outputs(code("CALLER", "BALANCE") + TOLD, call=call)
+    assert at_once is None
+    assert whole is not None
+
+
+@given(programs(), programs())
+def test_any_program_returns_the_same_or_is_left(first: bytes, second: bytes) -> None:
+    at_once, whole = outputs(first, second)
+    assert at_once in (None, whole)
