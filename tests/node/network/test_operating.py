@@ -3,6 +3,7 @@ routers, under the systemd units that are printed."""
 
 import json
 import shutil
+import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from chandlery.common.timing import wait_until
 from chandlery.node.storage.directory import is_returning
 from tests.node.network.computers import Computer, internet
+from tests.released_names import RELEASES, ROOT
 
 WAIT_S = 90.0
 UNIT = "chandlery-me.service"
@@ -24,6 +26,13 @@ certificate = "fullchain.pem"
 key = "privkey.pem"
 url = "https://anna.example"
 """
+FORMER = f"""
+mkdir /etc/former && tar -xf /home/*/former.tar -C /etc/former &&
+mkdir /etc/systemd/system/{UNIT}.d && cd /etc/systemd/system/{UNIT}.d &&
+printf '[Service]\\nEnvironment=PYTHONPATH=/etc/former/src\\n' > former.conf
+"""
+"""All computers share one Python: this puts a release before the installed one."""
+ENVIRONMENT = f"cat /proc/$(systemctl show -P MainPID {UNIT})/environ"
 RENEW = """
 mkdir -p /etc/letsencrypt/live/anna.example && cd /etc/letsencrypt/live/anna.example &&
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 \
@@ -128,6 +137,43 @@ def open_to_everybody(anna: Computer, reader: Computer) -> None:
     renew()
     wait_until(is_read, "the renewed certificate", WAIT_S, 1.0)
     assert anna.run(f"systemctl show -p MainPID {UNIT}", as_root=True) == process
+
+
+def former_release() -> bytes:
+    """Its sources, as an archive."""
+    words = ("git", "-C", str(ROOT), "archive", RELEASES[-1])
+    ended = subprocess.run(words, capture_output=True)
+    if ended.returncode:
+        pytest.skip("an upgrade needs the history of the repository")
+    return ended.stdout
+
+
+def change_release(computers: Sequence[Computer], line: str, what: str) -> None:
+    """Node by node; each signs again before the next one's turn."""
+    for number, each in enumerate(computers):
+        again = f"systemctl daemon-reload && systemctl restart {UNIT}"
+        each.run(f"{line.strip()} && {again}", as_root=True)
+        goes_on(computers, f"{each.name} runs {what}")
+        seen = each.run(ENVIRONMENT, as_root=True)
+        assert ("/etc/former/src" in seen) == (line == FORMER)
+        other = computers[number - 1]
+        other.run(f"systemctl stop {UNIT}", as_root=True)
+        goes_on([one for one in computers if one is not other], f"{each.name} signs")
+        other.run(f"systemctl start {UNIT}", as_root=True)
+        goes_on(computers, f"{other.name} is back")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_the_chain_goes_on_through_the_way_back_and_an_upgrade(
+    computers: list[Computer],
+) -> None:
+    founders, archive = computers[:4], former_release()
+    found(founders)
+    for each in founders:
+        (each.home / "former.tar").write_bytes(archive)
+    change_release(founders, FORMER, "the former release")
+    change_release(founders, f"rm -r /etc/systemd/system/{UNIT}.d", "this release")
 
 
 @pytest.mark.long
