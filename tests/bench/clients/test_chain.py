@@ -59,6 +59,13 @@ async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
     assert asked == [shop.view("catalogue"), *shelves]
 
 
+def test_receipts_and_health_are_asked_for_outside_the_line_of_shoppers() -> None:
+    shop = Shop("0x" + "11" * 20)
+    adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
+    for asking in (adapter._watcher, adapter._health):
+        assert asking._nodes._http is not adapter._nodes._http
+
+
 # Before the load: what transactions may pay, and which order comes first.
 
 
