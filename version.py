@@ -2,9 +2,11 @@
 
 Each state of the main branch is installed somewhere, so each has a number of its own: a
 chain's members see in `chandlery doctor` who runs another one. Read when a package is
-built (`[tool.hatch.version]`); an sdist keeps the number that it was made with.
+built (`[tool.hatch.version]`); an sdist keeps the number that it was made with, and a
+container's image, which is built without git, is told its own (CHANDLERY_RELEASE).
 """
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -14,6 +16,8 @@ FORMAT = "%Y%m%d.%H%M"
 
 def release() -> str:
     """Such as 0.2.20261222.1739; 0.2.0 where there is no git to ask."""
+    if told := os.environ.get("CHANDLERY_RELEASE"):
+        return told
     command = ["git", "log", "-1", f"--date=format-local:{FORMAT}", "--format=%cd"]
     try:
         said = subprocess.run(

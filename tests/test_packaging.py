@@ -11,15 +11,10 @@ from zipfile import ZipFile
 
 import pytest
 
+from chandlery.central_baseline.manifests.image import dockerfile, image
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
-BESIDE = (
-    "docs",
-    "LICENSE",
-    "pyproject.toml",
-    "version.py",
-    *(p.name for p in ROOT.glob("*.md")),
-)
 NATIVE = ROOT / "node/execution/rust"  # a distribution of its own
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 BUILD = "import sys, hatchling.build as b; b.build_wheel(sys.argv[1])"
@@ -40,17 +35,21 @@ print("without", len(optional), file=sys.stderr)
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from a copy, since a build leaves files behind."""
+    """Built as in a container's image: from a copy of what Docker is shown, without
+    git, and with the Dockerfile's arguments."""
     source, built = (tmp_path_factory.mktemp(name) for name in ("source", "built"))
     ignored = shutil.ignore_patterns("__pycache__", NATIVE.name)
-    for name in (*PACKAGES, "docs", "src"):
-        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=ignored)
-    for name in BESIDE[1:]:
-        shutil.copy(ROOT / name, source)
+    shown = re.findall(r"(?m)^!(.+)", (ROOT / ".dockerignore").read_text())
+    for path in (path for pattern in shown for path in ROOT.glob(pattern)):
+        if path.is_dir():
+            shutil.copytree(path, source / path.name, symlinks=True, ignore=ignored)
+        else:
+            shutil.copy(path, source)
+    arguments = dict(re.findall(r"(?m)^ARG (\w+)=(.+)", dockerfile()))
     subprocess.run(
         [sys.executable, "-c", BUILD, str(built)],
         cwd=source,
-        env={**os.environ, "PYTHONPATH": ""},
+        env={**os.environ, **arguments, "PYTHONPATH": ""},
         capture_output=True,
         check=True,
     )
@@ -91,6 +90,11 @@ def files_of(*folders: str) -> set[str]:
 def test_a_wheel_holds_the_packages_whole_but_for_benchmarks(wheel: Path) -> None:
     names = {name for name in ZipFile(wheel).namelist() if "/share/doc/" not in name}
     assert {name for name in names if ".dist-info/" not in name} == shipped()
+
+
+def test_what_runs_in_an_image_has_the_number_of_the_image(wheel: Path) -> None:
+    """By it `chandlery doctor` tells who has upgraded."""
+    assert ":".join(wheel.name.split("-")[:2]) == image()
 
 
 def test_documents_have_the_names_that_messages_call_them_by(wheel: Path) -> None:

@@ -37,6 +37,7 @@ FROM python:3.11-slim-bookworm
 COPY requirements.lock /src/
 RUN pip install --no-cache-dir --require-hashes --no-deps -r /src/requirements.lock
 COPY . /src
+ARG CHANDLERY_RELEASE={version("chandlery")}
 RUN pip install --no-cache-dir --no-deps --no-build-isolation /src \\
  && rm -rf /src \\
  && python -m chandlery.central_baseline.manifests.image \\

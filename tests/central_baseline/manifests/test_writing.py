@@ -141,7 +141,7 @@ def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them()
     root = Path(__file__).parents[3]
     linked = (path for path in (root / "src/chandlery").iterdir() if path.is_symlink())
     packages = {"docs", "src", *(path.resolve().name for path in linked)}
-    files = {"LICENSE", "*.md", "pyproject.toml", "requirements.lock"}
+    files = {"LICENSE", "*.md", "pyproject.toml", "requirements.lock", "version.py"}
     lines = (root / ".dockerignore").read_text().splitlines()
     assert "*" in lines
     assert {line[1:] for line in lines if line[0] == "!"} == packages | files
