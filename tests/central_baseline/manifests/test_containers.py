@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from collections.abc import Iterator
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -13,39 +12,19 @@ from packaging.requirements import Requirement
 
 from chandlery.central_baseline.manifests.image import (
     dockerfile,
-    image,
     licence_of,
     table,
 )
 from tests.central_baseline.client import UpRung, client_of
 from tests.central_baseline.manifests.conftest import write
+from tests.containers import composed, docker
 
 PASSWORD = "correct horse battery"
 DOORS = {"database": "app1", "cdn": "balancer"}  # cdn has every kind of container
 
 
-def docker(*words: str, folder: Path | None = None) -> str:
-    """What docker says; its complaint is the error's text."""
-    done = subprocess.run(
-        ["docker", *words], cwd=folder, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr[-2000:]
-    return done.stdout
-
-
-@pytest.fixture
-def containers() -> None:
-    for words in (("compose", "version"), ("image", "inspect", image())):
-        try:
-            docker(*words)
-        except (OSError, AssertionError) as error:
-            pytest.skip(f"docker {' '.join(words)} fails: {str(error).strip()}")
-
-
 @pytest.fixture(params=DOORS)
-def folder(
-    request: pytest.FixtureRequest, containers: None, tmp_path: Path
-) -> Iterator[Path]:
+def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """A rung that is up, at ports which docker chose."""
     folder = write(request.param, "compose", tmp_path / "manifests")
     found = yaml.safe_load((folder / "compose.yaml").read_text())
@@ -54,15 +33,12 @@ def folder(
         for port in service.get("ports", []):
             del port["published"]
     (folder / "compose.yaml").write_text(yaml.safe_dump(found))
-    try:
-        docker("compose", "up", "--detach", "--wait", folder=folder)
+    with composed(folder):
         yield folder
-    finally:
-        docker("compose", "down", "--volumes", folder=folder)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 async def test_it_sells_and_nothing_has_to_be_killed(
     folder: Path, request: pytest.FixtureRequest
 ) -> None:

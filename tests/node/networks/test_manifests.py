@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,15 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from chandlery.central_baseline.manifests.image import image
+from chandlery.common.jsonrpc import NoAnswer, call
 from chandlery.common.ports import free_ports
+from chandlery.common.timing import wait_until
 from chandlery.node.cli.main import main
+from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.storage.directory import HALTED, halt
+from tests.containers import composed, docker
 from tests.kubernetes_api import api_server
 from tests.programs import judged
 
@@ -57,6 +64,42 @@ def test_docker_s_own_program_takes_the_compose_file(
     read = judged("docker-compose", "config", "--format", "json", folder=tmp_path)
     [volume] = json.loads(read)["services"]["node"]["volumes"]
     assert volume["source"].replace("$$", "$") == str(node)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_docker_brings_back_a_node_that_ended_unless_that_was_for_safety(
+    node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "compose.yaml").write_text(printed(node, "compose", capsys))
+    url = f"http://127.0.0.1:{load_config(node).rpc.port}"
+
+    def compose(*words: str) -> str:
+        return docker("compose", *words, folder=tmp_path)
+
+    def height() -> int:
+        with suppress(NoAnswer):
+            return int(call(url, "eth_blockNumber"), 16)
+        return 0
+
+    def end() -> None:
+        """With exit code 0, as at a reboot. `docker kill` would mean: stay down."""
+        compose("exec", "--detach", "node", "sh", "-c", "kill -TERM 1")
+
+    with composed(tmp_path):
+        release = image().partition(":")[2]
+        assert f"/v{release}/" in call(url, "web3_clientVersion")
+        end()
+        wait_until(lambda: compose("logs").count('"ready"') == 2, "a start", START_S)
+        before = wait_until(height, "an answer", START_S)
+        wait_until(lambda: height() > before, "a block", START_S)
+
+        halt(node, "two histories")
+        end()
+        wait_until(lambda: "two histories" in compose("logs"), "a refusal", START_S)
+        assert not height()
+        (node / HALTED).unlink()
+        wait_until(lambda: height() > before, "the node, with its blocks", START_S)
 
 
 def test_the_kubernetes_manifests_obey_the_api(
