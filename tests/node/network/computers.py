@@ -19,6 +19,8 @@ TARGETS = ("sysinit", "basic", "multi-user", "network-online", "shutdown")
 """The only units besides those of a test: this systemd starts nothing of the system."""
 USER_ID = 2_345
 COMMAND_S = 120
+KEPT = (str(Path(__file__).parents[3]), sys.prefix, sys.base_prefix)
+"""What computers run. They see it also where it lies in a temporary folder."""
 
 BOOT = """
 set -e
@@ -33,8 +35,16 @@ mount --bind home /home
 mount --bind /dev/null /dev/console
 mount --bind -o ro /proc/sys /proc/sys
 mount -t cgroup2 groups /sys/fs/cgroup
+for folder in /run /tmp /var/tmp; do
+  cd $folder  # from here what is covered can still be reached
+  mount -t tmpfs empty $folder
+  for kept in $KEPT; do
+    case $kept in $folder/*)
+      mkdir -p $kept && mount --no-canonicalize --bind .${kept#$folder} $kept
+    esac
+  done
+done
 cd /
-for folder in /run /tmp /var/tmp; do mount -t tmpfs empty $folder; done
 exec env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system \
   SYSTEMD_GENERATOR_PATH=/none SYSTEMD_ENVIRONMENT_GENERATOR_PATH=/none \
   $SYSTEMD --system --unit=multi-user.target --log-target=null --show-status=no
@@ -95,6 +105,7 @@ class Computer:
         self._group.mkdir(exist_ok=True)
         closed = " ".join(map(str, self._closed))
         given = {"DISK": str(self.disk), "CLOSED": closed, "SYSTEMD": SYSTEMD}
+        given["KEPT"] = " ".join(KEPT)
         joined = f'echo $$ > {self._group}/cgroup.procs && exec "$@"'
         self._process = subprocess.Popen(
             (
