@@ -62,6 +62,7 @@ COMPOSE = """\
 # The image: `chandlery central manifests single --out image` writes its Dockerfile.
 # Docker starts the container again whatever ended it. A node that ended because going
 # on is unsafe waits for somebody to look: `docker compose logs` says what to do.
+# To dial peers by IPv6 it needs a network with `enable_ipv6`, which Docker's own lacks.
 name: $name
 services:
   node:
@@ -134,7 +135,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      initContainers:
+$ports_below_1024      initContainers:
         - name: wait
           image: $image
           command: [sh, -c, "until [ -e /node/data/genesis.json ]; do sleep 1; done"]
@@ -176,6 +177,10 @@ $public_container_port          startupProbe:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 """
+LOW_PORTS_IN_POD = """\
+        sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
+"""
+"""Docker sets it by itself, containerd only from 2.0 on; a safe one for Kubernetes."""
 PROBE = (
     "import urllib.request as r; "
     f"r.urlopen('http://127.0.0.1:{METRICS_PORT}/live', timeout=3)"
@@ -211,11 +216,15 @@ def _plain(name: str) -> str:
     return found.strip("-")[:40] or "node"
 
 
+def _has_low_port(config: NodeConfig) -> bool:
+    ports = (config.p2p.port, config.rpc.port, config.public.port)
+    return any(0 < port < 1024 for port in ports)
+
+
 def _systemd(directory: Path, config: NodeConfig) -> str:
     words = (*PYTHON_MODULE, "chandlery", "start", str(directory))
     is_in_tmp = any(word.startswith(("/tmp/", "/var/tmp/")) for word in words)
-    ports = (config.p2p.port, config.rpc.port, config.public.port)
-    low = any(0 < port < 1024 for port in ports)
+    low = _has_low_port(config)
     return Template(SYSTEMD).substitute(
         _common(directory, config),
         user=pwd.getpwuid(directory.stat().st_uid).pw_name,
@@ -276,6 +285,7 @@ def _kubernetes(directory: Path, config: NodeConfig) -> str:
         _common(directory, config),
         folder_shell=quote(os.fspath(directory)),
         copied_shell=quote(f"/node/{directory.name}"),
+        ports_below_1024=LOW_PORTS_IN_POD if _has_low_port(config) else "",
         public_port=f"    - {{name: public, port: {port}}}\n" if port else "",
         public_container_port=(
             f"            - {{name: public, containerPort: {port}}}\n" if port else ""

@@ -177,6 +177,21 @@ def test_a_port_for_everybody_is_open_in_containers_and_finds_its_certificate(
     assert "copy certificate and key into that" in capsys.readouterr().err
 
 
+def test_a_pod_without_privileges_may_open_port_443(
+    node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert "sysctls" not in printed(node, "kubernetes", capsys)
+    public = shutil.copytree(node, tmp_path / "node")
+    with (public / "node.toml").open("a") as file:
+        file.write("[public]\nport = 443\n")
+    documents = list(yaml.safe_load_all(printed(public, "kubernetes", capsys)))
+    rights = documents[1]["spec"]["template"]["spec"]["securityContext"]
+    lowest = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
+    assert rights["sysctls"] == [lowest]
+    with api_server(tmp_path) as api:
+        assert api.complaints(documents) == []
+
+
 def test_systemd_takes_the_unit(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
