@@ -152,11 +152,13 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
 def run_allow(arguments: argparse.Namespace) -> int:
     """Write the address into the node's folder."""
     from chandlery.node.cli.arguments import account
+    from chandlery.node.storage.directory import give_to_owner
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)
     address = account(arguments.line.partition("@")[0])
     is_new = Invitations(arguments.directory).add(address)
+    give_to_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
     else:

@@ -45,7 +45,7 @@ from chandlery.node.networks.layout import (
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
-from chandlery.node.storage.directory import StateDirectory
+from chandlery.node.storage.directory import StateDirectory, give_to_owner
 from chandlery.node.storage.keystore import KEY_FILE, create_node_key, node_address
 from chandlery.node.transport.certificates import create_certificate
 from chandlery.node.transport.settings import DialTarget, MeshError, parse_peer
@@ -247,6 +247,7 @@ def settle(
     change_settings(directory / "node.toml", {"p2p.peers": others})
     if not (directory / "VERSION").exists():
         StateDirectory.create(directory, genesis.digest, own, is_returning)
+    give_to_owner(directory)
 
 
 def _leave_former(directory: Path, genesis: Genesis) -> None:

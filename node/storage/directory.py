@@ -232,7 +232,8 @@ class StateDirectory:
         return None
 
     def close(self) -> None:
-        """Release the lock."""
+        """Release the lock. What root made meanwhile goes to the folder's owner."""
+        give_to_owner(self.path)
         os.close(self._lock)
 
 
@@ -326,6 +327,12 @@ def check_not_halted(directory: Path) -> None:
 
 READ_ONLY = ("node.toml", "genesis.json", "key.json", "password", "shop.json", "tls")
 """What a node reads; its operator may keep these for somebody else."""
+WRITTEN = (
+    *("LOCK", "VERSION", SAFETY_LOG, RETURNING, "blocks", "state"),
+    *("pool.journal", "known_nodes"),
+)
+"""What it writes, also as NAME.new. It runs without all else in its folder: the public
+port's certificate, `lost+found`, what an editor or a service left."""
 
 
 class FilesOfAnother(Exception):
@@ -343,7 +350,7 @@ def give_to_owner(directory: Path) -> None:
         give_to_owner(directory)      # root: what it made goes to the folder's owner
         check_access(directory)       # others: raises FilesOfAnother at once
 
-    One `sudo chandlery start`, or a folder copied out of a container, leaves files that
+    One command with `sudo`, or a folder copied out of a container, leaves files that
     the node's own user cannot write.
     """
     if os.geteuid() != 0:
@@ -362,12 +369,11 @@ def check_access(directory: Path) -> None:
     """Raises FilesOfAnother, naming a file and the command."""
     own = os.geteuid()
     for path in _files(directory) if own else ():
-        needed = os.R_OK if _is_read_only(path, directory) else os.R_OK | os.W_OK
         try:
             owner = path.stat().st_uid
         except OSError:
             continue  # gone meanwhile, or a link that leads nowhere
-        if owner != own and not os.access(path, needed):
+        if owner != own and not os.access(path, _needed(path, directory)):
             raise FilesOfAnother(
                 f"{path} belongs to {_name(owner)}, and {_name(own)}, who runs this "
                 f"node, may not use it: sudo chown -R {own}:{os.getegid()} "
@@ -382,9 +388,12 @@ def _files(directory: Path) -> Iterator[Path]:
         yield from (Path(folder, name) for name in (*names, *files))
 
 
-def _is_read_only(path: Path, directory: Path) -> bool:
+def _needed(path: Path, directory: Path) -> int:
+    """The rights that a node needs, as `os.access` names them."""
     inside = path.relative_to(directory).parts
-    return bool(inside) and inside[0] in READ_ONLY
+    if not inside or inside[0].removesuffix(".new") in WRITTEN:
+        return os.R_OK | os.W_OK
+    return os.R_OK if inside[0] in READ_ONLY else os.F_OK
 
 
 def _name(user: int) -> str:

@@ -9,9 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.node.app.journals import NODES_FILE, POOL_FILE
 from chandlery.node.chain.validators import MessageCode
+from chandlery.node.cli.main import main
 from chandlery.node.consensus.safety import SafetyState
 from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH
 from chandlery.node.storage.block_store import BLOCKS_FILE
@@ -254,7 +257,7 @@ def test_the_reason_is_told_until_the_mark_is_removed(tmp_path: Path) -> None:
     check_not_halted(tmp_path)
 
 
-# One start as root leaves nothing behind that the node's own user cannot use.
+# One command as root leaves nothing behind that the node's own user cannot use.
 
 USER = 61_234
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
@@ -307,3 +310,55 @@ def test_settings_of_somebody_else_need_only_be_readable(node: Path) -> None:
     (node / "node.toml").chmod(0o600)
     with as_user(), pytest.raises(FilesOfAnother, match=r"node\.toml belongs to root"):
         check_access(node)
+
+
+@as_root
+def test_each_file_that_a_node_needs_is_named_if_it_is_root_s(node: Path) -> None:
+    plan = NetworkPlan(1, rpc_port=0, p2p_port=0, accounts=1)
+    made = create_network(node / "net", plan)[0].directory
+    for name in (POOL_FILE, NODES_FILE, "LOCK", "safety.log.new", "state/any"):
+        (made / name).touch()
+    give_to_owner(node)
+    files = [path for path in made.rglob("*") if path.is_file()]
+    assert len(files) > 12
+    for file in files:
+        os.chown(file, 0, 0)
+        file.chmod(0o600)
+        with as_user(), pytest.raises(FilesOfAnother, match=f"{file} belongs to root"):
+            check_access(made)
+        os.chown(file, USER, USER)
+
+
+@as_root
+@pytest.mark.parametrize(
+    "name",
+    ["invited", "privkey.pem", "node.toml~", "lost+found/a", "logs/node.log.1"],
+)
+def test_root_s_files_that_a_node_can_do_without_do_not_keep_it_down(
+    node: Path, name: str
+) -> None:
+    give_to_owner(node)
+    (node / name).parent.mkdir(mode=0o700, exist_ok=True)
+    (node / name).touch(mode=0o600)
+    with as_user():
+        assert not os.access(node / name, os.R_OK)
+        check_access(node)
+
+
+@as_root
+def test_no_command_with_sudo_leaves_a_file_of_root_s(
+    node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    me, others = str(node / "me"), [f"0x{digit * 40}" for digit in "123"]
+    assert main(["node", "new", me, "--address", "anna.example:30301"]) == 0
+    lines = [capsys.readouterr().out.strip()]
+    lines += [f"{other}@host{other[-1]}.example:30301" for other in others]
+    give_to_owner(node)
+    for words in (
+        ("genesis", "agree", *lines, "--time", "1800000000", "--node", me),
+        ("peers", "allow", me, others[0]),
+        ("recover", me, "--i-understand"),
+        ("recover", me, "--blocks"),
+    ):
+        assert main(words) == 0, capsys.readouterr().err
+        assert {path.stat().st_uid for path in node.rglob("*")} == {USER}, words
