@@ -249,6 +249,7 @@ async def _serving(
     """The public port opens once it and its certificate can be used."""
     await until_certificate_usable(directory, public)
     await until_port_usable(public)
+    log.info("the node starts again, with its public port")
     node.driver.stop()
     return lambda: None
 

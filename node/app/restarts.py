@@ -161,7 +161,6 @@ async def until_certificate_usable(directory: Path, public: PublicConfig) -> Non
         log.error("%s: the node runs without its public port until they can", why)
     while certificate_hindrance(directory, public):  # noqa: ASYNC110
         await asyncio.sleep(CERTIFICATE_LOOK_S)
-    log.info("the certificate can be used: the node starts again with its public port")
 
 
 def certificate_days_left(directory: Path, public: PublicConfig) -> float | None:
