@@ -10,9 +10,9 @@ blocks add, with the standard error.
 
 Over HOURS one node after the other is killed and restarted; it fails where a million
 blocks add more than MOST_MEMORY_MB. Slopes of memory are taken within the life of a
-process, after WARM_UP_BLOCKS: until then caches fill. A short run tells of the disk
-alone. With `--blocks` nobody is disturbed, HOURS are a limit, and it fails where a node
-has gained more than MOST_GAINED_MB since the first tenth of the blocks.
+process, after WARM_UP_BLOCKS: until then caches fill. A run too short for that tells of
+the disk alone, and fails. With `--blocks` nobody is disturbed, HOURS are a limit, and
+it fails where a node has gained more than MOST_GAINED_MB since the first tenth of them.
 """
 
 import argparse
@@ -45,8 +45,9 @@ FAULTS = 12
 DOWN_S = 10.0
 PAUSE_S = 2.0
 PROGRESS_LINES = 20
-WARM_UP_BLOCKS = 10_000
-"""Contracts of the system keep 8,191 hashes, a node's memory 1,024 blocks."""
+WARM_UP_BLOCKS = 25_000
+"""Contracts of the system keep 8,191 hashes, a node's memory 1,024 blocks. From its
+10,000th block to here a process still gains some 3 MB, which would seem a leak."""
 MILLION = 1_000_000
 KINDS = ("memory", "disk", "logs", "files")
 
@@ -132,6 +133,16 @@ def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
         f"{MOST_MEMORY_MB:g} are allowed"
         for name, found in slopes.items()
         if found["memory"].value - 2 * found["memory"].error > MOST_MEMORY_MB
+    ]
+
+
+def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
+    """Nodes of whose memory the run says nothing."""
+    return [
+        f"{name}: no process lived for more than {WARM_UP_BLOCKS:,} blocks, which says "
+        "nothing of memory: give it more HOURS"
+        for name, found in slopes.items()
+        if found["memory"].error == inf
     ]
 
 
@@ -246,7 +257,7 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
     if not blocks:
         samples = asyncio.run(soak(directory, hours * 3_600))
         slopes = report(samples)
-        found = leaks(slopes)
+        found = leaks(slopes) + unproven(slopes)
     else:
         samples = asyncio.run(count_blocks(directory, hours * 3_600, blocks))
         report(samples)

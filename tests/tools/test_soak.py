@@ -5,13 +5,22 @@ from dataclasses import replace
 
 import pytest
 
-from tools.soak import MILLION, Sample, gains, growths, leaks, slope_of, slopes_of
+from tools.soak import (
+    MILLION,
+    Sample,
+    gains,
+    growths,
+    leaks,
+    slope_of,
+    slopes_of,
+    unproven,
+)
 
 KILOBYTE_A_BLOCK = 1_000.0
 """Megabytes for a million blocks."""
 
 
-def samples(mb_a_million: float, lives: int = 3, each: int = 60) -> list[Sample]:
+def samples(mb_a_million: float, lives: int = 3, each: int = 120) -> list[Sample]:
     """A node that was restarted twice, with caches that fill at first."""
     chance, found, height = random.Random(1), [], 0
     for life in range(lives):
@@ -35,10 +44,15 @@ def test_a_leak_of_a_kilobyte_a_block_is_found() -> None:
 
 def test_a_node_that_keeps_nothing_has_no_leak_and_its_disk_grows_as_it_does() -> None:
     slopes = slopes_of(samples(0.0))
-    assert leaks(slopes) == []
+    assert leaks(slopes) == unproven(slopes) == []
     assert slopes["node1"]["disk"].value == pytest.approx(400)
     assert slopes["node1"]["logs"].value == pytest.approx(0)
     assert slopes["node1"]["files"].value == pytest.approx(0)
+
+
+def test_a_run_that_ends_while_caches_fill_does_not_say_that_memory_stays() -> None:
+    (sentence,) = unproven(slopes_of(samples(KILOBYTE_A_BLOCK, each=60)))
+    assert "give it more HOURS" in sentence
 
 
 def test_what_was_seen_once_proves_nothing() -> None:
