@@ -45,9 +45,8 @@ FAULTS = 12
 DOWN_S = 10.0
 PAUSE_S = 2.0
 PROGRESS_LINES = 20
-WARM_UP_BLOCKS = 25_000
-"""Contracts of the system keep 8,191 hashes, a node's memory 1,024 blocks. From its
-10,000th block to here a process still gains some 3 MB, which would seem a leak."""
+WARM_UP_BLOCKS = 10_000
+"""Contracts of the system keep 8,191 hashes, a node's memory 1,024 blocks."""
 MILLION = 1_000_000
 KINDS = ("memory", "disk", "logs", "files")
 

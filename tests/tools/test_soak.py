@@ -20,7 +20,7 @@ KILOBYTE_A_BLOCK = 1_000.0
 """Megabytes for a million blocks."""
 
 
-def samples(mb_a_million: float, lives: int = 3, each: int = 120) -> list[Sample]:
+def samples(mb_a_million: float, lives: int = 3, each: int = 60) -> list[Sample]:
     """A node that was restarted twice, with caches that fill at first."""
     chance, found, height = random.Random(1), [], 0
     for life in range(lives):
@@ -51,7 +51,7 @@ def test_a_node_that_keeps_nothing_has_no_leak_and_its_disk_grows_as_it_does() -
 
 
 def test_a_run_that_ends_while_caches_fill_does_not_say_that_memory_stays() -> None:
-    (sentence,) = unproven(slopes_of(samples(KILOBYTE_A_BLOCK, each=60)))
+    (sentence,) = unproven(slopes_of(samples(KILOBYTE_A_BLOCK, each=30)))
     assert "give it more HOURS" in sentence
 
 
