@@ -127,6 +127,19 @@ def test_few_transactions_do_not_wait_long_for_a_machine_that_others_keep_busy()
     assert spacing.next_ms == 10_000 + BUSY_MS
 
 
+@pytest.mark.parametrize(
+    ("included", "most_ms"), [(1, BUSY_MS), (1_000, MAX_HOLD_MS)], ids=["few", "many"]
+)
+def test_blocks_that_quicker_validators_began_are_not_waited_for_afterwards(
+    included: int, most_ms: int
+) -> None:
+    spacing = Spacing()
+    spacing.add(0, 5)
+    for began_ms in range(10_000, 12_000, 50):
+        spacing.add(began_ms, began_ms + 45, included)
+        assert began_ms + 50 < spacing.next_ms <= began_ms + most_ms
+
+
 def test_one_block_that_was_held_up_does_not_hold_up_the_next() -> None:
     spacing = Spacing()
     for began_ms in range(10_000, 10_500, 100):
