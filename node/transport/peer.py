@@ -29,6 +29,7 @@ from typing import Any, TypeAlias
 
 import aiohttp
 from aiohttp import WSMsgType, web
+from aiohttp._websocket.helpers import websocket_mask
 
 from chandlery.common.timing import TokenBucket
 from chandlery.node.consensus.codec import WIRE_VERSION
@@ -399,11 +400,11 @@ def frame_of(payload: bytes, is_masked: bool) -> bytes:
 
 
 def unmasked(payload: bytes, mask: bytes) -> bytes:
-    """The payload of who masks with other bytes than zeros."""
-    size = len(payload)
-    whole = (mask * (size // MASK_BYTES + 1))[:size]
-    plain = int.from_bytes(payload, "big") ^ int.from_bytes(whole, "big")
-    return plain.to_bytes(size, "big")
+    """The payload of who masks with other bytes than zeros. It may have megabytes, and
+    the event loop waits."""
+    plain = bytearray(payload)
+    websocket_mask(mask, plain)
+    return bytes(plain)
 
 
 class FrameHeaders:

@@ -993,6 +993,16 @@ def test_the_first_piece_of_a_message_is_found(
     assert any(headers.has_piece(chunk) for chunk in chunks(data, cuts))
 
 
+@pytest.mark.parametrize("size", [0, 1, 5, 8, 15, 125])
+def test_a_masked_message_is_read_whatever_its_length(size: int) -> None:
+    mask, payload = b"\x37\xfa\x21\x3d", bytes(range(size))
+    masked = bytes(byte ^ mask[at % 4] for at, byte in enumerate(payload))
+    headers = FrameHeaders()
+    assert not headers.has_piece(bytes([0x80 | BINARY, 0x80 | size]) + mask + masked)
+    assert headers.messages == [payload]
+    assert type(headers.messages[0]) is bytes  # messages are looked up by their bytes
+
+
 def test_byte_by_byte_is_as_good_as_at_once() -> None:
     data = frame(BINARY, b"\x00" * 70_000) + frame(BINARY, b"x", fin=False)
     headers = FrameHeaders()
