@@ -110,7 +110,7 @@ class Spacing:
         most_ms = min(MAX_HOLD_MS, max(BUSY_MS, TRANSACTION_MS * self._lately))
         spacing_ms = min(most_ms, self._gathering_ms + slowed_ms)
         credit_ms = max(0, CREDIT_MS - slowed_ms)
-        # One that another validator began earlier is not made up for in the own turn.
+        # If another validator began this block early, the next is not later for it.
         due_ms = min(self.next_ms, began_ms)
         self.next_ms = max(due_ms, began_ms - credit_ms) + spacing_ms
 

@@ -400,8 +400,8 @@ def frame_of(payload: bytes, is_masked: bool) -> bytes:
 
 
 def unmasked(payload: bytes, mask: bytes) -> bytes:
-    """The payload of who masks with other bytes than zeros. It may have megabytes, and
-    the event loop waits."""
+    """The payload of who masks with other bytes than zeros. It may have megabytes and
+    the event loop waits, hence aiohttp's compiled function, although it is private."""
     plain = bytearray(payload)
     websocket_mask(mask, plain)
     return bytes(plain)
