@@ -66,6 +66,7 @@ from chandlery.bench.workload.scenario import (
     rate_of,
     trial_scenario,
 )
+from chandlery.common.processes.meter import is_alive
 from chandlery.common.showing import shown_text
 
 if TYPE_CHECKING:
@@ -191,10 +192,9 @@ class BackgroundInstall:
         """True until all its processes have ended, reaped or not."""
         if not self._group:
             return False
-        for process in psutil.process_iter(["status"]):
+        for pid in psutil.pids():
             with suppress(ProcessLookupError, PermissionError):
-                is_dead = process.info["status"] == psutil.STATUS_ZOMBIE
-                if os.getpgid(process.pid) == self._group and not is_dead:
+                if os.getpgid(pid) == self._group and is_alive(pid):
                     return True
         return False
 

@@ -59,7 +59,7 @@ class Stat:
 
     parent: int
     cpu_seconds: float  # own and reaped children's
-    dead: bool = False  # a zombie: its counters wait for whoever reaps it
+    dead: bool = False  # see `_has_ended`; its counters wait for whoever reaps it
 
 
 class Meter:
@@ -101,7 +101,8 @@ class Meter:
         for name in list(self._roots):
             for pid in self._members(name, table, below):
                 self._owner[pid] = name
-                self._live[pid], self._shared[pid] = _usage(pid, table[pid])
+                last = self._live.get(pid, Usage())
+                self._live[pid], self._shared[pid] = _usage(pid, table[pid], last)
         for pid in [pid for pid in self._live if pid not in table]:
             # Reaped by a parent of its own, which now carries the counters.
             self._live.pop(pid)
@@ -182,8 +183,20 @@ def read_table() -> dict[int, Stat]:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether the process exists and is no zombie."""
-    return _status(pid) not in _DEAD
+    """Whether a thread of the process is left."""
+    try:
+        process = psutil.Process(pid)
+        return not _has_ended(process.status() in _DEAD, process.num_threads())
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.AccessDenied:  # outside Linux, to the threads of another user
+        return _status(pid) not in _DEAD
+
+
+def _has_ended(is_zombie: bool, threads: int) -> bool:
+    """Linux calls a process a zombie once its first thread has ended. Until the last
+    has, it keeps its ports, locks and children, and cannot be reaped."""
+    return is_zombie and threads <= 1
 
 
 def is_stopped(pid: int) -> bool:
@@ -230,18 +243,20 @@ def _read_stat(pid: str) -> Stat | None:
     # The command may hold spaces and parentheses; what follows the last one is plain.
     fields = line[line.rindex(b")") + 2 :].split()
     ticks = sum(int(field) for field in fields[11:15])
-    dead = fields[0] in (b"Z", b"X")
+    dead = _has_ended(fields[0] in (b"Z", b"X"), threads=int(fields[17]))
     return Stat(int(fields[1]), ticks / TICKS_PER_SECOND, dead)
 
 
-def _usage(pid: int, stat: Stat) -> tuple[Usage, int]:
+def _usage(pid: int, stat: Stat, last: Usage) -> tuple[Usage, int]:
     """What a live process has used, and its shared memory, which counts once."""
-    resident = shared = read = written = 0
+    resident = shared = 0
+    read, written = last.read_bytes, last.write_bytes
     if not IS_LINUX:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss
         return Usage(stat.cpu_seconds, resident), 0
-    with suppress(OSError, KeyError):  # it vanished, or the kernel has no such counters
+    # It vanished; it is dying, and only root may look; the kernel has no such counters.
+    with suppress(OSError, KeyError):
         with open(f"/proc/{pid}/statm", "rb") as file:
             resident, shared = (int(n) * PAGE_BYTES for n in file.read().split()[1:3])
         with open(f"/proc/{pid}/io", "rb") as file:

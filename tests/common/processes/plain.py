@@ -15,6 +15,15 @@ if os.fork() == 0:
     while True: time.sleep(60)
 while True: time.sleep(60)
 """
+# Its first thread ends and another goes on, as for a moment in every process of several
+# threads that is killed. It holds a lock on the file `lock` to the last.
+HEADLESS = """
+import ctypes, fcntl, threading, time
+held = open("lock", "w")
+fcntl.flock(held, fcntl.LOCK_EX)
+threading.Thread(target=time.sleep, args=(60,)).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
 BURN = "while True: pass"
 # Eight kilobytes here and there in a file of eight megabytes, as a database's log is
 # written; a file named `written` beside it says that all is done.

@@ -1,20 +1,24 @@
 """A component's servers live and die together."""
 
+import fcntl
 import os
 import signal
 from pathlib import Path
+from typing import IO
 
 import psutil
 import pytest
 
 from chandlery.central_baseline.errors import StartError
+from chandlery.common.processes import meter as meter_module
 from chandlery.common.processes.children import Processes
 from chandlery.common.processes.component import Component, RunState
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.meter import Meter, is_alive
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import (
     BURN,
     DIE,
+    HEADLESS,
     REWRITE,
     SLEEP,
     TOLD,
@@ -43,6 +47,22 @@ async def test_kill_takes_the_whole_tree_sessions_or_not(
     await unit.kill()
     assert not any(process.is_running() for process in tree)
     assert (unit.state, unit.exit) == (RunState.DEAD, "signal 9")
+
+
+async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
+    processes: Processes, meter: Meter, tmp_path: Path
+) -> None:
+    """Linux calls it a zombie after its first, while it still holds ports and locks."""
+    unit = component(processes, meter, PlainServer(HEADLESS, tmp_path / "log"))
+    await unit.start()
+    process = psutil.Process(unit.pid)
+    await until(lambda: process.status() == psutil.STATUS_ZOMBIE)
+    assert is_alive(process.pid)
+    await unit.kill()
+    assert not process.is_running()
+    assert not is_alive(process.pid)
+    with (tmp_path / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 async def test_when_one_server_dies_the_others_follow(
@@ -125,6 +145,26 @@ async def test_disk_bytes_are_no_more_than_were_written(
     few = 4096  # of whatever a process writes beside its files, to pipes for one
     assert meter.usage("unit").write_bytes <= (8 << 20) + 40 * 8192 + few
     await unit.stop()
+
+
+async def test_disk_bytes_stay_when_a_dying_process_can_no_longer_be_read(
+    processes: Processes, meter: Meter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Once it has let go of its memory, only root may read /proc/PID/io."""
+    unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
+    await unit.start()
+    await until((tmp_path / "written").exists)
+    meter.sample()
+    written = meter.usage("unit").write_bytes
+
+    def guarded(path: str, mode: str) -> IO[bytes]:
+        if path.endswith("/io"):
+            raise PermissionError(path)
+        return open(path, mode)
+
+    monkeypatch.setattr(meter_module, "open", guarded, raising=False)
+    await unit.kill()
+    assert meter.usage("unit").write_bytes == written
 
 
 async def test_the_cpu_of_the_dead_stays_on_the_bill(
