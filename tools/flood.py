@@ -11,6 +11,7 @@ proven who it is), an unanswered transfer, or when a connection that floods is n
 """
 
 import asyncio
+import gc
 import json
 import os
 import signal
@@ -24,13 +25,16 @@ from typing import Any
 
 import aiohttp
 
+from chandlery.bench.clients.contract import Account, Call, Fees
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.transport.limits import BAN_MS
-from tools.cluster import Cluster, chandlery
+from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery
 from tools.flooder import FLOODS, Tally
 
 CHAIN_ID = 7103
+FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
+TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 RATE_PER_S = 40.0
 ANSWER_S = 10.0
 RATIO = 2.0
@@ -118,6 +122,8 @@ class Load:
     def __init__(self, cluster: Cluster, http: aiohttp.ClientSession) -> None:
         self.cluster = cluster
         self.http = http
+        self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
+        """They sign in native code: `eth_account` would take a third of a core."""
         self.nonces = [0] * len(cluster.accounts)
         self.nodes = list(range(len(cluster.urls)))
         """Those that are offered transfers."""
@@ -152,14 +158,13 @@ class Load:
         """Milliseconds from when it was due to its receipt."""
         client = number % len(self.nonces)
         url = self.cluster.urls[self.nodes[client % len(self.nodes)]]
-        account, nonce = self.cluster.accounts[client], self.nonces[client]
+        account, nonce = self.accounts[client], self.nonces[client]
         self.nonces[client] += 1
-        raw = "0x" + self.cluster.transfer(account, nonce).hex()
         body = {
             "jsonrpc": "2.0",
             "id": 1,
             "method": "eth_sendRawTransactionSync",
-            "params": [raw],
+            "params": [account.sign(FEES, nonce, TRANSFER).raw],
         }
         timeout = aiohttp.ClientTimeout(total=ANSWER_S)
         try:
@@ -234,6 +239,7 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
         async with aiohttp.ClientSession() as http:
             load = Load(cluster, http)
             await load.stretch(3)
+            gc.freeze()  # or this process stands for 50 ms now and then, and counts it
             print(HEADER, flush=True)
             for kind in kinds:
                 rows.append(await measure(load, kind, seconds))
