@@ -35,6 +35,7 @@ from chandlery.common.processes.control import ControlServer
 from chandlery.common.processes.meter import (
     SAMPLE_INTERVAL_S,
     Meter,
+    is_alive,
     read_mark,
     read_table,
 )
@@ -350,7 +351,8 @@ def sweep(folder: Path) -> int:
         if time.monotonic() > deadline:
             raise StartError(f"processes {left} of {folder} survive SIGKILL")
         time.sleep(GONE_POLL_S)
-        left = leftovers(folder)
+        # One that is dying shows no mark any more, and may still hold its ports.
+        left = sorted({*leftovers(folder), *filter(is_alive, left)})
     return len(first)
 
 

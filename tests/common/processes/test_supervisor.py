@@ -1,6 +1,9 @@
 """A supervisor from its start to its end, with tiny real processes."""
 
 import asyncio
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,12 +12,13 @@ from chandlery.common import log_files
 from chandlery.common.processes.children import Processes
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.control import CONTROL_SOCKET, ask
-from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.meter import MARK, Meter
 from chandlery.common.processes.supervisor import (
     AlwaysRestart,
     ComponentSupervisor,
     RestartCrashed,
     RestartPolicy,
+    sweep,
 )
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import SLEEP, PlainServer
@@ -68,6 +72,24 @@ def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Comp
     component.lived_s = lived_s
     component.failed_starts = failed_starts
     return component
+
+
+def test_what_is_swept_has_ended_although_it_lost_its_mark_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mark goes with the memory; ports and locks are held until all is freed."""
+    monkeypatch.setattr("chandlery.common.processes.supervisor.GONE_POLL_S", 0)
+    large = f"held = b'x' * (512 << 20)\nprint(flush=True)\n{SLEEP}"
+    env = {**os.environ, MARK: Meter(str(tmp_path)).mark("db1")}
+    argv = (sys.executable, "-c", large)
+    with subprocess.Popen(argv, env=env, stdout=subprocess.PIPE) as left:
+        try:
+            assert left.stdout is not None
+            left.stdout.readline()
+            assert sweep(tmp_path) == 1
+            assert left.poll() == -9
+        finally:
+            left.kill()
 
 
 def test_what_does_not_come_up_is_tried_ever_more_rarely() -> None:
