@@ -16,7 +16,7 @@ import json
 import os
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
@@ -59,13 +59,14 @@ class ControlServer:
                 f"with `{_command(self._path, 'down')}`"
             )
         self._path.unlink(missing_ok=True)
-        before = os.umask(0o177)
-        try:
+        with ExitStack() as unserved:
+            bound = unserved.enter_context(socket.socket(socket.AF_UNIX))
+            bound.bind(os.fspath(self._path))
+            self._path.chmod(0o600)  # nobody can connect before it listens
             self._server = await asyncio.start_unix_server(
-                self._serve, self._path, limit=MAX_LINE
+                self._serve, sock=bound, limit=MAX_LINE
             )
-        finally:
-            os.umask(before)
+            unserved.pop_all()
         return self._server
 
     async def close(self) -> None:

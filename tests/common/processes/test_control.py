@@ -48,6 +48,17 @@ async def test_a_line_that_is_no_request_is_refused(line: bytes, told: str) -> N
     assert (await server.answer(b'{"id": 7, "op": "list"}'))["id"] == 7
 
 
+async def test_files_made_while_a_socket_opens_are_as_others(tmp_path: Path) -> None:
+    """The umask is the whole process's."""
+    before, meanwhile = tmp_path / "before", tmp_path / "meanwhile"
+    before.mkdir()
+    server = ControlServer(tmp_path / CONTROL_SOCKET, echo)
+    asyncio.get_running_loop().call_soon(meanwhile.mkdir)
+    await server.open()
+    await server.close()
+    assert meanwhile.stat().st_mode == before.stat().st_mode
+
+
 async def test_the_socket_of_a_dead_supervisor_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / CONTROL_SOCKET
     with socket.socket(socket.AF_UNIX) as dead:
