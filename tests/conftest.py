@@ -89,8 +89,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """What has been imported stays: nobody looks for garbage in it again."""
+    """What has been imported stays: nobody looks for garbage in it again.
+
+    Importing Patroni sets the umask to 077, under which every file is private whether
+    or not the code sees to it.
+    """
     gc.freeze()
+    os.umask(0o022)
 
 
 @pytest.hookimpl(optionalhook=True)
