@@ -192,6 +192,9 @@ class Connection(asyncio.Protocol):
         self._transport.write(request)
         try:
             return await waiter
+        except BaseException:  # also with a whole response that nobody will take
+            self.may_be_kept = False
+            raise
         finally:
             self._waiter = None
             if not self.may_be_kept:
@@ -315,6 +318,7 @@ class Httptools:
         self._places = asyncio.Semaphore(CONNECTIONS_MAX)
         self._kept: dict[Origin, list[Connection]] = {}
         self._in_use: set[Connection] = set()
+        self._is_closed = False
         self._tls = ssl.create_default_context()
 
     async def exchange(
@@ -343,6 +347,7 @@ class Httptools:
 
     async def close(self) -> None:
         """Close every connection; requests in progress fail with ConnectionLost."""
+        self._is_closed = True
         for connections in self._kept.values():
             for connection in connections:
                 connection.close()
@@ -386,6 +391,9 @@ class Httptools:
             )
         except OSError as error:
             raise NotConnected(str(error)) from None
+        if self._is_closed:
+            connection.close()
+            raise NotConnected("the client was closed")
         return connection
 
 

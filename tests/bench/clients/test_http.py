@@ -11,9 +11,10 @@ import ipaddress
 import json
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -68,7 +69,7 @@ class Server:
     """Counts connections and requests by path."""
 
     def __init__(self) -> None:
-        self.connections = 0
+        self.connections = self.open = 0
         self.asked: Counter[str] = Counter()
         self.heads: list[str] = []
         self.never_came = asyncio.Event()
@@ -78,6 +79,7 @@ class Server:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.connections += 1
+        self.open += 1
         try:
             while head := await _head(reader):
                 path = head.split()[1]
@@ -104,6 +106,7 @@ class Server:
         except (ConnectionError, asyncio.IncompleteReadError):
             pass
         finally:
+            self.open -= 1
             writer.close()
 
 
@@ -274,6 +277,40 @@ async def test_who_stops_waiting_leaves_no_answer_for_the_next(client: str) -> N
         await http_client.request("GET", "/json")
         await give_up(http_client, server)
         assert (await http_client.request("POST", "/echo", {"n": 7})).body == {"n": 7}
+
+
+@both
+@pytest.mark.parametrize("run", [asyncio.run, run_loop])
+@pytest.mark.parametrize("ends_by", ["cancel", "close"])
+def test_no_connection_stays_open_at_whatever_moment_a_request_ends(
+    client: str, run: Callable[[Coroutine[Any, Any, None]], None], ends_by: str
+) -> None:
+    """Among the moments: while it connects, and between its answer and its waking."""
+
+    async def end_after(turns: int) -> bool:
+        async with meeting(client) as (http_client, server):
+            asking = asyncio.create_task(http_client.request("GET", "/json"))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            was_answered = asking.done()
+            if ends_by == "close":
+                await http_client.close()
+            else:
+                asking.cancel()
+            with suppress(asyncio.CancelledError, RequestFailed):
+                await asking
+            await http_client.close()
+            await asyncio.sleep(0.01)  # for the server to take what has come
+            while server.open:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+        return was_answered
+
+    async def at_every_moment() -> None:
+        turns = 1
+        while not await end_after(turns):
+            turns += 1
+
+    run(at_every_moment())
 
 
 @both
