@@ -8,9 +8,11 @@ specification of the Enterprise Ethereum Alliance (its Dafny model); handlers ci
 predicates, and the package's docstring lists the differences.
 """
 
+from collections import deque
 from dataclasses import dataclass
 
 from chandlery.node.chain.block import Header
+from chandlery.node.chain.contracts import MAX_VALIDATORS
 from chandlery.node.consensus.effects import Effect, ForbidSigning, SendTo
 from chandlery.node.consensus.events import (
     BlockBuilt,
@@ -27,7 +29,7 @@ from chandlery.node.consensus.events import (
     TransactionsPending,
 )
 from chandlery.node.consensus.height import Height
-from chandlery.node.consensus.messages import AnySigned, Message
+from chandlery.node.consensus.messages import AnySigned, Commit, Message, Prepare
 from chandlery.node.consensus.round_state import (
     FutureWindow,
     HeightState,
@@ -37,7 +39,7 @@ from chandlery.node.consensus.round_state import (
 )
 from chandlery.node.consensus.safety import SafetyState, SigningGuard
 from chandlery.node.consensus.timers import EngineConfig, Turns, missed_turns
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import Address, Hash32
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,8 @@ class Engine:
         self._out = Outbox(self._guard)
         self._future = FutureWindow()
         self._turns = Turns()
+        self._finals: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
+        """The newest blocks, newest first: all since anybody's last turn."""
         self._height: Height | None = None
 
     def step(self, event: Event) -> list[Effect]:
@@ -135,6 +139,7 @@ class Engine:
         refusal = self._refusal(number, event)
         missed = missed_turns(event.recent_coinbases, validators, proposer)
         patience = self._patience(event)
+        self._finals.appendleft(event.parent.digest)
         self._note_turn(event.parent)
         self._turns.keep(validators)
         wait_ms = self._turns.wait_ms(self._config, proposer, missed, patience)
@@ -204,12 +209,21 @@ class Engine:
         if peer is not None and signed.author == self._config.own:
             self._on_own_from_peer(signed)
         current = self._height.state.height if self._height is not None else 0
-        if self._height and signed.author in self._height.state.validators.members:
+        if self._height and self._takes_part(signed, self._height.state):
             self._turns.on_signed(signed.author, min(signed.payload.height, current))
         if self._height is not None and signed.payload.height == current:
             self._height.on_message(peer, message)
         elif peer is not None and signed.payload.height > current:
             self._future.add(peer, message)
+
+    def _takes_part(self, signed: AnySigned, state: HeightState) -> bool:
+        """Whether it shows a validator at work: votes for unknown blocks do not."""
+        payload = signed.payload
+        return signed.author in state.validators.members and (
+            not isinstance(payload, Prepare | Commit)
+            or payload.digest in state.blocks
+            or payload.digest in self._finals
+        )
 
     def _on_own_from_peer(self, signed: AnySigned) -> None:
         """A signature of ours that we do not know: a clone signs, or our log is old."""

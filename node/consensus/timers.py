@@ -143,10 +143,10 @@ class Turns:
     """How long to wait for a proposer in round 0, by what this validator saw of earlier
     turns.
 
-    Whoever let a turn pass and signed nothing since is taken for dead: it gets what the
+    Whoever let a turn pass and took no part since is taken for dead: it gets what the
     PROPOSALs of the others took to come here, way and work together, and some more. If
-    it signs again, it has the full time in its next turn. One that is there and lets
-    turns pass gets half the time after each.
+    it takes part again, it has the full time in its next turn. One that is there and
+    lets turns pass gets half the time after each.
     """
 
     def __init__(self) -> None:

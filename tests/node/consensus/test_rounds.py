@@ -141,6 +141,36 @@ def test_one_turn_taken_ends_the_suspicion() -> None:
     assert stage.fire(TimerKind.START).timeout_ms() == 1_000
 
 
+@pytest.mark.parametrize(
+    ("signs", "wait_ms"),
+    [
+        ("nothing", 500),
+        ("a vote for a block that nobody proposed", 500),
+        ("a vote for the proposed block", 1_000),
+        ("a late vote for a final block", 1_000),
+        ("a change of rounds", 1_000),
+    ],
+)
+def test_who_missed_a_turn_is_back_when_it_takes_part(signs: str, wait_ms: int) -> None:
+    stage, chain = Stage("C"), [block("A")]
+    for name in "CDA":
+        stage.begin(chain[-1].header)
+        chain.append(block(name, parent=chain[-1].header))
+    signed = {
+        "nothing": (),
+        "a vote for a block that nobody proposed": (
+            B.prepare(0, block("B").digest, height=4),
+            B.commit(0, block("B").digest, height=4),
+        ),
+        "a vote for the proposed block": (B.prepare(0, chain[3].digest, height=4),),
+        "a late vote for a final block": (B.commit(0, chain[2].digest, height=3),),
+        "a change of rounds": (B.round_change(1, height=4),),
+    }
+    stage.receive(A.proposal(0, chain[3]), *signed[signs])
+    stage.begin(chain[3].header, pending=True, coinbases="ACDA")
+    assert stage.fire(TimerKind.START).timeout_ms() == wait_ms
+
+
 def test_a_proposer_in_a_hurry_builds_a_smaller_block() -> None:
     parent = block("A", "parent").header
     stage = Stage("B").begin(parent, pending=True, coinbases="ACDACDA")
