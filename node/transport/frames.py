@@ -13,6 +13,7 @@ into 65 megabytes of objects, is rejected at its second byte.
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
+from io import BytesIO
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -79,6 +80,8 @@ from chandlery.node.transport.limits import (
 )
 
 MAX_NUMBER = 2**63 - 1
+READ_BYTES = 65_536
+"""Of a longer message the decoder copies so much at a time, as far as it gets."""
 
 
 class FrameError(ValueError):
@@ -93,7 +96,10 @@ class Reader:
         if len(data) > max_bytes:
             raise FrameError(f"longer than {max_bytes} bytes")
         self._size = len(data)
+        is_long = len(data) > READ_BYTES
         self._unpacker = msgpack.Unpacker(
+            BytesIO(data) if is_long else None,
+            read_size=min(READ_BYTES, max_bytes),
             max_buffer_size=max_bytes,
             max_bin_len=max_bytes,
             max_str_len=0,
@@ -101,7 +107,8 @@ class Reader:
             max_map_len=0,
             max_ext_len=0,
         )
-        self._unpacker.feed(data)
+        if not is_long:
+            self._unpacker.feed(data)
 
     @property
     def at(self) -> int:

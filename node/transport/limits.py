@@ -52,6 +52,17 @@ MAX_QUEUE_FRAMES = 16_384
 FRAMES_PER_S = 1_000
 FRAMES_BURST = 1_000
 """Rate limit for a peer's frames; beyond it, reading pauses."""
+PEAK_PER_S = 1_500
+PEAK_BURST = 32
+"""No block waits for a follower that dialled this node, so its burst is spread out:
+read at once, it would hold up several. Above FRAMES_PER_S, so that a flood is still
+found out."""
+BYTES_PER_COST = 10_000
+TRANSACTIONS_PER_COST = 4
+"""Its bytes count for the peak too, as they arrive, and its transactions for what it
+takes to find their senders."""
+TRANSACTIONS_AT_ONCE = 64
+"""Its batches are admitted in such parts, for clients wait behind each."""
 PAUSE_S = 0.01
 """Shorter pauses are accumulated."""
 FLOOD_S = 3.0

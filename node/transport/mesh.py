@@ -47,7 +47,7 @@ from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
 from chandlery.node.consensus.messages import PrepareMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
-from chandlery.node.gossip.messages import Status
+from chandlery.node.gossip.messages import Status, TransactionBatch
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
@@ -315,6 +315,7 @@ class Mesh:
         self._admission.set_members(validators)
         self._admission.invite(self._invited())
         for peer in list(self._peers.values()):
+            peer.is_guest = self._is_guest(peer)
             dialled_well = not peer.inbound and self._admission.may_dial(peer.address)
             if not (dialled_well or self._admission.may_connect(peer.address)):
                 self._remove(peer, "not a validator any more")
@@ -405,7 +406,6 @@ class Mesh:
                 self._cut_short.note(peer.address)
         except FrameError as error:
             reason = str(error)
-            peer.farewell_s = 0
             self._penalize(peer.address, limits.FRAME_PENALTY, reason)
         except Exception:
             # An error while processing a peer's message closes its connection, but must
@@ -424,6 +424,7 @@ class Mesh:
             self._remove(current, "replaced by a newer connection")
             self._replaced.note(peer.address)
         self._peers[peer.address] = peer
+        peer.is_guest = self._is_guest(peer)
         self._dial_failures.pop(peer.address, None)
         log.info(
             "connected, %d peers",
@@ -434,6 +435,9 @@ class Mesh:
         if self._inbox is not None:
             self._inbox.on_connected(peer.address)
         return True
+
+    def _is_guest(self, peer: Peer) -> bool:
+        return peer.inbound and not self._admission.is_member(peer.address)
 
     def _on_known(self) -> None:
         """Members changed, or it became known where some node is."""
@@ -482,7 +486,8 @@ class Mesh:
         """Decode one WebSocket message and deliver its frames; yields the cost of
         each."""
         for item in decode(data, intake.decode):
-            if self._peers.get(peer.address) is not peer or self._inbox is None:
+            inbox = self._inbox_for(peer)
+            if inbox is None:
                 break
             message = item.message
             self.count.received(message, item.size)
@@ -493,8 +498,26 @@ class Mesh:
                 vote = message.signed
                 if vote.author == peer.address:
                     peer.height = max(peer.height, vote.payload.height - 1)
-            self._inbox.on_message(peer.address, message)
+            if peer.is_guest and isinstance(message, TransactionBatch):
+                yield from self._in_parts(peer, message.transactions)
+            else:
+                inbox.on_message(peer.address, message)
             yield item.cost
+
+    def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
+        """Deliver a batch so that reading can pause within it."""
+        for at in range(0, len(raws), limits.TRANSACTIONS_AT_ONCE):
+            inbox = self._inbox_for(peer)
+            if inbox is None:
+                break
+            part = raws[at : at + limits.TRANSACTIONS_AT_ONCE]
+            inbox.on_message(peer.address, TransactionBatch(part))
+            peer.spread(len(part) / limits.TRANSACTIONS_PER_COST)
+            yield 0
+
+    def _inbox_for(self, peer: Peer) -> Inbox | None:
+        """None once that connection is not the peer's any more."""
+        return self._inbox if self._peers.get(peer.address) is peer else None
 
     def _enqueue(self, peers: Sequence[Peer], message: WireMessage) -> None:
         """Queue for those peers whose release knows this kind of message."""

@@ -5,7 +5,7 @@ together, in one WebSocket message (large answers have the lowest priority). Wha
 arrives is processed in the turn in which it is read. Limits apply to the queue
 (exceeded: disconnected as too slow), to received frames and their cost per second
 (exceeded: disconnected as flooding), to bytes per second (reading pauses), to message
-size, and to time on the event loop.
+size, and to time on the event loop. A follower's bursts are read little by little.
 
 aiohttp makes the connection and serves pings, pongs and the end of it. Messages with
 frames pass it by (`Guard`, `Peer._write`): its queues, tasks and timers cost more than
@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from importlib.metadata import version
+from io import BytesIO
 from itertools import count
 from typing import Any, TypeAlias
 
@@ -64,6 +65,8 @@ class Peer:
         self.inbound = inbound
         self.wire_version = wire_version
         """The newest that it understands."""
+        self.is_guest = False
+        """It dialled this node, and is neither validator nor candidate."""
         self.height = 0
         self.version = ""
         """What release runs there; empty until it had the time to tell."""
@@ -80,7 +83,8 @@ class Peer:
         self.ended_by = ""
         """Why this side ended the connection; empty while it has not."""
         self.farewell_s = limits.CLOSE_TIMEOUT_S
-        """How long the answer to the goodbye may take; all is read until then."""
+        """How long the answer to the goodbye may take; all is read until then. None of
+        a peer that misbehaved is waited for."""
         self._socket = socket
         self._queue: deque[bytes] = deque()
         self._bulk: deque[bytes] = deque()
@@ -95,6 +99,7 @@ class Peer:
         """When to process what waits."""
         self._end = asyncio.Event()
         self._frames = TokenBucket(limits.FRAMES_PER_S, limits.FRAMES_BURST)
+        self._peak = TokenBucket(limits.PEAK_PER_S, limits.PEAK_BURST)
         self._bytes = TokenBucket(limits.BYTES_PER_S, limits.BYTES_BURST)
         self._too_fast_since_s: float | None = None
 
@@ -155,7 +160,7 @@ class Peer:
         try:
             if self._transport.is_closing():
                 return "the other side closed"
-            self._socket.deliver_to(self._receive)
+            self._socket.deliver_to(self._receive, self._on_read)
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks[:3]:
                 if task.done():
@@ -163,13 +168,16 @@ class Peer:
             return self.ended_by or "the other side closed"
         except (ConnectionError, aiohttp.ClientError) as error:
             return self.ended_by or f"connection lost: {error or type(error).__name__}"
+        except FrameError:
+            self.farewell_s = 0
+            raise
         finally:
             self._socket.deliver_to(_ignore)
             self._received.clear()
             for handle in (self._writing, self._resuming):
                 if handle is not None:
                     handle.cancel()
-            if self._resuming is not None:
+            if self._resuming is not None and self.farewell_s:
                 self._read_on(True)  # until the other side's goodbye
             for task in (*tasks, introducing):
                 task.cancel()
@@ -181,6 +189,14 @@ class Peer:
         if self._resuming is None:
             self._process()
 
+    def _on_read(self, size: int) -> None:
+        """So many bytes were read."""
+        wait_s = self.spread(size / limits.BYTES_PER_COST)
+        if wait_s and self._resuming is None:
+            loop = asyncio.get_running_loop()
+            self._resuming = loop.call_later(wait_s, self._process)
+            self._read_on(False)
+
     def _process(self) -> None:
         """Process what was received; if that takes too long or came too fast, the rest
         after a pause, in which nothing is read."""
@@ -191,6 +207,7 @@ class Peer:
             self._socket.deliver_to(_ignore)
             self._received.clear()
             self._fault.set_exception(error)
+            self._read_on(not isinstance(error, FrameError))  # megabytes may wait
             return
         if wait_s is not None:
             loop = asyncio.get_running_loop()
@@ -215,7 +232,7 @@ class Peer:
         while True:
             for cost in self._costs:
                 spent += cost
-                wait_s = self._pace(cost)
+                wait_s = max(self._pace(cost), self.spread(cost))
                 if wait_s or spent >= limits.YIELD_FRAMES:
                     return wait_s
             if not self._received:
@@ -260,6 +277,11 @@ class Peer:
             self._too_fast_since_s = now_s
         elif now_s - self._too_fast_since_s > limits.FLOOD_S:
             raise FrameError(f"more than {limits.FRAMES_PER_S} frames a second")
+        return wait_s if wait_s > limits.PAUSE_S else 0.0
+
+    def spread(self, cost: float) -> float:
+        """Count work for a guest's peak; how long reading is to pause."""
+        wait_s = self._peak.spend(cost) if self.is_guest else 0.0
         return wait_s if wait_s > limits.PAUSE_S else 0.0
 
     async def _control(self, message: aiohttp.WSMessage) -> Iterator[int]:
@@ -364,7 +386,7 @@ def _fault(message: aiohttp.WSMessage) -> Exception:
     return ConnectionError("no answer to pings")
 
 
-def _ignore(_: bytes) -> None:
+def _ignore(_: object) -> None:
     """The connection is ending."""
 
 
@@ -407,10 +429,34 @@ def unmasked(payload: bytes, mask: bytes) -> bytes:
     return bytes(plain)
 
 
+class Payload:
+    """That of a binary message, as it arrives.
+
+    Each byte is unmasked and stored when it comes, and not copied again: with megabytes
+    the event loop would wait for the fresh memory of every copy.
+    """
+
+    __slots__ = ("_mask", "missing", "stored")
+
+    def __init__(self, length: int, mask: bytes) -> None:
+        self.missing = length
+        self.stored = BytesIO()
+        self._mask = mask
+
+    def take(self, data: bytes) -> bytes:
+        """Store what belongs to it; returns the rest."""
+        part, rest = data[: self.missing], data[self.missing :]
+        if self._mask != NO_MASK:
+            turn = self.stored.tell() % MASK_BYTES
+            part = unmasked(part, self._mask[turn:] + self._mask[:turn])
+        self.missing -= self.stored.write(part)
+        return rest
+
+
 class FrameHeaders:
     """Finds whole messages in a byte stream, however it is split into chunks."""
 
-    __slots__ = ("_begun", "controls", "messages", "needed", "others")
+    __slots__ = ("_begun", "_payload", "controls", "messages", "needed", "others")
 
     def __init__(self) -> None:
         self.controls = 0
@@ -422,24 +468,35 @@ class FrameHeaders:
         self.needed = 0
         """Size of the frame that has begun, as far as its header tells."""
         self._begun = bytearray()
-        """The first bytes of a frame whose rest is yet to come."""
+        """The first bytes of a header, or of another frame than a binary message."""
+        self._payload: Payload | None = None
 
     @property
     def is_within(self) -> bool:
         """True if a frame has begun and not ended."""
-        return bool(self._begun)
+        return bool(self._begun) or self._payload is not None
 
     def has_piece(self, data: bytes) -> bool:
         """True if a fragment begins here, instead of a complete message.
 
         Data after CONTROLS_BURST control frames are not checked.
         """
-        if self._begun:
+        if self._payload is not None:
+            data = self._payload.take(data)
+            if self._payload.missing:
+                return False
+            self.messages.append(self._payload.stored.getvalue())
+            self._payload = None
+        elif self._begun:
             self._begun += data
             if len(self._begun) < self.needed:
                 return False
             data = bytes(self._begun)
             self._begun.clear()
+        return self._has_piece_from_start(data)
+
+    def _has_piece_from_start(self, data: bytes) -> bool:
+        """The same for data that begin with a frame."""
         at, size = 0, len(data)
         while at < size:
             self.needed = 2
@@ -460,10 +517,17 @@ class FrameHeaders:
             if second & MASKED:
                 mask = data[start : start + MASK_BYTES]
                 start += MASK_BYTES
+                self.needed = start - at
+                if start > size:
+                    break
             end = start + length
             self.needed = end - at
             if end > size:
-                break
+                if first != BINARY:
+                    break
+                self._payload = Payload(length, mask)
+                self._payload.take(data[start:])
+                return False
             if first == BINARY:
                 payload = data[start:end]
                 whole = payload if mask == NO_MASK else unmasked(payload, mask)
@@ -509,10 +573,14 @@ class Guard:
         self._early: list[bytes] = []
         """Messages from before `deliver_to`."""
         self._deliver: Callable[[bytes], None] = self._early.append
+        self._on_read: Callable[[int], None] = _ignore
 
-    def deliver_to(self, deliver: Callable[[bytes], None]) -> None:
-        """Call it with each binary message, as soon as it is read."""
-        self._deliver = deliver
+    def deliver_to(
+        self, deliver: Callable[[bytes], None], on_read: Callable[[int], None] = _ignore
+    ) -> None:
+        """Call the first with each binary message, as soon as it is read; the second
+        with the size of each chunk."""
+        self._deliver, self._on_read = deliver, on_read
         early, self._early = self._early, []
         for message in early:
             deliver(message)
@@ -539,6 +607,7 @@ class Guard:
         messages, self._headers.messages = self._headers.messages, []
         for message in messages:
             self._deliver(message)
+        self._on_read(len(data))
         if not self._headers.others:
             return False, b""
         others, self._headers.others = self._headers.others, b""
@@ -597,10 +666,12 @@ class _Guarded:
         """How often anything was received."""
         return self._guard.chunks if self._guard is not None else 0
 
-    def deliver_to(self, deliver: Callable[[bytes], None]) -> None:
-        """Call it with each binary message, as soon as it is read."""
+    def deliver_to(
+        self, deliver: Callable[[bytes], None], on_read: Callable[[int], None] = _ignore
+    ) -> None:
+        """As `Guard.deliver_to`."""
         if self._guard is not None:
-            self._guard.deliver_to(deliver)
+            self._guard.deliver_to(deliver, on_read)
 
 
 class InboundSocket(_Guarded, web.WebSocketResponse):

@@ -54,6 +54,7 @@ from chandlery.node.transport import limits
 from chandlery.node.transport.frames import (
     FIELDS,
     MAX_NUMBER,
+    READ_BYTES,
     ConsensusDecoder,
     ConsensusIntake,
     FrameError,
@@ -261,6 +262,17 @@ def test_a_frame_cut_anywhere_is_refused() -> None:
                 decoded(data[:end])
 
 
+def test_a_long_message_is_read_like_a_short_one() -> None:
+    """Frames lie across the ends of what the decoder copies at a time."""
+    sizes = (1, READ_BYTES - 20, 50, 3 * READ_BYTES, 0, READ_BYTES)
+    messages = [BlockByDigest(size, b"\x91" * size) for size in sizes]
+    data = b"".join(map(encode, messages))
+    assert decoded(data) == messages
+    for end in (READ_BYTES + 30, 2 * READ_BYTES, len(data) - 1):
+        with pytest.raises(FrameError):
+            decoded(data[:end])
+
+
 def test_too_many_frames_at_once_are_refused() -> None:
     one = encode(Status(1, DIGEST, 0))
     assert len(decoded(one * MAX_FRAMES_PER_MESSAGE)) == MAX_FRAMES_PER_MESSAGE
@@ -286,7 +298,7 @@ def test_a_bomb_of_tiny_objects_takes_no_memory(filling: bytes) -> None:
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 4 * count  # the unpacker's own copy, and next to nothing else
+    assert peak < count // 2  # not even a copy
 
 
 @given(st.binary(max_size=200))

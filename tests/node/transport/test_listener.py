@@ -9,8 +9,10 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
-from itertools import pairwise
+from itertools import cycle, pairwise
+from operator import xor
 from pathlib import Path
+from random import Random
 
 import aiohttp
 import msgpack
@@ -29,6 +31,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeDraft,
 )
+from chandlery.node.gossip.messages import Blocks, TransactionBatch
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits
@@ -269,6 +272,21 @@ def test_a_peer_that_misbehaved_is_not_read_on(tmp_path: Path) -> None:
     uvloop.run(scenario())
 
 
+def test_what_waits_behind_a_malformed_frame_is_not_read(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with loopback(tmp_path, KEYS[:3]) as network:
+            node = await network.start(KEYS[1])
+            async with hostile(network, node) as client:
+                transport = transport_of(await client.connect(KEYS[2]))
+                before = bytes_read()
+                long = frame(BINARY, bytes(limits.MAX_FRAME_BYTES))
+                transport.write(frame(BINARY, b"\xc1") + long)
+                await eventually(transport.is_closing)
+                assert bytes_read() - before < 2_000_000
+
+    uvloop.run(scenario())
+
+
 async def test_a_signature_of_another_key_proves_nothing(tmp_path: Path) -> None:
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
@@ -428,6 +446,89 @@ async def test_a_flood_of_good_frames_costs_the_connection(
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
         await is_alive(network, node)
+
+
+FOLLOWER = KEYS[4]
+BURSTS = {
+    "many frames": (encode(STATUS) * 200, 200),
+    "many transactions": (encode(TransactionBatch((b"x",) * 64)) * 4, 4),
+    "a long message": (encode(Blocks(1, ((bytes(2_000_000), b""),))), 1),
+}
+"""One WebSocket message, and the frames in it."""
+
+
+@pytest.mark.parametrize("burst", list(BURSTS))
+async def test_a_followers_burst_waits_and_a_validators_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, burst: str
+) -> None:
+    monkeypatch.setattr(limits, "PEAK_PER_S", 1e-3)
+    data, count = BURSTS[burst]
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
+
+        def heard(key: PrivateKey) -> int:
+            return sum(peer == key.address for peer, _ in node.inbox.messages)
+
+        async with hostile(network, node) as client:
+            follower = transport_of(await client.connect(FOLLOWER))
+            follower.write(frame(BINARY, data))
+            validator = await client.connect(KEYS[2])
+            await validator.send_bytes(data)
+            await node.inbox.until(lambda: heard(KEYS[2]) == count)
+            await is_alive(network, node)
+            assert heard(FOLLOWER) < min(count, limits.PEAK_BURST + 2)
+            assert node.inbox.disconnections == []
+            follower.abort()
+
+
+@pytest.mark.parametrize("burst", list(BURSTS))
+def test_a_followers_burst_arrives_whole(tmp_path: Path, burst: str) -> None:
+    data, count = BURSTS[burst]
+
+    async def scenario() -> None:
+        async with loopback(tmp_path, KEYS[:3]) as network:
+            node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
+            async with hostile(network, node) as client:
+                websocket = await client.connect(FOLLOWER)
+                await websocket.send_bytes(data)
+                await node.inbox.until(lambda: len(node.inbox.messages) == count)
+            assert b"".join(encode(got) for _, got in node.inbox.messages) == data
+
+    uvloop.run(scenario())
+
+
+async def test_a_followers_long_batch_comes_in_parts(tmp_path: Path) -> None:
+    raws = tuple(b"%d" % number for number in range(150))
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
+        async with hostile(network, node) as client:
+            websocket = await client.connect(FOLLOWER)
+            await websocket.send_bytes(encode(TransactionBatch(raws)))
+            await node.inbox.until(lambda: len(node.inbox.messages) == 3)
+        parts = [TransactionBatch(raws[at : at + 64]) for at in (0, 64, 128)]
+        assert [message for _, message in node.inbox.messages] == parts
+
+
+@pytest.mark.parametrize("why", ["it was dialled", "it became a candidate"])
+async def test_no_burst_waits_that_blocks_may_come_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    monkeypatch.setattr(limits, "PEAK_PER_S", 1e-3)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        invited = [FOLLOWER.address, KEYS[5].address].copy
+        if why == "it was dialled":
+            sender = await network.start(FOLLOWER, invited=invited)
+            node = await network.start(KEYS[5], dial=[sender])
+        else:
+            node = await network.start(KEYS[1], invited=invited)
+            sender = await network.start(FOLLOWER, dial=[node])
+        await network.connected()
+        if why == "it became a candidate":
+            node.mesh.admit([key.address for key in (*KEYS[:3], FOLLOWER)])
+        for _ in range(200):
+            sender.mesh.broadcast(STATUS)
+        await node.inbox.until(lambda: len(node.inbox.messages) == 200)
+        assert set(node.inbox.messages) == {(FOLLOWER.address, STATUS)}
 
 
 @pytest.mark.parametrize(
@@ -1001,6 +1102,20 @@ def test_a_masked_message_is_read_whatever_its_length(size: int) -> None:
     assert not headers.has_piece(bytes([0x80 | BINARY, 0x80 | size]) + mask + masked)
     assert headers.messages == [payload]
     assert type(headers.messages[0]) is bytes  # messages are looked up by their bytes
+
+
+@given(st.lists(SIZES, max_size=4), CUTS, st.binary(min_size=4, max_size=4))
+def test_masked_messages_are_the_same_however_the_stream_is_cut(
+    sizes: list[int], cuts: list[int], mask: bytes
+) -> None:
+    payloads, data = [Random(size).randbytes(size) for size in sizes], b""
+    for payload in payloads:
+        head = frame(BINARY, payload)[: -len(payload) - 4]
+        data += head + mask + bytes(map(xor, payload, cycle(mask)))
+    headers = FrameHeaders()
+    assert not any(headers.has_piece(chunk) for chunk in chunks(data, cuts))
+    assert headers.messages == payloads
+    assert not headers.is_within
 
 
 def test_byte_by_byte_is_as_good_as_at_once() -> None:
