@@ -3,11 +3,12 @@
     python -m tools.flood [SECONDS [WORD ...]]  (or: make flood SECONDS=12)
 
 For each kind of flood (`flooder.FLOODS`; words select some by name) the p99 of finality
-is measured for so many seconds without it and then with it, and the nodes' memory is
-watched. The flooder runs in a process of its own at the lowest priority: its own work
-is not what is measured. Fails when a flood costs more than RATIO times the usual p99,
-more memory than GROWTH_MIB on any node (STRANGERS_MIB where none of the flooders has
-proven who it is), an unanswered transfer, or when a connection that floods is not cut.
+is measured for so many seconds without it and then with it, from its first byte on, and
+the nodes' memory is watched. The flooder runs in a process of its own, on the time that
+nobody else wants: its own work is not what is measured. Fails when a flood costs more
+than RATIO times the usual p99, more memory than GROWTH_MIB on any node (STRANGERS_MIB
+where none of the flooders has proven who it is), an unanswered transfer, or when a
+connection that floods is not cut.
 """
 
 import asyncio
@@ -25,16 +26,16 @@ from typing import Any
 
 import aiohttp
 
-from chandlery.bench.clients.contract import Account, Call, Fees
+from chandlery.bench.clients.contract import Account, Fees
+from chandlery.bench.load.generator import set_slice
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.transport.limits import BAN_MS
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery
-from tools.flooder import FLOODS, Tally
+from tools.flooder import FLOODS, TRANSFER, Tally
 
 CHAIN_ID = 7103
 FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
-TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 RATE_PER_S = 40.0
 ANSWER_S = 10.0
 RATIO = 2.0
@@ -46,6 +47,7 @@ LONGEST_S = 9.0
 """A connection that floods or does nothing lives no longer."""
 SETTLING_S = 2.0
 LOWEST_PRIORITY = 19
+LONGEST_SLICE_NS = 100_000_000
 SLOWEST = 10_000.0
 
 
@@ -134,7 +136,7 @@ class Load:
         if last in self.nodes:
             self.nodes.remove(last)
             await asyncio.to_thread(self.cluster.fault, "kill", self.cluster.names[-1])
-            await asyncio.sleep(SETTLING_S)
+            await self.stretch(SETTLING_S)  # its first missed turn is not the usual
         else:
             await asyncio.sleep(BAN_MS / 1000)
 
@@ -188,13 +190,15 @@ class Load:
 
 
 async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tally]":
-    """Start the flooder; its tally when it ends."""
+    """Return when the flood begins; its tally when it ends."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tools.flooder"),
         *(str(directory), kind, str(seconds)),
         stdout=asyncio.subprocess.PIPE,
         preexec_fn=_be_last,
     )
+    assert process.stdout is not None, "asked for above"
+    await process.stdout.readline()
 
     async def told() -> Tally:
         output, _ = await process.communicate()
@@ -205,11 +209,18 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
 
 def _be_last() -> None:
     """Linux shares processors among sessions first, and nodes have their own: a nice
-    value alone would put the flooder behind this process only (sched(7), autogroup)."""
+    value alone would put the flooder behind this process only (sched(7), autogroup).
+
+    And a node that wakes waits for the end of the flooder's slice, unless its own is
+    shorter: with nice values alone a busy loop that sent nothing tripled the p99.
+    """
     os.nice(LOWEST_PRIORITY)
     os.setsid()
-    with suppress(OSError):  # other systems have no such groups
-        Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
+    if sys.platform == "linux":
+        set_slice(LONGEST_SLICE_NS)
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        with suppress(OSError):  # a kernel without such groups
+            Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
 
 
 async def measure(load: Load, kind: str, seconds: float) -> Row:
@@ -219,7 +230,6 @@ async def measure(load: Load, kind: str, seconds: float) -> Row:
         await load.without_last()
     before = await load.stretch(seconds)
     telling = await flood(directory, kind, seconds + 2 * SETTLING_S)
-    await asyncio.sleep(SETTLING_S)
     during = await load.stretch(seconds)
     row = Row(kind, before, during, await telling)
     await asyncio.sleep(SETTLING_S)

@@ -3,13 +3,15 @@
     python -m tools.flooder DIR KIND SECONDS
 
 runs one kind of flood against every node of a running network, from a process of its
-own, and prints what became of its connections as JSON. Admitted flooders hold the keys
-in DIR/flooders/KIND, one for each worker, which the nodes allow as observers'.
+own. It prints an empty line when it begins, and at the end what became of its
+connections, as JSON. Admitted flooders hold the keys in DIR/flooders/KIND, one for each
+worker, which the nodes allow as observers'.
 """
 
 import asyncio
 import contextlib
 import json
+import logging
 import os
 import random
 import ssl
@@ -18,10 +20,13 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 
 import aiohttp
+import uvloop
 
+from chandlery.bench.clients.contract import Account, Call, Fees
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus.codec import sign_draft
@@ -53,6 +58,7 @@ from chandlery.node.transport.handshake import (
     decode_challenge,
     prove,
 )
+from tools.cluster import MAX_FEE_WEI
 
 RETRY_S = 0.05
 DRIP_S = 1.0
@@ -60,6 +66,7 @@ LOOK_S = 0.001
 """Between two looks for room in a socket."""
 CHUNK = 262_144
 HEARD = 200
+TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 VERIFIER = Secp256k1Verifier()
 TLS = client_context()
 
@@ -125,7 +132,7 @@ class Flooder:
         with self.life():
             try:
                 hangs_up = asyncio.ensure_future(reader.read())
-                while not hangs_up.done():
+                while not (hangs_up.done() or writer.is_closing()):
                     writer.write(part := data())
                     self.tally.sent_mb += len(part) / 1e6
                     await writer.drain()
@@ -318,6 +325,21 @@ def _junk_transactions(_: Flooder) -> bytes:
     return encode(TransactionBatch(tuple(os.urandom(120) for _ in range(1_000))))
 
 
+def _unpaid_transactions(flooder: Flooder) -> bytes:
+    return _transfers_of_nobody(flooder.genesis.chain_id)
+
+
+@cache
+def _transfers_of_nobody(chain_id: int) -> bytes:
+    """Well signed, by an account that has nothing."""
+    account, fees = (
+        Account(PrivateKey.generate().secret),
+        Fees(chain_id, MAX_FEE_WEI, 1),
+    )
+    raws = [account.sign(fees, nonce, TRANSFER).raw for nonce in range(1_000)]
+    return encode(TransactionBatch(tuple(bytes.fromhex(raw[2:]) for raw in raws)))
+
+
 STATUS = encode(Status(1, ZERO_HASH, 0))
 DEEP = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
 BOMB = (
@@ -386,6 +408,9 @@ FLOODS = {
         _talk(saying(_strangers_votes, PACE_S)), key="observer"
     ),
     "junk transactions": Flood(_talk(saying(_junk_transactions)), key="observer"),
+    "unpaid transactions": Flood(
+        _talk(saying(_unpaid_transactions, PACE_S)), key="observer", is_cut=False
+    ),
     "questions": Flood(_talk(saying(_questions)), key="observer"),
     "reconnections": Flood(_talk(hang_up), 2, key="observer"),
     "votes just below the limit": Flood(
@@ -424,6 +449,7 @@ async def run(directory: Path, kind: str, seconds: float) -> Tally:
 
     targets = [place for place in places if place is not own]
     works = [work(place, n) for place in targets for n in range(flood.workers)]
+    print(flush=True)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await asyncio.gather(*works)
@@ -431,5 +457,6 @@ async def run(directory: Path, kind: str, seconds: float) -> Tally:
 
 
 if __name__ == "__main__":
-    found = asyncio.run(run(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])))
+    logging.disable()  # of connections that end under its hands
+    found = uvloop.run(run(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])))
     print(json.dumps(asdict(found)))

@@ -184,7 +184,7 @@ def scheduling_policy() -> Iterator[str]:
         os.sched_setscheduler(0, policy, os.sched_param(1))
         name = REAL_TIME
     except OSError:
-        if _set_slice(SLICE_NS):
+        if set_slice(SLICE_NS):
             name = SHORT_SLICE
     try:
         yield name
@@ -193,7 +193,7 @@ def scheduling_policy() -> Iterator[str]:
             with suppress(OSError):
                 os.sched_setscheduler(0, usual, parameters)
         elif name == SHORT_SLICE:
-            _set_slice(0)
+            set_slice(0)
 
 
 @contextmanager
@@ -214,7 +214,7 @@ def short_collections() -> Iterator[None]:
         gc.unfreeze()
 
 
-def _set_slice(slice_ns: int) -> bool:
+def set_slice(slice_ns: int) -> bool:
     """Request a time slice within the default policy; 0 is the system's own."""
     number = SYSCALL_SCHED_SETATTR.get(platform.machine())
     if number is None:
