@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
+from itertools import accumulate
 from pathlib import Path
 from shlex import quote
 from threading import Lock
@@ -52,6 +53,29 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
         connection.execute("PRAGMA secure_delete = OFF")
         opened.pop_all()
         return connection
+
+
+class Reader:
+    """A connection that all threads read through, one statement at a time.
+
+    Statements that overlap share the oldest one's view of the file: a block that was
+    stored meanwhile would not be found. Source: sqlite.org/isolation.html.
+    """
+
+    def __init__(self, path: Path, synchronous: str) -> None:
+        """`synchronous` as the writer's: whoever closes last writes the log back."""
+        self._path = path
+        self._connection = connect(path, synchronous)
+        self._lock = Lock()
+
+    def rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
+        """All that the query finds. Raises StorageFailed."""
+        with translated(self._path), self._lock:
+            return self._connection.execute(query, arguments).fetchall()
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
 
 
 def check_length(connection: sqlite3.Connection, path: Path) -> None:
@@ -203,12 +227,9 @@ class TransactionIndex:
             found = self._locations.get(transaction_hash)
         if found is not None:
             return found
-        with translated(self._path):
-            row = self._reader.execute(
-                "SELECT height, position FROM transactions WHERE hash = ?",
-                (transaction_hash,),
-            ).fetchone()
-        return (row[0], row[1]) if row else None
+        query = "SELECT height, position FROM transactions WHERE hash = ?"
+        rows = self._reader.rows(query, transaction_hash)
+        return rows[0] if rows else None
 
     def close(self) -> None:
         """Close the file."""
@@ -225,7 +246,7 @@ class TransactionIndex:
             if version != SCHEMA_VERSION:
                 raise StorageFailed(f"{self._path} has version {version}")
             row = self._writer.execute("SELECT max(height) FROM blooms").fetchone()
-            self._reader = opened.enter_context(closing(connect(self._path, "NORMAL")))
+            self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
             self._opened = opened.pop_all()
         self.height = row[0] or 0
 
@@ -313,7 +334,7 @@ class SqliteBlockStore:
         with ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "FULL")))
             check_length(self._writer, self._path)
-            self._reader = opened.enter_context(closing(connect(self._path, "FULL")))
+            self._reader = opened.enter_context(closing(Reader(self._path, "FULL")))
             self._identity = self._meta("identity")
             self.genesis_hash = Hash32(self._meta("genesis"))
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
@@ -323,9 +344,8 @@ class SqliteBlockStore:
             first = self._row("SELECT header FROM blocks WHERE height = 1")
             self._first: bytes = first[0] if first else b""
             self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
-            with translated(self._path):
-                held = self._reader.execute("SELECT digest, height FROM bodies")
-                self._bodies: dict[bytes, int] = dict(held)
+            held = self._reader.rows("SELECT digest, height FROM bodies")
+            self._bodies: dict[bytes, int] = dict(held)
             """Heights of the prepared blocks that are held, by digest."""
             self.signers = self._read_signers()
             """All who were validators after some block."""
@@ -409,12 +429,16 @@ class SqliteBlockStore:
         return self._receipts(height)
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
+        if self._head is None or not 1 <= first <= self._head.height:
+            return []
+        among = "WHERE height >= ? ORDER BY height LIMIT ?"
+        query = f"SELECT length(block) FROM blocks {among}"
+        sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
+        count = min(count, 1 + sum(size <= max_bytes for size in sizes))  # at most
         found: list[StoredBlock] = []
         size = 0
-        for height in range(first, first + count):
-            stored = self.at(height)
-            if stored is None:
-                break
+        for row in self._reader.rows(f"{STORED} {among}", first, count):
+            stored = self._stored(row)
             size += len(stored.block) + len(stored.certificate)
             if found and size > max_bytes:
                 break
@@ -446,11 +470,8 @@ class SqliteBlockStore:
         return self._lookups.location(transaction_hash)
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
-        with translated(self._path):
-            rows = self._reader.execute(
-                "SELECT height, header FROM blocks WHERE height BETWEEN ? AND ?",
-                (first, last),
-            ).fetchall()
+        query = "SELECT height, header FROM blocks WHERE height BETWEEN ? AND ?"
+        rows = self._reader.rows(query, first, last)
         return [(height, self._header(header).logs_bloom) for height, header in rows]
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
@@ -478,10 +499,7 @@ class SqliteBlockStore:
             )
 
     def evidence(self) -> Iterator[Evidence]:
-        with translated(self._path):
-            rows = self._reader.execute(
-                "SELECT content FROM evidence ORDER BY rowid"
-            ).fetchall()
+        rows = self._reader.rows("SELECT content FROM evidence ORDER BY rowid")
         for (content,) in rows:
             yield codec.decode_evidence(content)
 
@@ -490,9 +508,8 @@ class SqliteBlockStore:
         self._opened.close()
 
     def _read_signers(self) -> frozenset[Address]:
-        with translated(self._path):
-            rows = self._reader.execute("SELECT addresses FROM validator_sets")
-            joined = b"".join(addresses for (addresses,) in rows)
+        rows = self._reader.rows("SELECT addresses FROM validator_sets")
+        joined = b"".join(addresses for (addresses,) in rows)
         return frozenset(Address(joined[i : i + 20]) for i in range(0, len(joined), 20))
 
     def _read_receipts(self, height: int) -> tuple[bytes, ...] | None:
@@ -512,16 +529,14 @@ class SqliteBlockStore:
         return bytes(row[0])
 
     def _row(self, query: str, *arguments: object) -> tuple[Any, ...] | None:
-        with translated(self._path):
-            row: tuple[Any, ...] | None = self._reader.execute(
-                query, arguments
-            ).fetchone()
-        return row
+        rows = self._reader.rows(query, *arguments)
+        return rows[0] if rows else None
 
     def _one(self, query: str, *arguments: object) -> StoredBlock | None:
         row = self._row(query, *arguments)
-        if row is None:
-            return None
+        return None if row is None else self._stored(row)
+
+    def _stored(self, row: tuple[Any, ...]) -> StoredBlock:
         height, digest, header, block, certificate = row
         with self._damage():
             _, block = unpack(header, block, self._first)

@@ -2,8 +2,10 @@
 
 import shutil
 import sqlite3
+import threading
 import zlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -60,6 +62,32 @@ def test_an_empty_store_has_no_head(store: BlockStore) -> None:
     assert store.at(1) is None
     assert store.identity == IDENTITY
     assert store.indexed_height() == 0
+
+
+def test_a_block_is_found_at_once_while_others_search(store: BlockStore) -> None:
+    """SQLite shows all statements of one connection the moment at which the oldest of
+    them began."""
+    made, is_over = finals(200), threading.Event()
+    store.append(made[0])
+    store.append(made[1])
+
+    def search() -> None:
+        while not is_over.is_set():
+            store.blocks(1, len(made), 10**6)
+            store.blooms(1, len(made))
+
+    missed = []
+    with ThreadPoolExecutor() as threads:
+        searches = [threads.submit(search) for _ in range(2)]
+        try:
+            for final in made[2:]:
+                store.append(final)
+                if store.height_of(final.header.digest) != final.header.number:
+                    missed.append(final.header.number)
+        finally:
+            is_over.set()
+    assert [done.exception() for done in searches] == [None, None]
+    assert missed == []
 
 
 def test_appended_blocks_are_found_by_height_and_hash(store: BlockStore) -> None:
