@@ -58,6 +58,8 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_SERVING = 2
 BYTES_PER_S = 16_000_000
+LEAST_BLOCK_BYTES = 16_000
+"""A smaller block counts as so much: reading it costs more than sending it."""
 AHEAD_MS = 500
 """A peer that was quiet gets so much at once."""
 
@@ -161,7 +163,8 @@ class Serving:
 def _size(answer: Blocks | BlockByDigest) -> int:
     if isinstance(answer, BlockByDigest):
         return len(answer.block)
-    return sum(len(block) + len(certificate) for block, certificate in answer.blocks)
+    sizes = (len(block) + len(certificate) for block, certificate in answer.blocks)
+    return sum(max(size, LEAST_BLOCK_BYTES) for size in sizes)
 
 
 class SyncRunner:

@@ -226,7 +226,8 @@ LANES: dict[type, FramePriority] = {
 class Received:
     """A decoded message and the size of its frame in bytes."""
 
-    message: WireMessage
+    message: WireMessage | None
+    """None: it was passed over."""
     size: int
     cost: int
     """How often it counts against what its sender may send."""
@@ -240,8 +241,14 @@ def encode(message: WireMessage) -> bytes:
     return frame
 
 
-ConsensusDecoder: TypeAlias = Callable[[bytes], tuple[Message, int]]
+ConsensusDecoder: TypeAlias = Callable[[bytes], tuple[Message | None, int]]
 """The message and what it counts; raises MessageInvalid."""
+
+
+def pass_over(raw: bytes) -> tuple[None, int]:
+    """The decoder for a peer whose consensus messages count for nothing. They cost it
+    what they would cost a validator."""
+    return None, limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
 
 
 VOTE = b"\x92\x00\xc4"
@@ -274,7 +281,7 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
         kind = reader.number(MAX_KIND)
         if length != 1 + FIELDS[kind]:
             raise FrameError(f"a {FrameKind(kind).name} frame of {length} fields")
-        message: WireMessage
+        message: WireMessage | None
         if kind == FrameKind.CONSENSUS:
             raw = reader.binary(MAX_MESSAGE_BYTES)
             message, cost = _consensus(raw, consensus)
@@ -325,7 +332,7 @@ def cost_of(message: WireMessage) -> int:
             return 1
 
 
-def _consensus(raw: bytes, consensus: ConsensusDecoder) -> tuple[Message, int]:
+def _consensus(raw: bytes, consensus: ConsensusDecoder) -> tuple[Message | None, int]:
     try:
         return consensus(raw)
     except MessageInvalid as error:

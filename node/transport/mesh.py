@@ -66,6 +66,7 @@ from chandlery.node.transport.frames import (
     FramePriority,
     decode,
     encode,
+    pass_over,
 )
 from chandlery.node.transport.handshake import (
     ChainIdentity,
@@ -484,12 +485,20 @@ class Mesh:
         self, peer: Peer, intake: ConsensusIntake, data: bytes
     ) -> Iterator[int]:
         """Decode one WebSocket message and deliver its frames; yields the cost of
-        each."""
-        for item in decode(data, intake.decode):
+        each.
+
+        Only validators send consensus messages, so a guest's are not looked into. If it
+        is one that this node does not know of yet, this node is behind, and gets those
+        blocks by sync.
+        """
+        for item in decode(data, pass_over if peer.is_guest else intake.decode):
             inbox = self._inbox_for(peer)
             if inbox is None:
                 break
             message = item.message
+            if message is None:
+                yield item.cost
+                continue
             self.count.received(message, item.size)
             if isinstance(message, Status):
                 peer.height = message.height

@@ -4,9 +4,9 @@ import asyncio
 from pathlib import Path
 
 from chandlery.node.chain.validators import SigningDomain
-from chandlery.node.driver.peers import AHEAD_MS, BYTES_PER_S, ResponsePacing
+from chandlery.node.driver.peers import AHEAD_MS, BYTES_PER_S, ResponsePacing, _size
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.gossip.messages import BlockByDigest, GetBlockByDigest
+from chandlery.node.gossip.messages import BlockByDigest, Blocks, GetBlockByDigest
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.driver.cluster import (
     CHAIN_ID,
@@ -49,6 +49,11 @@ def test_nobody_waits_for_another() -> None:
 def test_small_answers_are_never_held_back() -> None:
     pace = ResponsePacing()
     assert {pace.wait_ms(ONE, 100_000, at) for at in range(0, 10_000, 10)} == {0}
+
+
+def test_small_blocks_count_for_the_reading() -> None:
+    empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
+    assert _size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
 
 
 class Peer:

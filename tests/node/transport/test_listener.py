@@ -657,6 +657,24 @@ async def test_consensus_messages_count_for_what_they_cost(
         await is_alive(network, node)
 
 
+async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
+    tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    be_strict(monkeypatch)
+    monkeypatch.setattr(limits, "FRAMES_BURST", 100)
+    vote = encode(prepare_of(KEYS[0]))
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
+        async with hostile(network, node) as client:
+            websocket = await client.connect(FOLLOWER)
+            await websocket.send_bytes(vote)
+            await websocket.send_bytes(vote + encode(STATUS))
+            await websocket.send_bytes(vote * limits.MAX_FRAMES_PER_MESSAGE)
+            await node.inbox.until(lambda: node.inbox.disconnections != [])
+            assert logged.count("frames a second") > 0
+        assert node.inbox.messages == [(FOLLOWER.address, STATUS)]
+
+
 async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
     """As often as it does while this node stands still for a minute."""
     vote, count = prepare_of(KEYS[2]), 4 * 60
