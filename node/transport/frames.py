@@ -33,7 +33,9 @@ from chandlery.node.consensus.codec import (
     encode_message,
 )
 from chandlery.node.consensus.messages import (
+    CommitMessage,
     Message,
+    PrepareMessage,
     ProposalMessage,
     RoundChangeMessage,
 )
@@ -213,9 +215,14 @@ class FramePriority(IntEnum):
     """Transactions: late ones give way, and far too many are not sent at all."""
     BULK = 2
     """Large answers to peers that are behind: they give way to everything else."""
+    VOTE = 3
+    """As NORMAL; but a guest's leave with the status that tells it of the block, so
+    that validators do not wait for each other while they write to followers."""
 
 
 LANES: dict[type, FramePriority] = {
+    PrepareMessage: FramePriority.VOTE,
+    CommitMessage: FramePriority.VOTE,
     TransactionBatch: FramePriority.DROPPABLE,
     Blocks: FramePriority.BULK,
     BlockByDigest: FramePriority.BULK,

@@ -42,6 +42,8 @@ COALESCE_BYTES = 131_072
 """Frames are joined into one WebSocket message up to this size."""
 FULL_S = 0.005
 """A connection that holds more than COALESCE_BYTES is written to again after this."""
+LINGER_S = 0.02
+"""So long at most a vote for a follower waits to leave with something else."""
 DROP_BYTES = 8_000_000
 """With more than this waiting, batches of transactions are dropped for that peer: it
 asks for what a proposal needs."""

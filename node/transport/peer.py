@@ -91,6 +91,8 @@ class Peer:
         self._queued_bytes = 0
         self._writing: asyncio.Handle | None = None
         """When to write next."""
+        self._lingers = False
+        """That is later than need be, since only votes for a guest wait."""
         self._received: deque[bytes] = deque()
         """Messages that wait, and nothing more is read."""
         self._costs: Iterator[int] = iter(())
@@ -127,9 +129,19 @@ class Peer:
             or waiting > limits.MAX_QUEUE_FRAMES
         ):
             self.end("too slow: its queue is full")
-        elif self._writing is None:
-            self._writing = asyncio.get_running_loop().call_soon(self._write)
+        elif self._writing is None or self._lingers:
+            self._plan_writing(self.is_guest and lane is FramePriority.VOTE)
         return True
+
+    def _plan_writing(self, may_linger: bool) -> None:
+        loop = asyncio.get_running_loop()
+        if not may_linger:
+            if self._writing is not None:
+                self._writing.cancel()
+            self._writing = loop.call_soon(self._write)
+        elif self._writing is None:
+            self._writing = loop.call_later(limits.LINGER_S, self._write)
+        self._lingers = may_linger
 
     def end(self, reason: str) -> None:
         """Close the connection; queued frames are dropped."""
@@ -337,7 +349,7 @@ class Peer:
 
     def _write(self) -> None:
         """Write what is queued, as far as the connection takes it."""
-        self._writing = None
+        self._writing, self._lingers = None, False
         while (self._queue or self._bulk) and not self._transport.is_closing():
             if self._transport.get_write_buffer_size() > limits.COALESCE_BYTES:
                 loop = asyncio.get_running_loop()

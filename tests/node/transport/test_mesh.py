@@ -63,6 +63,29 @@ async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
         assert [info.height for info in b.mesh.peers()] == [7]
 
 
+async def test_a_followers_votes_leave_with_the_status_or_after_a_while(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with loopback(tmp_path) as network:
+        a = await network.start(KEYS[0], invited=lambda: [KEYS[4].address])
+        b = await network.start(KEYS[1], dial=[a])
+        follower = await network.start(KEYS[4], dial=[a])
+        await a.inbox.until(lambda: a.sees(b, follower))
+        domain = SigningDomain(network.genesis.chain_id, network.genesis.digest)
+        vote = sign_draft(PrepareDraft(Prepare(8, 0, ZERO_HASH)), domain, KEYS[0])
+        a.mesh.broadcast(vote)
+        await follower.inbox.until(lambda: len(follower.inbox.messages) == 1)
+
+        monkeypatch.setattr(limits, "LINGER_S", 3600.0)
+        for count in (2, 3):
+            a.mesh.broadcast(vote)
+            await b.inbox.until(lambda n=count: len(b.inbox.messages) == n)
+        assert len(follower.inbox.messages) == 1
+        a.mesh.send(follower.address, STATUS)
+        await follower.inbox.until(lambda: len(follower.inbox.messages) == 4)
+        assert [told for _, told in follower.inbox.messages] == [*[vote] * 3, STATUS]
+
+
 async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
