@@ -10,12 +10,14 @@ worker, which the nodes allow as observers'.
 
 import asyncio
 import contextlib
+import fcntl
 import json
 import logging
 import os
 import random
 import ssl
 import sys
+import termios
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -129,6 +131,8 @@ class Flooder:
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
         )
+        if pause_s and not tls:
+            await _until_taken(writer, data())
         with self.life():
             try:
                 hangs_up = asyncio.ensure_future(reader.read())
@@ -201,6 +205,20 @@ class Flooder:
         await socket.send_bytes(data)
         self.tally.sent_mb += len(data) / 1e6
         await asyncio.sleep(0)
+
+
+async def _until_taken(writer: asyncio.StreamWriter, data: bytes) -> None:
+    """Wait until the other system has acknowledged this, or the connection has ended.
+
+    With its queue full it drops the end of a handshake (tcp_abort_on_overflow in
+    tcp(7)): then only this side takes itself for connected, and the node holds nothing.
+    """
+    writer.write(data)
+    while sys.platform == "linux" and not writer.is_closing():
+        descriptor = writer.get_extra_info("socket").fileno()
+        if not any(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4))):
+            return
+        await asyncio.sleep(DRIP_S)
 
 
 Talk = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]
