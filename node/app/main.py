@@ -374,6 +374,7 @@ def _open_ports(
         *(SystemClock(), lanes, store, safety, executor, mesh),
         *(key, verifier, on_event, journal, mesh.book, kept),
         on_settings=mesh.slots.use_settings,
+        on_wasted=mesh.on_wasted,
     )
     return ports, mesh
 

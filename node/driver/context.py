@@ -349,7 +349,7 @@ class DriverSettings:
     """Where everybody may ask its JSON-RPC port; published if it is set."""
 
 
-def _unheard(_: object) -> None:
+def _unheard(*_: object) -> None:
     """Nobody listens."""
 
 
@@ -377,6 +377,8 @@ class DriverPorts:
     records: RecordKeeper = field(default_factory=NoRecordKeeper)
     on_settings: Callable[[ConsensusConfig], None] = _unheard
     """Hears the settings of the next height whenever validators have changed them."""
+    on_wasted: Callable[[Address, int], None] = _unheard
+    """Hears how many transactions of a peer were checked and refused."""
 
 
 @dataclass(slots=True)

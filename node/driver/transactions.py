@@ -300,8 +300,8 @@ class TransactionIntake:
         answers = iter(self._add(None, raws[:at], infos[:at], accounts))
         for waiting in peers:
             end = at + len(waiting.raws)
-            self._add(waiting.origin, waiting.raws, infos[at:end], accounts)
-            self._blame(waiting.origin, infos[at:end])
+            said = self._add(waiting.origin, waiting.raws, infos[at:end], accounts)
+            self._blame(waiting.origin, said)
             at = end
         self._pacing.on_admitted()
         if context.ports.journal.is_behind:
@@ -344,9 +344,12 @@ class TransactionIntake:
         context.note_dropped(result.dropped)
         return answers
 
-    def _blame(self, origin: Address | None, infos: list[TxInfo | TxError]) -> None:
-        junk = sum(isinstance(i, TxError) and i.kind in JUNK for i in infos)
-        if origin is not None and junk > MAX_JUNK:
+    def _blame(self, origin: Address | None, answers: list[Answer]) -> None:
+        refused = [answer.kind for answer in answers if isinstance(answer, TxError)]
+        if origin is None or not refused:
+            return
+        self._context.ports.on_wasted(origin, len(refused))
+        if sum(kind in JUNK for kind in refused) > MAX_JUNK:
             reason = "many of its transactions are none"
             self._context.ports.network.report(origin, reason)
 

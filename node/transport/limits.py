@@ -63,6 +63,8 @@ BYTES_PER_COST = 10_000
 TRANSACTIONS_PER_COST = 4
 """Its bytes count for the peak too, as they arrive, and its transactions for what it
 takes to find their senders."""
+REFUSED_COST = 1
+"""On top, for each that the pool refused: nobody pays for those."""
 TRANSACTIONS_AT_ONCE = 64
 """Its batches are admitted in such parts, for clients wait behind each."""
 PAUSE_S = 0.01

@@ -322,6 +322,11 @@ class Mesh:
                 self._remove(peer, "not a validator any more")
         self._on_known()
 
+    def on_wasted(self, peer: Address, transactions: int) -> None:
+        """So many of that peer's were refused: a guest's next ones are read later."""
+        if connected := self._peers.get(peer):
+            connected.spread(transactions * limits.REFUSED_COST)
+
     def counters(self) -> dict[str, dict[str, int]]:
         """Messages and bytes by kind, under the names of `node.metrics`."""
         return self.count.families()

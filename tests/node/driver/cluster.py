@@ -162,6 +162,7 @@ class Mesh:
         self.hub = hub
         self.inbox: Inbox | None = None
         self.connected: dict[Address, Mesh] = {}
+        self.wasted: list[tuple[Address, int]] = []
         self.reports: list[tuple[Address, str]] = []
         self.admitted: list[tuple[Address, ...]] = []
 
@@ -261,6 +262,7 @@ class TestNode:
             Secp256k1Verifier(),
             self.events.append,
             FilePoolJournal(self.path / POOL_FILE) if self.keeps_pool else NoJournal(),
+            on_wasted=lambda *told: self.mesh.wasted.append(told),
         )
         gossip = Gossip(self.pool)
         self.driver = Driver(self.genesis, ports, self.pool, gossip, self.settings)

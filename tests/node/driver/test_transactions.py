@@ -126,6 +126,18 @@ async def test_a_peer_that_sends_what_no_pool_takes_is_reported(
         assert node.mesh.reports == [(peer, "many of its transactions are none")]
 
 
+async def test_the_network_hears_what_a_peer_sent_in_vain(tmp_path: Path) -> None:
+    peer = Address(b"\x77" * 20)
+    async with Cluster(tmp_path, 1) as cluster:
+        node = cluster.nodes[0]
+        unpaid = [transfer(1, nonce, wei=2**200) for nonce in range(2)]
+        for raws in ([transfer(0, 0)], [transfer(0, 1), *unpaid, b"junk"]):
+            node.driver.inbox.on_message(peer, TransactionBatch(tuple(raws)))
+            await node.driver.submit([b""])  # batches are taken in their order
+        assert node.mesh.wasted == [(peer, 3)]
+        assert node.mesh.reports == []
+
+
 @pytest.mark.parametrize("limit", [("MAX_WAITING", 3), ("MAX_WAITING_BYTES", 300)])
 async def test_beyond_the_limit_clients_are_told_that_the_node_is_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]

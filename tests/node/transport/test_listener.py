@@ -497,6 +497,22 @@ def test_a_followers_burst_arrives_whole(tmp_path: Path, burst: str) -> None:
     uvloop.run(scenario())
 
 
+async def test_a_follower_waits_for_what_it_sent_in_vain(tmp_path: Path) -> None:
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
+        async with hostile(network, node) as client:
+            sockets = {key: await client.connect(key) for key in (FOLLOWER, KEYS[2])}
+            for key, websocket in sockets.items():
+                node.mesh.on_wasted(key.address, 10**9)
+                await websocket.send_bytes(encode(STATUS) * 2)
+            await is_alive(network, node)
+            await node.inbox.until(
+                lambda: node.inbox.messages.count((KEYS[2].address, STATUS)) == 2
+            )
+            assert node.inbox.messages.count((FOLLOWER.address, STATUS)) < 2
+            transport_of(sockets[FOLLOWER]).abort()
+
+
 async def test_a_followers_long_batch_comes_in_parts(tmp_path: Path) -> None:
     raws = tuple(b"%d" % number for number in range(150))
     async with loopback(tmp_path, KEYS[:3]) as network:
