@@ -163,6 +163,9 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
         self._inner.connection_lost(exc)
+        # aiohttp's error about a bad request holds this object in a cycle.
+        self._transport, self._inner = None, asyncio.Protocol()
+        self._buffer = bytearray()
 
 
 log = logging.getLogger(__name__)
@@ -317,6 +320,8 @@ class Listener:
             await loop.connect_accepted_socket(lambda: connection, raw)
             await secured
         except (OSError, ssl.SSLError) as error:
+            # Through `secured` it would be a cycle that holds the buffers of TLS.
+            error.__traceback__ = None
             connection.cut(f"no TLS: {type(error).__name__}")
 
     def _forget(self, http: object, reason: str) -> None:

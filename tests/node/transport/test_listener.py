@@ -189,17 +189,50 @@ async def test_a_malformed_hello_is_refused(tmp_path: Path, body: bytes) -> None
         await is_alive(network, node)
 
 
+async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
+    """One connection that comes to nothing, in one of the ways there are."""
+    if way == "bad hello":
+        async with hostile(network, node) as client:
+            await client.post(b"\x91" * 100)
+        return
+    tls = client_context() if way.endswith("in TLS") else None
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.mesh.port, ssl=tls)
+    await asyncio.sleep(0.05)  # not in one piece with the end of the handshake
+    is_junk, is_endless = way.startswith("junk"), way.startswith("endless")
+    writer.write(b"\x00 \r\n\r\n" if is_junk else b"P" if tls else b"\x16")
+    if is_endless:
+        writer.write(b"P" * limits.MAX_UNAUTHENTICATED_BYTES)
+    if not way.startswith("hangs up"):
+        try:
+            await reader.read()
+        except OSError as error:
+            error.__traceback__ = None  # or this side would be held
+    writer.transport.abort()
+
+
 @pytest.mark.parametrize(
-    ("run", "kind"),
-    [(asyncio.run, AsyncioTls), (uvloop.run, UvloopTls)],
-    ids=["asyncio", "uvloop"],
+    ("run", "kind", "way"),
+    [
+        (asyncio.run, AsyncioTls, "bad hello"),
+        (asyncio.run, AsyncioTls, "junk before TLS"),
+        (uvloop.run, UvloopTls, "bad hello"),
+        *(
+            (uvloop.run, UvloopTls, f"{what} {when} TLS")
+            for what in ("hangs up", "junk", "endless", "late")
+            for when in ("before", "in")
+        ),
+    ],
 )
 def test_a_refused_stranger_is_forgotten_at_once(
     tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
     run: Callable[[Coroutine[object, object, None]], None],
     kind: type,
+    way: str,
 ) -> None:
     """Not when cycles are collected next: its connection has large buffers."""
+    if way.startswith("late"):
+        monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.2)
 
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
@@ -207,12 +240,11 @@ def test_a_refused_stranger_is_forgotten_at_once(
             gc.collect()  # what earlier tests left
             gc.disable()
             try:
-                async with hostile(network, node) as client:
-                    for _ in range(3):
-                        await client.post(b"\x91" * 100)
-                await none_is_open(node)
-                held = [x for x in gc.get_objects() if isinstance(x, kind)]
-                assert len(held) == 0
+                for _ in range(2):
+                    await be_refused(network, node, way)
+                await eventually(
+                    lambda: not any(isinstance(x, kind) for x in gc.get_objects())
+                )
             finally:
                 gc.enable()
 
