@@ -10,11 +10,13 @@ are served in turns, between which the node does its own work (`turns.py`).
 import asyncio
 import resource
 import ssl
+from collections.abc import Callable
 from functools import partial
 from typing import cast
 
 from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
 from chandlery.common.timing import Buckets
+from chandlery.common.tls import server_tls
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     ASKING,
@@ -51,6 +53,8 @@ MAX_CONNECTIONS = 4_000
 SHARE_OF_DESCRIPTORS = 3
 """One of so many that this process may open: two ports leave a third to peers and
 disk."""
+LEAST_HANDSHAKES = 16
+"""TLS handshakes at once at a port that is full: to tell those who come that it is."""
 BACKLOG = 1_024
 """Clients that have connected and are not accepted yet."""
 
@@ -77,15 +81,56 @@ async def listen(
             return _Refusing(most)
         return HttpConnection(site)
 
+    first: Callable[[], asyncio.Protocol] = protocol
+    if tls is not None:
+        handshakes = _Handshakes(protocol, tls, lambda: most - len(site.connections))
+        first = lambda: handshakes  # noqa: E731
     loop = asyncio.get_running_loop()
     if host in EVERYWHERE:
         listening = listen_everywhere(port, BACKLOG)
-        return await loop.create_server(
-            protocol, sock=listening, ssl=tls, backlog=BACKLOG
-        )
+        return await loop.create_server(first, sock=listening, backlog=BACKLOG)
     return await loop.create_server(
-        protocol, host, port, reuse_address=True, ssl=tls, backlog=BACKLOG
+        first, host, port, reuse_address=True, backlog=BACKLOG
     )
+
+
+class _Handshakes(asyncio.Protocol):
+    """Hands new connections over to TLS, and counts them until they are served.
+
+    Where there is no room the oldest is closed: who is silent keeps nobody out.
+    """
+
+    def __init__(
+        self,
+        protocol: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext,
+        room: Callable[[], int],
+    ) -> None:
+        self._protocol = protocol
+        self._context = context
+        self._room = room
+        self._unserved: dict[asyncio.Transport, None] = {}
+        """The oldest first."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        while len(self._unserved) >= max(self._room(), LEAST_HANDSHAKES):
+            oldest = next(iter(self._unserved))
+            del self._unserved[oldest]
+            oldest.abort()
+        new = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
+        self._unserved[new] = None
+        application = self._protocol()
+
+        def on_end(done: "asyncio.Future[None]") -> None:
+            # Who is refused counts on: it may never answer the goodbye.
+            if done.exception() or not isinstance(application, _Refusing):
+                self._unserved.pop(new, None)
+
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        done.add_done_callback(on_end)
+        tls = server_tls(application, self._context, done)
+        new.set_protocol(tls)
+        tls.connection_made(new)
 
 
 class _Refusing(asyncio.Protocol):

@@ -122,8 +122,6 @@ CONTESTED_S = 60.0
 CUT_SHORT_S = 1.0
 """A node whose connections the same peer closes so soon, as often, has one itself."""
 CLOSE_TIMEOUT_S = 1.0
-TLS_READ_BYTES = 65_536
-"""Read size of TLS connections to peers."""
 BACKOFF_FIRST_S = 0.1
 BACKOFF_CAP_S = 1.0
 BACKOFF_REFUSED_S = 10.0

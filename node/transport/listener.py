@@ -19,9 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Protocol, cast
 
-import uvloop
 from aiohttp import web
-from uvloop.loop import SSLProtocol as UvloopTls  # type: ignore[attr-defined]
 
 from chandlery.common.ports import (
     EVERYWHERE,
@@ -31,6 +29,7 @@ from chandlery.common.ports import (
     why_taken,
 )
 from chandlery.common.timing import Buckets
+from chandlery.common.tls import server_tls
 from chandlery.node.gossip.records import ip_of
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
@@ -47,36 +46,6 @@ from chandlery.node.transport.handshake import (
 )
 from chandlery.node.transport.peer import InboundSocket, Peer
 from chandlery.node.transport.settings import MeshError, MeshSettings
-
-
-class AsyncioTls(SSLProtocol):
-    """The standard library's TLS protocol, with a smaller buffer."""
-
-    max_size = limits.TLS_READ_BYTES
-
-
-def server_tls(
-    application: asyncio.Protocol,
-    context: ssl.SSLContext,
-    done: "asyncio.Future[None]",
-) -> SSLProtocol:
-    """The server side of TLS, as a protocol behind one that counts bytes.
-
-    `loop.create_server(ssl=...)` uses the same class, but allows nothing in between.
-    `done` is resolved after the TLS handshake.
-    """
-    loop = asyncio.get_running_loop()
-    # uvloop has its own compiled TLS protocol, which only its loop can run.
-    kind = UvloopTls if isinstance(loop, uvloop.Loop) else AsyncioTls
-    tls = kind(
-        loop,
-        application,
-        context,
-        done,
-        server_side=True,
-        ssl_shutdown_timeout=limits.CLOSE_TIMEOUT_S,
-    )
-    return cast("SSLProtocol", tls)
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):
@@ -309,9 +278,11 @@ class Listener:
         loop = asyncio.get_running_loop()
         http = self._server()
         secured: asyncio.Future[None] = loop.create_future()
+        inner: asyncio.Protocol | SSLProtocol = http
         if self._context is None:
             secured.set_result(None)
-        inner = server_tls(http, self._context, secured) if self._context else http
+        else:
+            inner = server_tls(http, self._context, secured, limits.CLOSE_TIMEOUT_S)
         connection = UnauthenticatedConnection(
             address, inner, lambda reason: self._forget(http, reason)
         )

@@ -5,8 +5,10 @@ import contextlib
 import json
 import resource
 import socket
-from collections.abc import AsyncIterator
+import ssl
+from collections.abc import AsyncIterator, Callable
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, cast
 
 import aiohttp
@@ -20,6 +22,7 @@ from chandlery.node.rpc import turns as turns_module
 from chandlery.node.rpc.access import TokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.server import (
+    LEAST_HANDSHAKES,
     MAX_CONNECTIONS,
     SHARE_OF_DESCRIPTORS,
     RpcAddressTaken,
@@ -36,6 +39,12 @@ from chandlery.node.rpc.turns import (
     is_receipt,
     is_waiting,
 )
+from chandlery.node.transport.certificates import (
+    client_context,
+    create_certificate,
+    server_context,
+)
+from tests.node.transport.loopback import eventually
 
 TOKEN = "a-token-that-nobody-guesses"
 ASK = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId"}
@@ -193,10 +202,12 @@ def site() -> RpcServer:
     return RpcServer(cast("Any", None), Dispatcher({}, 1), RpcConfig(port=0))
 
 
-async def connect(server: asyncio.Server) -> tuple[bytes, asyncio.StreamWriter]:
+async def connect(
+    server: asyncio.Server, tls: ssl.SSLContext | None = None
+) -> tuple[bytes, asyncio.StreamWriter]:
     """The first line of what a new connection is told, and the connection."""
     port = server.sockets[0].getsockname()[1]
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
     writer.write(REQUEST)
     return await reader.readline(), writer
 
@@ -226,6 +237,42 @@ def test_who_comes_when_there_are_too_many_is_told_so() -> None:
             await served.stop()
 
     uvloop.run(scenario())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("is_full", [False, True], ids=["room", "full"])
+def test_who_is_silent_before_tls_counts_and_makes_room(
+    tmp_path: Path, run: Callable[[Any], None], is_full: bool
+) -> None:
+    """Or strangers could take all descriptors of the node, each for a minute."""
+    create_certificate(tmp_path)
+    most = 1 if is_full else LEAST_HANDSHAKES + 5
+    room = max(most - 1, LEAST_HANDSHAKES)
+
+    async def scenario() -> None:
+        served = site()
+        server = await listen(served, "127.0.0.1", 0, most, server_context(tmp_path))
+        port = server.sockets[0].getsockname()[1]
+        line, kept = await connect(server, client_context())
+        assert line.startswith(b"HTTP/1.1 204 ")
+        silent = [
+            await asyncio.open_connection("127.0.0.1", port) for _ in range(room + 9)
+        ]
+        try:
+            line, last = await connect(server, client_context())
+            last.transport.abort()
+            assert line.startswith(b"HTTP/1.1 503 " if is_full else b"HTTP/1.1 204 ")
+            await eventually(lambda: all(r.at_eof() for r, _ in silent[:10]))
+            assert not any(reader.at_eof() for reader, _ in silent[10:])
+            assert not kept.is_closing()
+        finally:
+            for writer in (kept, *(w for _, w in silent)):
+                writer.transport.abort()
+            await asyncio.sleep(0.05)
+            server.close()
+            await served.stop()
+
+    run(scenario())
 
 
 async def test_there_is_room_again_when_one_leaves() -> None:

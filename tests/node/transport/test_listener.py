@@ -21,6 +21,7 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
+from chandlery.common.tls import AsyncioTls, UvloopTls
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import MAX_JUSTIFICATION, sign_draft
@@ -50,11 +51,7 @@ from chandlery.node.transport.handshake import (
     decode_challenge,
     prove,
 )
-from chandlery.node.transport.listener import (
-    AsyncioTls,
-    UnauthenticatedConnection,
-    UvloopTls,
-)
+from chandlery.node.transport.listener import UnauthenticatedConnection
 from chandlery.node.transport.peer import FrameHeaders
 from tests.node.transport.loopback import (
     DEADLINE_S,
