@@ -2,15 +2,18 @@
 
 import os
 import shutil
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.main import _unused_cores, open_state
+from chandlery.node.app.main import _open_ports, _unused_cores, open_state
+from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import ExecutorConfig, load_config
 from chandlery.node.execution.executor import StateSettings
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.storage.block_store import SqliteBlockStore
+from chandlery.node.storage.keystore import load_node_key
 from tests.node.driver.cluster import Cluster, transfer
 
 CONFIG = ExecutorConfig(kind="pyevm")
@@ -40,6 +43,18 @@ async def test_a_state_ahead_of_the_block_log_is_put_aside(tmp_path: Path) -> No
     assert (tmp_path / "state.damaged" / "pyevm").is_dir()
     whole.close()
     lost.close()
+
+
+async def test_the_mesh_hears_what_the_driver_tells_of_peers(tmp_path: Path) -> None:
+    """These ports have defaults that do nothing, so nobody else would miss them."""
+    plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
+    folder = create_network(tmp_path / "net", plan)[0].directory
+    async with AsyncExitStack() as stack:
+        ports, mesh = _open_ports(
+            stack, load_config(folder), load_genesis(folder), load_node_key(folder)
+        )
+        assert ports.on_wasted == mesh.on_wasted
+        assert ports.on_settings == mesh.slots.use_settings
 
 
 def test_a_copied_node_is_told_that_it_leaves_cores_unused(
