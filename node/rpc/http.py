@@ -434,6 +434,12 @@ class RequestReader:
             self._timer.cancel()
             self._timer = None
 
+    def close(self) -> None:
+        """Nothing more is fed. The parser holds this reader in a cycle, which must not
+        hold the connection."""
+        self.forget()
+        del self._receiver
+
     def _break_off(self, refused: Response) -> None:
         request = self._request or Request("", "/", {})
         self.forget()
@@ -655,17 +661,17 @@ class HttpConnection(asyncio.Protocol):
             self._reader.feed(data)
 
     def eof_received(self) -> bool:
-        """A client may send no more and still read, but for one with TLS."""
+        """A client may send no more and still read, but not over TLS or WebSocket."""
         self._has_ended = True
         is_plain = self._flow.transport.get_extra_info("ssl_object") is None
-        return is_plain and self._is_answering
+        return is_plain and self._is_answering and self._upgraded is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._site.connections.discard(self)
         self._flow.lose()
-        self._reader.forget()
+        self._reader.close()
         for request, _, _ in self._waiting:
             self._site.bodies.end(len(request.body))
         self._waiting.clear()

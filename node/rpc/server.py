@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
+from chandlery.common.connections import server_tls
 from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
 from chandlery.common.timing import Buckets
-from chandlery.common.tls import server_tls
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     ASKING,
@@ -303,8 +303,12 @@ class RpcServer:
         serving = client.run(self._chain, self._config.max_subscriptions, may_ask)
         self._sockets.add(socket)
         socket.serving = asyncio.create_task(serving)
-        socket.serving.add_done_callback(lambda _: self._sockets.discard(socket))
+        socket.serving.add_done_callback(lambda _: self._forget(socket))
         return socket
+
+    def _forget(self, socket: WebSocket) -> None:
+        self._sockets.discard(socket)
+        socket.serving = None  # its cancellation holds the socket
 
     def _take_token(self, client: str) -> bool:
         return self._buckets[client].take()

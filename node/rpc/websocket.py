@@ -14,6 +14,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.server import ServerProtocol
 
+from chandlery.common.connections import drop_frames
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
@@ -107,6 +108,8 @@ class WebSocket:
         self._gone.set()
         if self.serving is not None:
             self.serving.cancel()
+        self._core.parser.close()  # a cycle, which holds the last message
+        drop_frames(self._core.parser_exc)
 
     def _on_frame(self, frame: Frame) -> None:
         if frame.opcode in (Opcode.TEXT, Opcode.BINARY, Opcode.CONT):
@@ -289,16 +292,16 @@ class Subscriptions:
         """What each was told last."""
         self._held: dict[str, list[bytes]] = {}
         self._held_bytes = 0
-        self._stops = (
+        self._stops = [
             chain.heads.subscribe(self._on_head),
             chain.removed.subscribe(self._on_removed),
             chain.admitted.subscribe(self._on_pending),
-        )
+        ]
 
     def close(self) -> None:
         """Stop all notifications."""
-        for stop in self._stops:
-            stop()
+        while self._stops:
+            self._stops.pop()()
 
     def table(self) -> Methods:
         """Name -> handler."""

@@ -21,6 +21,7 @@ from typing import Protocol, cast
 
 from aiohttp import web
 
+from chandlery.common.connections import drop_frames, server_tls
 from chandlery.common.ports import (
     EVERYWHERE,
     family_of,
@@ -29,7 +30,6 @@ from chandlery.common.ports import (
     why_taken,
 )
 from chandlery.common.timing import Buckets
-from chandlery.common.tls import server_tls
 from chandlery.node.gossip.records import ip_of
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
@@ -291,8 +291,7 @@ class Listener:
             await loop.connect_accepted_socket(lambda: connection, raw)
             await secured
         except (OSError, ssl.SSLError) as error:
-            # Through `secured` it would be a cycle that holds the buffers of TLS.
-            error.__traceback__ = None
+            drop_frames(error)
             connection.cut(f"no TLS: {type(error).__name__}")
 
     def _forget(self, http: object, reason: str) -> None:

@@ -32,6 +32,7 @@ import aiohttp
 from aiohttp import WSMsgType, web
 from aiohttp._websocket.helpers import websocket_mask
 
+from chandlery.common.connections import drop_frames
 from chandlery.common.timing import TokenBucket
 from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
@@ -194,6 +195,9 @@ class Peer:
             for task in (*tasks, introducing):
                 task.cancel()
             await asyncio.gather(*tasks, introducing, return_exceptions=True)
+            # Cycles would hold its last megabytes until garbage is collected.
+            del self._on_data, self._fault, task, tasks
+            self._costs = iter(())
 
     def _receive(self, data: bytes) -> None:
         """Process a WebSocket message, or keep it until its turn comes."""
@@ -383,6 +387,8 @@ class Peer:
                 await self._socket.close(code=code, message=message)
         except (TimeoutError, ConnectionError, aiohttp.ClientError):
             return  # the other side has closed already
+        finally:
+            drop_frames(self._socket.exception())
 
 
 def _wall_ms() -> int:

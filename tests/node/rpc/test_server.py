@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import json
 import resource
 import socket
 import ssl
+import tracemalloc
 from collections.abc import AsyncIterator, Callable
 from itertools import pairwise
 from pathlib import Path
@@ -44,6 +46,8 @@ from chandlery.node.transport.certificates import (
     create_certificate,
     server_context,
 )
+from chandlery.node.transport.peer import frame_of
+from tests.node.rpc.test_access import Quiet
 from tests.node.transport.loopback import eventually
 
 TOKEN = "a-token-that-nobody-guesses"
@@ -199,7 +203,7 @@ REQUEST = b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 def site() -> RpcServer:
-    return RpcServer(cast("Any", None), Dispatcher({}, 1), RpcConfig(port=0))
+    return RpcServer(cast("Any", Quiet()), Dispatcher({}, 1), RpcConfig(port=0))
 
 
 async def connect(
@@ -273,6 +277,66 @@ def test_who_is_silent_before_tls_counts_and_makes_room(
             await served.stop()
 
     run(scenario())
+
+
+LARGE = 300_000
+POST = (
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    b"Content-Length: %d\r\n\r\n" % LARGE
+)
+UPGRADE = (
+    b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\n"
+    b"Connection: Upgrade\r\n"
+    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+)
+MESSAGE = frame_of(b"x" * LARGE, is_masked=True)
+SAID = {
+    "a request": [REQUEST],
+    "junk": [bytes(LARGE)],
+    "no JSON": [POST, b"x" * LARGE],
+    "half a body": [POST, b"x" * (LARGE - 1)],
+    "a message": [UPGRADE, MESSAGE],
+    "half a message": [UPGRADE, MESSAGE[:-1]],
+    "a first fragment": [UPGRADE, b"\x02" + MESSAGE[1:]],
+    "reserved bits": [UPGRADE, b"\xf2" + MESSAGE[1:]],
+}
+
+
+@pytest.mark.parametrize("said", SAID)
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
+def test_a_client_that_is_gone_is_forgotten_at_once(
+    tmp_path: Path, has_tls: bool, said: str
+) -> None:
+    """Not when cycles are collected next: thousands may come until then."""
+    create_certificate(tmp_path)
+    ours, theirs = server_context(tmp_path), client_context()
+
+    async def visit(served: RpcServer, port: int) -> None:
+        tls = theirs if has_tls else None
+        _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
+        for part in SAID[said]:
+            writer.write(part)
+            await asyncio.sleep(0.05)
+        writer.transport.abort()
+        await eventually(lambda: not served.connections)
+
+    async def scenario() -> None:
+        served = site()
+        server = await listen(served, "127.0.0.1", 0, 9, ours if has_tls else None)
+        port = server.sockets[0].getsockname()[1]
+        await visit(served, port)  # what is imported at first use stays
+        gc.disable()
+        tracemalloc.start()
+        try:
+            await visit(served, port)
+            await eventually(lambda: tracemalloc.get_traced_memory()[0] < LARGE // 3)
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+            server.close()
+            await served.stop()
+
+    uvloop.run(scenario())
 
 
 async def test_there_is_room_again_when_one_leaves() -> None:

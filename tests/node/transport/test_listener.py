@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import replace
 from itertools import cycle, pairwise
 from operator import xor
@@ -21,7 +21,7 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chandlery.common.tls import AsyncioTls, UvloopTls
+from chandlery.common.connections import AsyncioTls, UvloopTls, drop_frames
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import MAX_JUSTIFICATION, sign_draft
@@ -52,7 +52,7 @@ from chandlery.node.transport.handshake import (
     prove,
 )
 from chandlery.node.transport.listener import UnauthenticatedConnection
-from chandlery.node.transport.peer import FrameHeaders
+from chandlery.node.transport.peer import FrameHeaders, Guard, Peer, frame_of
 from tests.node.transport.loopback import (
     DEADLINE_S,
     KEYS,
@@ -186,6 +186,21 @@ async def test_a_malformed_hello_is_refused(tmp_path: Path, body: bytes) -> None
         await is_alive(network, node)
 
 
+@contextlib.contextmanager
+def watching(*kinds: type) -> Iterator[Callable[[], bool]]:
+    """Without the collector; gives whether any new object of these kinds is held."""
+
+    def alive() -> list[object]:
+        return [x for x in gc.get_objects() if isinstance(x, kinds)]
+
+    earlier = alive()
+    gc.disable()
+    try:
+        yield lambda: len(alive()) > len(earlier)
+    finally:
+        gc.enable()
+
+
 async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
     """One connection that comes to nothing, in one of the ways there are."""
     if way == "bad hello":
@@ -203,7 +218,7 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         try:
             await reader.read()
         except OSError as error:
-            error.__traceback__ = None  # or this side would be held
+            drop_frames(error)  # or this side would be held
     writer.transport.abort()
 
 
@@ -234,18 +249,50 @@ def test_a_refused_stranger_is_forgotten_at_once(
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
-            gc.collect()  # what earlier tests left
-            gc.disable()
-            try:
+            with watching(kind) as is_held:
                 for _ in range(2):
                     await be_refused(network, node, way)
-                await eventually(
-                    lambda: not any(isinstance(x, kind) for x in gc.get_objects())
-                )
-            finally:
-                gc.enable()
+                await eventually(lambda: not is_held())
 
     run(scenario())
+
+
+LARGE = 300_000
+ENDS = {
+    "hangs up": b"",
+    "hangs up in a message": frame_of(bytes(LARGE), True)[:-1],
+    "malformed": frame_of(b"\xc1" * LARGE, True),
+    "too large": b"\x82\xff" + bytes([0, 0, 0, 1, 0, 0, 0, 0]) + bytes(4 + LARGE),
+    "in pieces": b"\x02\x81" + bytes(5),
+    "text": b"\x81\x81" + bytes(5),
+    "floods": frame_of(encode(STATUS) * 4_000, True) * 5,
+}
+
+
+@pytest.mark.parametrize("way", ENDS)
+def test_a_peer_that_is_gone_is_forgotten_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    """It holds megabytes of its last message, and where anybody may follow, keys cost
+    nothing."""
+    be_strict(monkeypatch)
+
+    async def scenario() -> None:
+        async with loopback(tmp_path, KEYS[:3]) as network:
+            node = await network.start(KEYS[1])
+            with watching(Peer, Guard, UvloopTls) as is_held:
+                async with hostile(network, node) as client:
+                    transport = transport_of(await client.connect(KEYS[2]))
+                    assert is_held()
+                    transport.write(ENDS[way])
+                    if way.startswith("hangs up"):
+                        transport.close()
+                    await node.inbox.until(lambda: node.inbox.disconnections != [])
+                drop_frames(client.sockets[0].exception())  # of this side
+                del client, transport
+                await eventually(lambda: not is_held())
+
+    uvloop.run(scenario())
 
 
 async def test_a_large_or_endless_hello_is_not_read(tmp_path: Path) -> None:

@@ -1,5 +1,5 @@
-"""The server's side of TLS as a protocol, for ports that watch over a connection from
-its first byte: `loop.create_server(ssl=...)` tells of one only after its handshake."""
+"""For ports that strangers reach: a connection is watched from its first byte on, and
+nothing of it is held after its last."""
 
 import asyncio
 import ssl
@@ -24,8 +24,12 @@ def server_tls(
     done: "asyncio.Future[None]",
     shutdown_s: float | None = None,
 ) -> SSLProtocol:
-    """The class that the running loop would use. `done` is resolved when the handshake
-    has ended, in whatever way; without `shutdown_s` a goodbye may take 30 seconds."""
+    """The server's side of TLS as a protocol: `loop.create_server(ssl=...)` uses the
+    same class, but tells of a connection only after its handshake.
+
+    `done` is resolved when that has ended, in whatever way. Without `shutdown_s` a
+    goodbye may take 30 seconds.
+    """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
     kind = UvloopTls if isinstance(loop, uvloop.Loop) else AsyncioTls
@@ -38,3 +42,10 @@ def server_tls(
         ssl_shutdown_timeout=shutdown_s,
     )
     return cast("SSLProtocol", tls)
+
+
+def drop_frames(error: BaseException | None) -> None:
+    """For an error that is kept by what it passed through: as a cycle they would hold a
+    connection's buffers until garbage is collected, which a node does rarely."""
+    while error is not None:
+        error.__traceback__, error = None, error.__context__
