@@ -131,7 +131,10 @@ class Pair:
         env = self.chain.env()
         ours, theirs = self.first.view(digest), self.second.view(digest)
         for at in CONTRACTS:
-            call = Call(address_of("alice"), at, data, gas=300_000)
+            # Not the usual seconds: the reference needs them for a few BLS12-381 maps.
+            call = Call(
+                address_of("alice"), at, data, gas=300_000, time_ms=LIMITS.time_ms
+            )
             a, b = ours.call(call, env, {}), theirs.call(call, env, {})
             assert _call(a) == _call(b)
             assert _call(ours.estimate_gas(call, env, {})) == _call(
