@@ -36,6 +36,8 @@ from tests.node.execution.signing import Draft, address_of, authorization
 native = pytest.importorskip(
     "chandlery_native", reason="the native executor is not installed"
 )
+# It sets the recursion limit, which Hypothesis does not allow within an example.
+pytest.importorskip("chandlery.node.execution.native")
 
 FEW = settings(
     max_examples=25,
