@@ -54,7 +54,9 @@ class Chain:
 
 
 @pytest.fixture
-def chain() -> Chain:
+def chain(monkeypatch: pytest.MonkeyPatch) -> Chain:
+    """Its clock stands still: no pause of the machine uses up the time of a batch."""
+    monkeypatch.setattr(kept_answers, "time", SimpleNamespace(monotonic=lambda: 0.0))
     return Chain()
 
 
