@@ -30,6 +30,9 @@ STRANGERS_PER_S = 8
 STRANGERS_BURST = 32
 """Connections of one address that do not authenticate, or end within CUT_SHORT_S;
 further ones wait for their turn before anything is read."""
+STRANGERS_PEAK_PER_S = 16
+STRANGERS_PEAK_BURST = 8
+"""That burst is spread out: its TLS handshakes at once would hold up blocks."""
 TURN_S = 2.0
 """One that would wait longer is closed."""
 HALF_OPEN_REPEATS = 1

@@ -179,6 +179,11 @@ class Listener:
         self._turns = Buckets(
             limits.MAX_STRANGERS, limits.STRANGERS_PER_S, limits.STRANGERS_BURST
         )
+        self._peaks = Buckets(
+            limits.MAX_STRANGERS,
+            limits.STRANGERS_PEAK_PER_S,
+            limits.STRANGERS_PEAK_BURST,
+        )
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
@@ -255,12 +260,15 @@ class Listener:
             task.add_done_callback(self._tasks.discard)
             await asyncio.sleep(1 / limits.MAX_ACCEPTS_PER_S)
 
+    def _spend(self, address: str, turns: int) -> float:
+        """Take turns of an address, or give them back; how long its last one waits."""
+        return max(self._turns[address].spend(turns), self._peaks[address].spend(turns))
+
     async def _has_turn(self, address: str) -> bool:
         """Wait for it, unless that would take too long."""
-        turns = self._turns[address]
-        wait_s = turns.spend(1)
+        wait_s = self._spend(address, 1)
         if wait_s > limits.TURN_S:
-            turns.spend(-1)
+            self._spend(address, -1)
             self._gate.on_refused(address, HandshakeRefused("it connects too often"))
             return False
         if wait_s:
@@ -365,7 +373,7 @@ class Listener:
         if not websocket.can_prepare(request):
             raise HandshakeRefused("expected a WebSocket upgrade")
         connection.admit()
-        self._turns[connection.address].spend(-2)  # this one, and that of its hello
+        self._spend(connection.address, -2)  # this one, and that of its hello
         websocket.headers["Server"] = self._gate.settings.agent or AGENT
         await websocket.prepare(request)
         wire_version = wire_version_of(agent)
@@ -375,7 +383,7 @@ class Listener:
             await self._run_peer(peer)
         finally:
             if time.monotonic() - began_s < limits.CUT_SHORT_S:
-                self._turns[connection.address].spend(2)  # it came for the handshake
+                self._spend(connection.address, 2)  # it came for the handshake
             connection.cut(
                 ""
             )  # closed on both sides; TLS would keep reading for its own close message

@@ -1094,11 +1094,12 @@ async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) ->
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.parametrize("limit", ["STRANGERS", "STRANGERS_PEAK"])
 async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 3)
-    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    monkeypatch.setattr(limits, f"{limit}_BURST", 3)
+    monkeypatch.setattr(limits, f"{limit}_PER_S", 1e-6)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         tries = [await shakes_hands(node, "127.0.0.2") for _ in range(5)]
