@@ -107,8 +107,11 @@ class Spacing:
         _keep(self._included, final_ms, included, RATE_MS)
         _keep(self._longer_ms, final_ms, took_ms - min(known_ms), LATELY_MS)
         slowed_ms = SLOWNESS * median_low(ms for _, ms in self._longer_ms)
+        gathering_ms = self._gathering_ms
+        # Where transactions come alone, a short wait saves no block: it only adds up.
+        busy_ms = max(0, slowed_ms - (SPACING_MS - gathering_ms))
         most_ms = min(MAX_HOLD_MS, max(BUSY_MS, TRANSACTION_MS * self._lately))
-        spacing_ms = min(most_ms, self._gathering_ms + slowed_ms)
+        spacing_ms = min(most_ms, gathering_ms + busy_ms)
         credit_ms = max(0, CREDIT_MS - slowed_ms)
         # If another validator began this block early, the next is not later for it.
         due_ms = min(self.next_ms, began_ms)

@@ -127,6 +127,17 @@ def test_few_transactions_do_not_wait_long_for_a_machine_that_others_keep_busy()
     assert spacing.next_ms == 10_000 + BUSY_MS
 
 
+@pytest.mark.parametrize(("took_ms", "is_spaced"), [(22, False), (40, True)])
+def test_lone_transactions_wait_only_for_a_machine_that_is_much_slower(
+    took_ms: int, is_spaced: bool
+) -> None:
+    spacing = Spacing()
+    spacing.add(0, 7, included=1)
+    for began_ms in range(10_000, 12_000, 40):
+        spacing.add(began_ms, began_ms + took_ms, included=1)
+    assert (spacing.next_ms > 12_000) == is_spaced
+
+
 @pytest.mark.parametrize(
     ("included", "most_ms"), [(1, BUSY_MS), (1_000, MAX_HOLD_MS)], ids=["few", "many"]
 )
