@@ -191,7 +191,8 @@ def watching(*kinds: type) -> Iterator[Callable[[], bool]]:
     """Without the collector; gives whether any new object of these kinds is held."""
 
     def alive() -> list[object]:
-        return [x for x in gc.get_objects() if isinstance(x, kinds)]
+        # `isinstance` asks each object, and a weak proxy that another test left raises.
+        return [x for x in gc.get_objects() if issubclass(type(x), kinds)]
 
     earlier = alive()
     gc.disable()
