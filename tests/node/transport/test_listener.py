@@ -1110,6 +1110,16 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
             await is_alive(network, node)  # four connections, of peers
 
 
+async def test_a_stranger_gets_eight_handshakes_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """More of them held up blocks: `make flood` tells what another number costs."""
+    monkeypatch.setattr(limits, "STRANGERS_PEAK_PER_S", 1e-6)
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        assert [await shakes_hands(node) for _ in range(9)] == [True] * 8 + [False]
+
+
 async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
