@@ -36,7 +36,7 @@ def test_memory_is_told_from_the_first_order_to_the_last(capsys):
     assert main(["--memory", "1500"]) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[3:]]
     assert [row[0] for row in rows] == ["0", "1,000", "2,000"]
-    assert all(int(row[2]) > 0 for row in rows)
+    assert all(int(row[2].replace(",", "")) > 0 for row in rows)
 
 
 @pytest.mark.parametrize("text", ["0", "-5", "many"])
