@@ -1,5 +1,6 @@
 """`make chaos` and `make flood` have nothing to complain of."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -23,9 +24,10 @@ async def test_kills_pauses_and_partitions_under_load_lose_nothing(
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-async def test_floods_cost_the_honest_little_and_the_flooder_its_connection(
+def test_floods_cost_the_honest_little_and_the_flooder_its_connection(
     tmp_path: Path,
 ) -> None:
-    rows = await flood.run(tmp_path / "net", SECONDS, list(FLOODS))
+    """Not on the tests' loop: in debug mode the stopwatch takes twice the CPU."""
+    rows = asyncio.run(flood.run(tmp_path / "net", SECONDS, list(FLOODS)))
     complaints = [complaint for row in rows for complaint in row.complaints()]
     assert complaints == [], [row.line() for row in rows]
