@@ -64,6 +64,7 @@ CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
+ITIMERSPEC = struct.Struct("@4l")  # seconds and nanoseconds of its interval and value
 
 COLLECTIONS = 500, 1, 2_000
 """Young objects in small portions; all others after minutes."""
@@ -75,14 +76,6 @@ ATTRIBUTES = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_att
 REAL_TIME = "real-time round robin"
 SHORT_SLICE = "short slice"
 USUAL = "as any process"
-
-
-class _Timespec(ctypes.Structure):
-    _fields_ = (("seconds", ctypes.c_long), ("nanoseconds", ctypes.c_long))
-
-
-class _Itimerspec(ctypes.Structure):
-    _fields_ = (("interval", _Timespec), ("value", _Timespec))
 
 
 class PreciseTimer:
@@ -126,24 +119,19 @@ class PreciseTimer:
             await future
 
     def _fired(self) -> None:
-        assert self._file is not None
-        with suppress(BlockingIOError):
-            os.read(self._file, 8)
         now_ns = time.monotonic_ns()
         while self._waiting and self._waiting[0][0] <= now_ns:
             _, _, future = heapq.heappop(self._waiting)
             if not future.done():  # a cancelled sleep leaves its entry behind
                 future.set_result(None)
-        if self._waiting:
-            self._arm(self._waiting[0][0])
+        self._arm(self._waiting[0][0] if self._waiting else 0)
 
     def _arm(self, moment_ns: int) -> None:
+        """0 disarms. Either way the timer is no longer readable: it counts expirations
+        since its last setting (timerfd_create(2))."""
         assert self._libc is not None
-        seconds, nanoseconds = divmod(moment_ns, NS_PER_S)
-        spec = _Itimerspec(_Timespec(0, 0), _Timespec(seconds, nanoseconds))
-        self._libc.timerfd_settime(
-            self._file, TFD_TIMER_ABSTIME, ctypes.byref(spec), None
-        )
+        spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
+        self._libc.timerfd_settime(self._file, TFD_TIMER_ABSTIME, spec, None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import gc
 import os
+import selectors
 import sys
 import time
 import weakref
@@ -430,6 +431,14 @@ async def test_a_cancelled_sleeper_does_not_stop_the_others(
     first.cancel()
     await asyncio.wait_for(second, 5)
     assert time.monotonic_ns() >= start_ns + 10 * MS
+
+
+async def test_a_timer_that_has_fired_lets_the_loop_sleep(timer: PreciseTimer) -> None:
+    await timer.sleep_until(time.monotonic_ns() + 20 * MS)
+    with selectors.DefaultSelector() as selector:
+        if timer._file is not None:  # on Linux
+            selector.register(timer._file, selectors.EVENT_READ)
+        assert selector.select(0) == []
 
 
 async def test_a_moment_that_has_passed_returns_at_once(timer: PreciseTimer) -> None:
