@@ -31,11 +31,12 @@ from chandlery.bench.clients.contract import (
     Shop,
     Signed,
     Wallets,
-    placed_of,
+    order_in,
 )
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
 from chandlery.bench.clients.nodes import (
+    BATCH_MAX,
     FinalTransaction,
     Health,
     Nodes,
@@ -238,10 +239,10 @@ class ChainAdapter:
             case "browse":
                 calls = [shop.names, *shop.shelves]
             case "track":
-                calls = [shop.view("order", int(operation.order or 0))]
+                calls = [shop.view_of("order", int(operation.order or 0))]
             case _:
                 account = self._accounts().accounts[operation.session.customer]
-                calls = [shop.view("profile", account.address)]
+                calls = [shop.view_of("profile", int(account.address, 16))]
         for result in await self._nodes.batch(node, calls):
             if isinstance(result, RpcRefusal):
                 raise result
@@ -254,45 +255,56 @@ class ChainAdapter:
         future = self._watcher.expect(signed.digest)
         with wallets.attempt(signed):
             if not future.done():
-                before = session.customer, signed.nonce, node
-                for earlier in wallets.rebroadcast(*before):
-                    await self._send(node, earlier)
-                refused = await self._send(node, signed)
+                earlier = self._missing_at(node, session.customer, signed.nonce)
+                refused = await self._send(node, [*earlier, signed])
                 if refused is not None and not future.done():
                     return refused
                 if operation.accepted_ns is None:
                     operation.accepted_ns = time.monotonic_ns()
             # Shielded, because the next attempt awaits the same future.
             final = await asyncio.shield(future)
-        if (oldest := wallets.resolved(session.customer, signed)) is not None:
-            self._watcher.forget(oldest)
+        self._resolve(session.customer, signed)
         return _answer(operation, final)
 
-    async def _send(self, node: int, signed: Signed) -> Answer | None:
-        """Send one transaction to a node; returns an answer only if it was refused."""
+    def _resolve(self, customer: int, signed: Signed) -> None:
+        if (oldest := self._accounts().resolved(customer, signed)) is not None:
+            self._watcher.forget(oldest)
+
+    def _missing_at(self, node: int, customer: int, nonce: int) -> list[Signed]:
+        """The customer's transactions that the node needs before this nonce, as many as
+        fit into its request. Some have become final after their own visit gave up."""
+        missing = []
+        for earlier in self._accounts().rebroadcast(customer, nonce, node):
+            if self._watcher.expect(earlier.digest).done():
+                self._resolve(customer, earlier)
+            else:
+                missing.append(earlier)
+        return missing[: BATCH_MAX - 1]
+
+    async def _send(self, node: int, transactions: list[Signed]) -> Answer | None:
+        """Send a customer's transactions to a node; returns an answer only if the last
+        was refused. They go in one request: one after the other, each order to a slow
+        node would wait once more for every order before it."""
         wallets = self._accounts()
         try:
-            await self._nodes.call(node, "eth_sendRawTransaction", signed.raw)
-            wallets.sent(signed, node)
-        except asyncio.CancelledError:
-            wallets.sent(signed)
+            refusals = await self._nodes.send(node, [one.raw for one in transactions])
+        except (asyncio.CancelledError, RequestFailed) as broken:
+            if not isinstance(broken, RequestFailed) or broken.sent:
+                for signed in transactions:
+                    wallets.sent(signed)
             raise
-        except RequestFailed as broken:
-            if broken.sent:
-                wallets.sent(signed)
-            raise
-        except RpcRefusal as refusal:
-            words = str(refusal).lower()
-            if any(phrase in words for phrase in ALREADY_THERE):
+        for signed, words in zip(transactions, refusals, strict=True):
+            if words is None or _says(words, ALREADY_THERE + USED_NONCE):
                 wallets.sent(signed, node)
-                return None
-            if any(phrase in words for phrase in USED_NONCE):
-                if await self._watcher.look_up(node, signed.digest):
+        if (words := refusals[-1]) is None or _says(words, ALREADY_THERE):
+            return None
+        if _says(words, USED_NONCE):
+            with suppress(RequestFailed, RpcRefusal):
+                if await self._watcher.look_up(node, transactions[-1].digest):
                     return None
-                return Answer(Outcome.UNKNOWN, retryable=True, error=words[:120])
-            hopeless = any(phrase in words for phrase in HOPELESS)
-            return Answer(Outcome.FAILED, retryable=not hopeless, error=words[:120])
-        return None
+            return Answer(Outcome.UNKNOWN, retryable=True, error=words[:120])
+        is_hopeless = _says(words, HOPELESS)
+        return Answer(Outcome.FAILED, retryable=not is_hopeless, error=words[:120])
 
     async def audit(self) -> Audit:
         """The state of every node at one height; orders, money and stock at that height
@@ -330,20 +342,20 @@ class ChainAdapter:
         return self._wallets
 
 
+def _says(words: str, phrases: Sequence[str]) -> bool:
+    return any(phrase in words for phrase in phrases)
+
+
 def _answer(operation: Operation, final: FinalTransaction) -> Answer:
     if not final.succeeded:
         return Answer(Outcome.FAILED, error="reverted", final_ns=final.final_ns)
     if operation.step.operation != "place_order":
         return Answer(Outcome.OK, final_ns=final.final_ns)
-    placed = next(filter(None, map(placed_of, final.logs)), None)
+    placed = order_in(final.logs)
     if placed is None:
         return Answer(Outcome.FAILED, error="no OrderPlaced", final_ns=final.final_ns)
-    return Answer(
-        Outcome.OK,
-        order=str(placed["order_id"]),
-        amount=placed["total"],
-        final_ns=final.final_ns,
-    )
+    order, total = placed
+    return Answer(Outcome.OK, order=str(order), amount=total, final_ns=final.final_ns)
 
 
 FEE_HEADROOM = 50  # times the initial gas price, which rises when blocks fill up

@@ -25,6 +25,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import accumulate, islice
 from typing import Any
 
 from eth_utils.address import to_canonical_address
@@ -127,6 +128,12 @@ Key = tuple[int, int]  # session number, position of the step
 MakeCall = Callable[[Session, int], Call]
 
 
+def _due_s(session: Session) -> Iterator[float]:
+    """When the steps of a visit begin if no answer takes time."""
+    thinking_s = (step.think_ms / 1000 for step in session.steps[1:])
+    return accumulate(thinking_s, initial=session.start_s)
+
+
 class Wallets:
     """All customers' accounts and transactions."""
 
@@ -160,18 +167,21 @@ class Wallets:
         self, plan: Sequence[Session], writes: Sequence[str], make_call: MakeCall
     ) -> None:
         """Sign the scheduled transactions with the nonces that they will have if all
-        succeed; of a long schedule only the first, the others when they are due."""
+        succeed at once; of a long schedule only the first, the others when they are
+        due. A customer's later visit may come to its order before an earlier one."""
+        planned = (
+            (due_s, session, position)
+            for session in plan
+            for position, due_s in enumerate(_due_s(session))
+            if session.steps[position].operation in writes
+        )
+        first = sorted(islice(planned, SIGNED_AHEAD_MAX), key=lambda one: one[0])
         nonces = list(self._next_nonce)
-        for session in plan:
-            if len(self._signed) >= SIGNED_AHEAD_MAX:
-                return
-            for position, step in enumerate(session.steps):
-                if step.operation in writes:
-                    nonce = nonces[session.customer]
-                    nonces[session.customer] += 1
-                    self._signed[session.number, position] = self._sign(
-                        session.customer, nonce, make_call(session, position)
-                    )
+        for _, session, position in first:
+            self._signed[session.number, position] = self._sign(
+                session.customer, nonces[session.customer], make_call(session, position)
+            )
+            nonces[session.customer] += 1
 
     def transaction(
         self, session: Session, position: int, make_call: MakeCall
@@ -270,6 +280,12 @@ GAS_MARGIN = 1.3
 View = tuple[str, tuple[Any, ...]]  # a call's method and parameters
 LOG_SPAN_BLOCKS = 500
 NO_DIGEST = ""
+KEYED_VIEWS = {
+    function: "0x" + encode_call(function, key)[:4].hex()
+    for function, key in (("order", 0), ("profile", bytes(20)))
+}
+PLACED = "0x" + event_topic("OrderPlaced").hex()
+TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)  # the fifth word of its data
 
 
 class Shop:
@@ -287,6 +303,11 @@ class Shop:
     def view(self, function: str, *arguments: object) -> View:
         """An eth_call of one view at the latest block, for a batch."""
         data = "0x" + encode_call(function, *arguments).hex()
+        return "eth_call", ({"to": self.address, "data": data}, "latest")
+
+    def view_of(self, function: str, key: int) -> View:
+        """The same for a view of one number or address, in a tenth of the time."""
+        data = f"{KEYED_VIEWS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def read(self, function: str, result: Any) -> Any:
@@ -340,7 +361,7 @@ class Shop:
         """The filter for OrderPlaced events in a range of blocks."""
         return {
             "address": self.address,
-            "topics": ["0x" + event_topic("OrderPlaced").hex()],
+            "topics": [PLACED],
             "fromBlock": hex(first),
             "toBlock": hex(last),
         }
@@ -351,6 +372,15 @@ def placed_of(log: dict[str, Any]) -> dict[str, Any] | None:
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     return event[1] if event is not None and event[0] == "OrderPlaced" else None
+
+
+def order_in(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
+    """Number and total of the order in a receipt's logs. Shoppers read just these two
+    words; the audit decodes by the ABI, and compares."""
+    for log in logs:
+        if log["topics"][:1] == [PLACED]:
+            return int(log["topics"][1], 16), int(log["data"][TOTAL_DIGITS], 16)
+    return None
 
 
 def status_word(number: int) -> str:

@@ -162,6 +162,19 @@ class Nodes:
                     results.append(refusal)
         return results
 
+    async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
+        """Hand in signed transactions: for each None, or why it was refused, in lower
+        case. One alone goes without a batch, as from any wallet."""
+        method = "eth_sendRawTransaction"
+        try:
+            if len(raws) == 1:
+                answers = [await self.call(node, method, *raws)]
+            else:
+                answers = await self.batch(node, [(method, (raw,)) for raw in raws])
+        except RpcRefusal as refusal:
+            return [str(refusal).lower()] * len(raws)
+        return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
+
     async def anywhere(self, method: str, *params: Any) -> Any:
         """One call to the first node that answers."""
         broken: RequestFailed | None = None
@@ -190,7 +203,7 @@ class Nodes:
 
 
 def _request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
-    return {"jsonrpc": "2.0", "id": number, "method": method, "params": list(params)}
+    return {"jsonrpc": "2.0", "id": number, "method": method, "params": params}
 
 
 def _result(answer: dict[str, Any]) -> Any:
@@ -317,6 +330,7 @@ FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
 WOKEN_TOGETHER = 3  # each costs the load generator some tenths of a millisecond
+WAKING_NS = 100_000_000  # for all of a block: by then a busy chain has made the next
 METHOD_NOT_FOUND = -32601
 # Timeout for reading a block from one node while others are available: doubled after
 # every timeout, until a block was read.
@@ -463,35 +477,41 @@ class Watcher:
         if farther_s := self._nodes.farther_s(node):
             # The receipts come sooner from a near node, which has the block by then.
             await asyncio.sleep(farther_s)
-        alone = len(self._nodes.urls) == 1
-        async with self._lock:
-            first = max(self.height + 1, number - BLOCKS_BEHIND_MAX)
-            for height in range(first, number + 1):
-                try:
-                    async with asyncio.timeout(None if alone else self._patience_s):
-                        block, receipts = await self._read(node, head, height)
-                except TimeoutError:
-                    self._patience_s = min(2 * self._patience_s, HEAD_TIMEOUT_S_MAX)
-                    raise
-                self._patience_s = HEAD_TIMEOUT_S
-                self.height = max(self.height, height)
-                final_ns = time.monotonic_ns()
+        while self.height < number:
+            async with self._lock:
+                if self.height >= number:
+                    return
+                height = max(self.height + 1, number - BLOCKS_BEHIND_MAX)
+                block, receipts = await self._read(node, head, height)
+                self.height, final_ns = height, time.monotonic_ns()
                 self._note(node, block, len(receipts), final_ns, seen_ns)
-                await self._tell(receipts, final_ns)
+            # The next block's shoppers must not be charged for this time.
+            await self._tell(receipts, final_ns)
 
     async def _read(
         self, node: int, head: dict[str, Any], height: int
     ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-        """A block and its receipts."""
+        """A block and its receipts; TimeoutError where another node may do better."""
         is_head = height == int(head["number"], 16)
-        block = head if is_head else await self._block(node, height)
-        return block, await self._receipts(node, block["number"])
+        alone = len(self._nodes.urls) == 1
+        try:
+            async with asyncio.timeout(None if alone else self._patience_s):
+                block = head if is_head else await self._block(node, height)
+                receipts = await self._receipts(node, block["number"])
+        except TimeoutError:
+            self._patience_s = min(2 * self._patience_s, HEAD_TIMEOUT_S_MAX)
+            raise
+        self._patience_s = HEAD_TIMEOUT_S
+        return block, receipts
 
     async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
         """Wake a block's shoppers, a few at a time and all with the same `final_ns`.
-        All at once they would keep whoever is due meanwhile from coming on time."""
+        All at once they would keep whoever is due meanwhile from coming on time. After
+        WAKING_NS the rest is woken: a loop that turns a hundred times a second would
+        else let no chain sell more than 300 orders."""
         for count, receipt in enumerate(receipts):
-            if count and not count % WOKEN_TOGETHER:
+            is_pause = count and not count % WOKEN_TOGETHER
+            if is_pause and time.monotonic_ns() < final_ns + WAKING_NS:
                 await asyncio.sleep(0)
             self._resolve(receipt, final_ns)
 

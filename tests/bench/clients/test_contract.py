@@ -2,6 +2,9 @@
 once.
 """
 
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -10,6 +13,7 @@ from eth_account import Account as Reference
 from chandlery.bench.clients import nodes as heights
 from chandlery.bench.clients.chain import ChainAdapter
 from chandlery.bench.clients.contract import (
+    PLACED,
     Account,
     Call,
     Fees,
@@ -17,16 +21,19 @@ from chandlery.bench.clients.contract import (
     Wallets,
     _placed_logs,
     agreeing,
+    order_in,
+    placed_of,
     read_height,
     read_witnesses,
 )
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Operation
+from chandlery.bench.clients.interface import Answer, Operation
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Outcome
 from chandlery.bench.sustained import Progress, followed, settled
 from chandlery.bench.workload.scenario import Session, Step
+from chandlery.common.ethereum import rlp
 from tests.closed_port import CLOSED_PORT
 
 if TYPE_CHECKING:
@@ -211,6 +218,18 @@ def test_what_was_signed_beforehand_is_used_in_the_order_of_the_plan() -> None:
     assert made.signed_anew == 0
 
 
+def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
+    look = replace(STEP, operation="browse")
+    slow, quick = plan = [
+        Session(number, start_s, 0, "buyer", (look, replace(STEP, think_ms=think_ms)))
+        for number, start_s, think_ms in ((1, 0.0, 2_000), (2, 1.0, 500))
+    ]
+    made = wallets(plan)
+    for session in (quick, slow):
+        made.sent(made.transaction(session, 1, call_of))
+    assert (made.signed_count, made.signed_anew) == (2, 0)
+
+
 def test_a_retry_is_the_same_bytes() -> None:
     (session,) = plan = visits(1)
     made = wallets(plan)
@@ -276,6 +295,134 @@ async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -
         assert (await adapter.perform(last)).outcome == Outcome.FAILED
     finally:
         await adapter._nodes.close()
+
+
+class Pools(Nodes):
+    """Nodes that make no block. `answers` has their refusals, by nonce."""
+
+    def __init__(self) -> None:
+        super().__init__(["http://one", "http://two"])
+        self.nonces: list[list[int]] = []
+        """Of each request that sent transactions."""
+        self.answers: dict[int, str] = {}
+        self.broken: RequestFailed | None = None
+
+    async def _post(self, node: int, body: Any) -> Any:
+        calls = body if isinstance(body, list) else [body]
+        if calls[0]["method"] != "eth_sendRawTransaction":
+            raise RequestFailed(ConnectionRefusedError("gone meanwhile"), sent=False)
+        fields = [rlp.decode(bytes.fromhex(call["params"][0][4:])) for call in calls]
+        self.nonces.append([int.from_bytes(one[1]) for one in fields])
+        if self.broken is not None:
+            raise self.broken
+        answers = [
+            {"id": call["id"], "error": words and {"message": words}}
+            for call, nonce in zip(calls, self.nonces[-1], strict=True)
+            for words in [self.answers.get(nonce)]
+        ]
+        return answers if calls is body else answers[0]
+
+
+class Impatient:
+    """A customer who leaves as soon as there is something to wait for."""
+
+    def __init__(self) -> None:
+        self.nodes, self.plan = Pools(), visits(*range(60))
+        self.adapter = ChainAdapter(self.nodes.urls, ["1", "2"], SHOP, [], "aiohttp")
+        self.adapter._nodes = self.adapter._watcher._nodes = self.nodes
+        self.adapter._wallets = self.wallets = wallets(self.plan)
+
+    async def orders(self, visit: int, node: int = 0) -> Answer | None:
+        """None where the order was accepted."""
+        operation = Operation(self.plan[visit], 0, STEP, None, attempt=1 + node)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                return await self.adapter.perform(operation)
+        assert operation.accepted_ns is not None
+        return None
+
+
+async def test_what_a_node_lacks_goes_there_in_one_request_and_once() -> None:
+    customer = Impatient()
+    customer.nodes.answers = {1: "Already known"}
+    for visit, node in enumerate((0, 0, 0, 1, 1)):
+        assert await customer.orders(visit, node) is None
+    assert customer.nodes.nonces == [[0], [1], [2], [0, 1, 2, 3], [4]]
+
+
+async def test_of_more_than_a_request_holds_the_oldest_go_first() -> None:
+    customer = Impatient()
+    for visit in range(52):
+        await customer.orders(visit, node=visit // 50)
+    assert customer.nodes.nonces[50:] == [[*range(39), 50], [*range(39, 50), 51]]
+
+
+async def test_what_became_final_after_its_visit_left_is_not_sent_again() -> None:
+    customer = Impatient()
+    await customer.orders(0)
+    signed = customer.wallets.transaction(customer.plan[0], 0, call_of)
+    receipt = {"blockNumber": "0x1", "status": "0x1", "logs": []}
+    customer.adapter._watcher._resolve({**receipt, "transactionHash": signed.digest}, 0)
+    await customer.orders(1, node=1)
+    assert customer.nodes.nonces == [[0], [1]]
+    assert customer.wallets.rebroadcast(0, 1) == []
+
+
+@pytest.mark.parametrize(
+    ("refusal", "then"), [("nonce too low", [2]), ("txpool is full", [0, 2])]
+)
+async def test_an_earlier_order_is_sent_again_only_while_the_node_needs_it(
+    refusal: str, then: list[int]
+) -> None:
+    customer = Impatient()
+    await customer.orders(0)
+    customer.nodes.answers = {0: refusal}
+    for visit in (1, 2):
+        assert await customer.orders(visit, node=1) is None
+    assert customer.nodes.nonces == [[0], [0, 1], then]
+
+
+@pytest.mark.parametrize(
+    ("refusal", "outcome", "again"),
+    [
+        ("txpool is full", Outcome.FAILED, True),
+        ("insufficient funds", Outcome.FAILED, False),
+        ("nonce too low", Outcome.UNKNOWN, True),  # and no receipt is to be had
+    ],
+)
+@pytest.mark.parametrize("node", [0, 1])
+async def test_a_refusal_means_the_same_alone_and_behind_earlier_orders(
+    refusal: str, outcome: Outcome, again: bool, node: int
+) -> None:
+    customer = Impatient()
+    await customer.orders(0)
+    customer.nodes.answers = {1: refusal}
+    assert await customer.orders(1, node) == Answer(outcome, again, error=refusal)
+
+
+@pytest.mark.parametrize("is_sent", [True, False])
+async def test_a_nonce_is_spent_if_the_broken_request_may_have_arrived(
+    is_sent: bool,
+) -> None:
+    customer = Impatient()
+    customer.nodes.broken = RequestFailed(ConnectionError("broken"), sent=is_sent)
+    await customer.orders(0)
+    later = customer.wallets.transaction(customer.plan[1], 0, call_of)
+    assert later.nonce == (1 if is_sent else 0)
+
+
+def test_the_short_ways_of_shoppers_agree_with_the_abi() -> None:
+    buyer = "0x00" + "ab" * 19
+    assert SHOP.view_of("order", 2**70) == SHOP.view("order", 2**70)
+    assert SHOP.view_of("profile", int(buyer, 16)) == SHOP.view("profile", buyer)
+    topics = [PLACED, *(f"0x{word:064x}" for word in (77, 78, 79))]
+    data = "".join(f"{2**255 + word:064x}" for word in range(7))
+    log = {"topics": topics, "data": f"0x{data}"}
+    others = [{**log, "topics": []}, {**log, "topics": topics[1:]}]
+    fields = placed_of(log)
+    assert fields is not None
+    assert order_in([*others, log]) == (fields["order_id"], fields["total"])
+    assert order_in(others) is None
 
 
 # Transactions made by the bench are those that the usual library makes.

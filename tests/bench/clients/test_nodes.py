@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -253,18 +254,49 @@ class Full(Slow):
         return [{**told, "transactionHash": hex(number)} for number in range(50)]
 
 
-async def test_a_full_block_leaves_the_generator_time_for_who_is_due() -> None:
+async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """How many of a full block's shoppers each turn of the loop wakes, where a turn
+    takes so long."""
+    woken = [0]  # so far
+    clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
+    monkeypatch.setattr(rpc, "time", clock)
     found = Watcher(cast("Nodes", Full(silent=0)))
     found.height = 4
     waiting = [found.expect(hex(number)) for number in range(50)]
     telling = asyncio.create_task(found._on_head(0, HEAD, 0))
-    woken = [0]  # so far, at each turn of the loop
     while not telling.done():
         await asyncio.sleep(0)
         woken.append(sum(future.done() for future in waiting))
-    assert max(now - before for before, now in pairwise(woken)) <= rpc.WOKEN_TOGETHER
     (block,) = found.blocks
     assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
+    return [now - before for before, now in pairwise(woken)]
+
+
+async def test_a_full_block_leaves_the_generator_time_for_who_is_due(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= rpc.WOKEN_TOGETHER
+
+
+async def test_a_slow_generator_does_not_limit_what_a_chain_sells(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
+
+
+async def test_the_next_block_is_read_while_shoppers_of_the_last_are_woken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc, "time", SimpleNamespace(monotonic_ns=lambda: 0))
+    found = Watcher(cast("Nodes", Full(silent=0)))
+    found.height = 4
+    last = found.expect(hex(49))
+    heads = HEAD, HEAD, {**HEAD, "number": "0x6"}
+    told = asyncio.gather(*(found._on_head(0, head, 0) for head in heads))
+    await asyncio.sleep(0)
+    heights, is_woken = [block["number"] for block in found.blocks], last.done()
+    await told
+    assert (heights, is_woken) == ([5, 6], False)
 
 
 @pytest.mark.parametrize("client", ["aiohttp", "httptools"])
