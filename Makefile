@@ -9,6 +9,7 @@ MINUTES ?= 10
 SECONDS ?= 12
 HOURS ?= 8
 BLOCKS ?= 0
+VISITS ?= 800
 # Tests of running shops wait half of their time: on two cores a third process fills it.
 PROCESSES ?= 3
 # Wheels of the native executor, if there are any: a folder, a release's page, an index.
@@ -20,7 +21,7 @@ NATIVE = $(BIN)/python node/execution/rust/provide.py --wheels "$(WHEELS)"
 PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture test test-long check fresh bench-engine bench-parts network simulate chaos flood soak lock clean .provided
+.PHONY: help compare install native programs picture test test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -76,6 +77,9 @@ chaos: $(VENV)/.tools .provided ## kills, pauses and partitions of real nodes un
 
 flood: $(VENV)/.tools .provided ## what floods of bad frames cost real nodes, SECONDS a kind
 	$(BIN)/python -m tools.flood $(SECONDS)
+
+overload: .provided ## what four validators still sell at 1.5, 2 and 3 times so many VISITS a second
+	$(BIN)/python -m tools.overload $(VISITS)
 
 soak: $(VENV)/.tools .provided ## what a network keeps of each block: memory, disk and logs, over HOURS
 	$(BIN)/python -m tools.soak $(HOURS) --blocks $(BLOCKS)

@@ -1,0 +1,81 @@
+"""The loads are those that the tool names, and what is planted in a trial is found."""
+
+from dataclasses import replace
+
+import pytest
+
+from chandlery.bench.cli import Terminal
+from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
+from chandlery.bench.session import run_loop
+from tools.overload import HEAD, Row, complaints, line, loads, measure, row_of
+
+USUAL = Row("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
+SHORT = replace(loads("synthetic", 40, [2], 2)["1 times"], past_orders=0)
+
+
+def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
+    planned = loads("validators-4", 100, [3, 1.5], 30).values()
+    visits = [scenario.arrivals[0].sessions_per_s for scenario in planned]
+    assert visits == [100, 150, 300, 300]
+    orders = [v * s.orders_per_session for v, s in zip(visits, planned, strict=True)]
+    assert orders == pytest.approx([50, 75, 150, 50])
+    assert not any(scenario.faults for scenario in planned)
+
+
+def test_what_just_holds_is_no_reason_to_complain() -> None:
+    row = replace(USUAL, came=0.99, orders_per_s=320, silence_s=1.0)
+    assert not list(complaints(row, USUAL))
+    assert len(line(row, USUAL)) == len(HEAD)
+
+
+@pytest.mark.parametrize(
+    ("row", "words"),
+    [
+        (replace(USUAL, came=0.98), "only 98.0% of the crowd"),
+        (replace(USUAL, orders_per_s=316), "0.79 of the orders"),
+        (replace(USUAL, silence_s=1.01), "no block was seen for 1.01 s"),
+        (replace(USUAL, lost=2), "2 orders were accepted"),
+        (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
+    ],
+)
+def test_what_does_not_hold_is_named(row: Row, words: str) -> None:
+    (said,) = complaints(row, USUAL)
+    assert words in said
+
+
+@pytest.fixture(scope="module")
+def raw(tmp_path_factory: pytest.TempPathFactory) -> RawTrial:
+    folder = tmp_path_factory.mktemp("overload")
+    run_loop(measure("synthetic", SHORT, folder, Terminal()))
+    return read_trial(folder)
+
+
+def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
+    whole = row_of("it", raw, SHORT)
+    assert (whole.lost, whole.failed_checks, whole.silence_s) == (0, (), None)
+    order = next(r for r in raw.records if r.operation == "place_order")
+    left = replace(order, reference="other", outcome="unknown")
+    for accepted_ns, lost in ((None, 0), (1, 1)):
+        records = [*raw.records, replace(left, accepted_ns=accepted_ns)]
+        assert row_of("it", replace(raw, records=records), SHORT).lost == lost
+    assert row_of("it", replace(raw, audit=None), SHORT).failed_checks
+
+
+@pytest.mark.parametrize(
+    ("blocks_s", "silence_s"),
+    [((0.5, 3.25, 4, 4.5), 0.75), ((3.25, 3.5), 1.5), ((4.75,), 1.75)],
+)
+def test_silence_counts_from_the_warm_up_to_the_end_of_the_load(
+    raw: RawTrial, blocks_s: tuple[float, ...], silence_s: float
+) -> None:
+    blocks = [{"final_ns": s * NS_PER_S, "transactions": 1} for s in blocks_s]
+    assert row_of("it", replace(raw, observations=blocks), SHORT).silence_s == silence_s
+
+
+def test_who_is_dropped_or_let_in_late_has_not_come(raw: RawTrial) -> None:
+    load = raw.facts["load"]
+    facts = {**raw.facts, "load": {**load, "dropped": load["sessions"]}}
+    for late_ns, came in ((0, 0.5), (2 * NS_PER_S, 0)):
+        records = [replace(r, intended_ns=r.sent_ns - late_ns) for r in raw.records]
+        planted = replace(raw, facts=facts, records=records)
+        assert row_of("it", planted, SHORT).came == came

@@ -1,0 +1,186 @@
+"""What a shop still sells when more people come than it can serve.
+
+    python -m tools.overload VISITS [--target NAME] [--times 1.5 2 3] [--seconds 30]
+    make overload VISITS=800
+
+VISITS a second should be the most that the target sustains on this machine: a run of
+`standard` tells it. That scenario's shoppers come at this rate, then so many times as
+often, and last as often as at first, among a crowd that only looks. Each load meets a
+freshly started target, and takes about a minute.
+
+It fails where a crowd leaves less than KEPT_MIN of the orders a second, where a chain
+shows no block for more than SILENCE_MAX_S, and where an order that was accepted is not
+there afterwards. It fails, too, where the crowd did not come: the generator is one
+process, and shares the cores with the target.
+"""
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.cli import Terminal
+from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
+from chandlery.bench.session import run_loop
+from chandlery.bench.sustained import KEPT_MIN
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.trial import TrialPlan, give_past, run_trial
+from chandlery.bench.workload.scenario import (
+    Scenario,
+    SessionKind,
+    find_scenario,
+    load_scenario,
+    trial_scenario,
+)
+
+SILENCE_MAX_S = 1.0
+LATE_MAX_S = 1.0
+"""A shopper whom the generator lets in later than this was no part of the crowd."""
+CAME_MIN = 0.99
+HEAD = (
+    f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  no block for  lost  "
+    "cores: shop, load"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """What one load showed after its warm-up."""
+
+    name: str
+    visits_per_s: float
+    came: float
+    """The share of the planned visits that began in time."""
+    orders_per_s: float
+    wait_ms_p50: float
+    silence_s: float | None
+    """The longest time in which shoppers learnt of no block; None for servers."""
+    lost: int
+    """Orders that were accepted or acknowledged, and are not there."""
+    failed_checks: tuple[str, ...]
+    cores: tuple[float, float]
+
+
+def loads(
+    target: str, visits_per_s: float, times: Sequence[float], seconds: float
+) -> dict[str, Scenario]:
+    """By name; the first is what the others are held against."""
+    standard = load_scenario(find_scenario("standard"))
+    usual = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
+    found = {
+        f"{by:g} times": trial_scenario(usual, target, by * visits_per_s, False)
+        for by in (1, *sorted(times))
+    }
+    most = max(times)
+    weight = (most - 1) * sum(kind.weight for kind in usual.sessions)
+    kinds = (*usual.sessions, SessionKind("reader", weight, ("browse", "browse")))
+    crowd = replace(found[f"{most:g} times"], sessions=kinds)
+    return {**found, f"{most:g} times, readers": crowd}
+
+
+async def measure(
+    target: str, scenario: Scenario, folder: Path, terminal: Terminal
+) -> None:
+    """One trial, whose samples stay in the folder."""
+    launcher = Launcher(target, folder)
+    try:
+        running = await launcher.start()
+        await give_past(running, scenario, terminal)
+        await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
+    finally:
+        await launcher.stop()
+
+
+def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
+    """The figures of a trial."""
+    result, load = analyse_trial(raw, scenario, 1), raw.facts["load"]
+    came = sum(not r.step and r.lag_ns <= LATE_MAX_S * NS_PER_S for r in raw.records)
+    accepted = {
+        r.reference
+        for r in raw.records
+        if r.operation == "place_order"
+        if r.accepted_ns is not None or r.outcome == "ok"
+    }
+    there = {order.reference for order in raw.audit.orders} if raw.audit else accepted
+    silence_s = None
+    if result.blocks is not None:
+        first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_s
+        seen_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
+        silence_s = max(later - earlier for earlier, later in pairwise(seen_s))
+    return Row(
+        name=name,
+        visits_per_s=scenario.arrivals[0].sessions_per_s,
+        came=came / (load["sessions"] + load["dropped"]),
+        orders_per_s=result.goodput_orders_per_s,
+        wait_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5) or 0,
+        silence_s=silence_s,
+        lost=len(accepted - there),
+        failed_checks=tuple(c.name for c in result.checks if c.passed is False),
+        cores=(result.busy.target_cores or 0, result.busy.generator_cores or 0),
+    )
+
+
+def kept(row: Row, usual: Row) -> float:
+    """The share of the usual orders a second."""
+    return row.orders_per_s / usual.orders_per_s if usual.orders_per_s else 0.0
+
+
+def line(row: Row, usual: Row) -> str:
+    """A row below HEAD."""
+    silence = "" if row.silence_s is None else f"{row.silence_s:.2f} s"
+    return (
+        f"{row.name:<18}{row.visits_per_s:8.0f}{row.came:6.0%}{row.orders_per_s:10.0f}"
+        f"{kept(row, usual):6.2f}{row.wait_ms_p50:8.0f}{silence:>14}{row.lost:6}"
+        f"{row.cores[0]:13.2f}{row.cores[1]:6.2f}"
+    )
+
+
+def complaints(row: Row, usual: Row) -> Iterator[str]:
+    """What does not hold under a load."""
+    if row.came < CAME_MIN:
+        yield f"the load generator let only {row.came:.1%} of the crowd come in time"
+    if kept(row, usual) < KEPT_MIN:
+        yield f"{kept(row, usual):.2f} of the orders are left, {KEPT_MIN:g} must be"
+    if row.silence_s is not None and row.silence_s > SILENCE_MAX_S:
+        yield f"no block was seen for {row.silence_s:.2f} s"
+    if row.lost:
+        yield f"{row.lost:,} orders were accepted and are not there"
+    for check in row.failed_checks:
+        yield f"a check failed: {check}"
+
+
+def main(target: str, planned: dict[str, Scenario], out: Path) -> int:
+    """Print a row for each load; 1 if one was not borne."""
+    terminal, rows = Terminal(), []
+    for number, (name, scenario) in enumerate(planned.items(), 1):
+        terminal.prefix = f"{number}/{len(planned)} {name}: "
+        folder = out / f"load-{number}"
+        folder.mkdir(parents=True)
+        run_loop(measure(target, scenario, folder, terminal))
+        rows.append(row_of(name, read_trial(folder), scenario))
+        terminal.say(f"{rows[-1].orders_per_s:.0f} orders/s")
+    found = [f"{row.name}: {why}" for row in rows for why in complaints(row, rows[0])]
+    print(HEAD, *(line(row, rows[0]) for row in rows), sep="\n")
+    print("\n".join(found) or "every crowd was borne")
+    return int(bool(found))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("visits", type=float, metavar="VISITS")
+    parser.add_argument("--target", default="validators-4", metavar="NAME")
+    parser.add_argument("--times", nargs="+", type=float, default=[1.5, 2, 3])
+    parser.add_argument("--seconds", type=float, default=30)
+    parser.add_argument("--out", type=Path, help="a new folder that keeps the samples")
+    asked = parser.parse_args()
+    if min(asked.visits, asked.seconds, min(asked.times) - 1) <= 0:
+        parser.error("VISITS and --seconds are above 0, --times above 1")
+    if asked.out is not None and asked.out.exists():
+        parser.error(f"--out: {asked.out} is there already")
+    chosen = loads(asked.target, asked.visits, asked.times, asked.seconds)
+    with tempfile.TemporaryDirectory(prefix="overload-") as temporary:
+        sys.exit(main(asked.target, chosen, asked.out or Path(temporary)))
