@@ -111,6 +111,28 @@ class Progress:
     refused: list[str] = field(default_factory=list)
     reverted: int = 0
     blocks: int = 0
+    accepted: list[Signed] = field(default_factory=list)
+    gaps: dict[str, int] = field(default_factory=dict)
+    """The lowest nonce that was refused, by sender."""
+
+    def note(self, order: Signed, answer: Any) -> None:
+        """A node has answered."""
+        if isinstance(answer, RpcRefusal):
+            self.refused.append(str(answer))
+            lowest = self.gaps.get(order.sender, order.nonce)
+            self.gaps[order.sender] = min(lowest, order.nonce)
+        else:
+            self.accepted.append(order)
+
+    @property
+    def behind_a_refusal(self) -> int:
+        """Accepted orders that no block can take: an earlier one of their sender was
+        refused, and is not sent again."""
+        return sum(
+            order.nonce > self.gaps.get(order.sender, order.nonce)
+            for order in self.accepted
+            if order.digest not in self.final
+        )
 
     @property
     def not_final(self) -> int:
@@ -381,16 +403,16 @@ async def measure(plan: Plan) -> dict[str, Any]:
             part = list(islice(orders[node], plan.batch))
             progress.sent.update((order.digest, planned) for order in part)
             calls = [("eth_sendRawTransaction", (order.raw,)) for order in part]
-            answers = await nodes.batch(node, calls)
-            refusals = (one for one in answers if isinstance(one, RpcRefusal))
-            progress.refused.extend(map(str, refusals))
+            for order, answer in zip(part, await nodes.batch(node, calls), strict=True):
+                progress.note(order, answer)
 
         recoveries_us = [recovery_us()]
         before = await target.read(plan.profile)
         async with followed(nodes, progress):
             begun = time.monotonic()
             await paced(plan, plan.rate, nodes, send)
-            await settled(lambda: progress.not_final <= 0, FINAL_TIMEOUT_S)
+            stuck = progress.behind_a_refusal
+            await settled(lambda: progress.not_final <= stuck, FINAL_TIMEOUT_S)
         wall_s = max(progress.final.values(), default=time.monotonic()) - begun
         after = await target.read(plan.profile)
         recoveries_us.append(recovery_us())
@@ -438,6 +460,7 @@ def _figures(
         "first_refusal": progress.refused[0] if progress.refused else None,
         "reverted": progress.reverted,
         "not_final": progress.not_final,
+        "not_final_behind_a_refusal": progress.behind_a_refusal,
         **_latencies(final[digest] - sent[digest] for digest in final),
         "blocks": progress.blocks,
         "cpu_us_per_order": {

@@ -72,6 +72,7 @@ class Signed:
     raw: str
     digest: str
     nonce: int
+    sender: str = ""
 
 
 class Account:
@@ -98,7 +99,8 @@ class Account:
             fields: Items = [fees.chain_id, nonce, fees.priority_fee, *what, []]
             payload = DYNAMIC_FEE_TYPE + _encode(fields)
             raw = DYNAMIC_FEE_TYPE + _encode([*fields, *self._signature(payload)])
-        return Signed("0x" + raw.hex(), "0x" + keccak256(raw).hex(), nonce)
+        digest = "0x" + keccak256(raw).hex()
+        return Signed("0x" + raw.hex(), digest, nonce, self.address)
 
     def _signature(self, payload: bytes) -> list[int]:
         """Parity of y, r and s."""

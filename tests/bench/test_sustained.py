@@ -31,6 +31,7 @@ from chandlery.bench.sustained import (
     measure,
     profile_of,
     shop_address,
+    sign_order,
     threads_of,
     verdict,
 )
@@ -246,6 +247,18 @@ def test_what_it_times_are_recoveries(monkeypatch) -> None:
     yardstick.recovery_us()
     assert len(found) == yardstick.RECOVERIES
     assert len(set(found)) == 1
+
+
+def test_what_waits_behind_a_refused_order_is_told_apart_from_what_is_lost() -> None:
+    progress = Progress()
+    one, other = (Account.derived("seed", number) for number in range(2))
+    answers = {3: "0x1", 2: FULL, 0: "0x1", 4: FULL, 5: "0x1", 1: "0x1"}
+    for account, told in ((one, answers), (other, {7: "0x1"})):
+        for nonce, answer in told.items():
+            order = sign_order(account, Fees(1, 100, 1), nonce, SHOP, 1)
+            progress.sent[order.digest] = 0.0
+            progress.note(order, answer)
+    assert (progress.not_final, progress.behind_a_refusal) == (5, 2)
 
 
 # The figures of a real network of one validator: what was asked for becomes final.
