@@ -305,7 +305,7 @@ class Pools(Nodes):
         self.nonces: list[list[int]] = []
         """Of each request that sent transactions."""
         self.answers: dict[int, str] = {}
-        self.broken: RequestFailed | None = None
+        self.broken: BaseException | None = None
 
     async def _post(self, node: int, body: Any) -> Any:
         calls = body if isinstance(body, list) else [body]
@@ -409,6 +409,14 @@ async def test_a_nonce_is_spent_if_the_broken_request_may_have_arrived(
     await customer.orders(0)
     later = customer.wallets.transaction(customer.plan[1], 0, call_of)
     assert later.nonce == (1 if is_sent else 0)
+
+
+async def test_so_is_that_of_a_request_whose_shopper_left_before_the_answer() -> None:
+    customer = Impatient()
+    customer.nodes.broken = asyncio.CancelledError()
+    with pytest.raises(asyncio.CancelledError):
+        await customer.orders(0)
+    assert customer.wallets.transaction(customer.plan[1], 0, call_of).nonce == 1
 
 
 def test_the_short_ways_of_shoppers_agree_with_the_abi() -> None:

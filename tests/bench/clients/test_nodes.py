@@ -284,6 +284,16 @@ async def test_a_slow_generator_does_not_limit_what_a_chain_sells(
     assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
 
 
+async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
+    found = Watcher(cast("Nodes", Full(silent=0)))
+    found.height = 4
+    async with found._lock:
+        told = asyncio.gather(*(found._on_head(node, HEAD, 0) for node in range(2)))
+        await asyncio.sleep(0)
+    await told
+    assert [block["number"] for block in found.blocks] == [5]
+
+
 async def test_the_next_block_is_read_while_shoppers_of_the_last_are_woken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
