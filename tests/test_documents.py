@@ -252,3 +252,15 @@ def test_the_comparison_leaves_its_report(reader: Reader) -> None:
     reader.types("chandlery compare", Promise("report.html", within_s=360))
     figures = reader.folder / "runs" / "latest" / "figures.json"
     assert json.loads(figures.read_text())["targets"]
+
+
+def test_links_between_pages_lead_to_files() -> None:
+    patterns = "*.md", "[!.]*/README.md", "docs/**/*.md"
+    linked = [
+        page.parent / path
+        for pattern in patterns
+        for page in ROOT.glob(pattern)
+        for path in re.findall(r"\]\(([\w./-]+)[#)]", page.read_text(encoding="utf-8"))
+    ]
+    assert linked
+    assert [path for path in linked if not path.exists()] == []
