@@ -30,6 +30,7 @@ from chandlery.bench.clients.contract import (
     Fees,
     Shop,
     Signed,
+    View,
     Wallets,
     order_in,
 )
@@ -237,7 +238,7 @@ class ChainAdapter:
         shop, step = self._shop, operation.step
         match step.operation:
             case "browse":
-                calls = [shop.names, *shop.shelves]
+                calls: list[View] = shop.look
             case "track":
                 calls = [shop.view_of("order", int(operation.order or 0))]
             case _:

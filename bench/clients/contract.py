@@ -31,7 +31,13 @@ from typing import Any
 from eth_utils.address import to_canonical_address
 
 from chandlery.bench.clients.interface import Design
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, behind, newest_height
+from chandlery.bench.clients.nodes import (
+    Batch,
+    Nodes,
+    RpcRefusal,
+    behind,
+    newest_height,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import OrderFact, Witness
 from chandlery.bench.workload.scenario import Session, sealed_address
@@ -299,6 +305,7 @@ class Shop:
         self.designs: list[Design] = []
         self.names = self.view("catalogue")  # the call that reads what can be chosen
         self.shelves: list[View] = []  # the calls that read all prices and stock
+        self.look = Batch([self.names])  # both, as a shopper asks
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
@@ -331,6 +338,7 @@ class Shop:
             if sku["price"] > 0
         ]
         self.shelves = [self.view("shelf", shape) for shape in range(len(shelves))]
+        self.look = Batch([self.names, *self.shelves])
         stocks = [sku["stock"] for shelf in shelves for sku in shelf]
         self.stock = sum(stocks)
         return min(stocks, default=0)

@@ -11,6 +11,7 @@ import re
 import ssl
 import time
 import zlib
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
@@ -28,6 +29,7 @@ from chandlery.bench.results.folder import Outcome
 from chandlery.common.showing import shown_text, shown_url
 
 CONNECTIONS_MAX = 512
+IN_TURN_S = 0.5
 BODY_BYTES_MAX = 64 << 20
 ERROR_TEXT_MAX = 240  # a refused certificate says at the end why
 HEADER_BYTES_MAX = 64 << 10
@@ -107,7 +109,7 @@ class Aiohttp:
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX, keepalive_timeout=30),
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=30),
             timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=True,
         )
@@ -315,7 +317,6 @@ class Httptools:
     """
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(CONNECTIONS_MAX)
         self._kept: dict[Origin, list[Connection]] = {}
         self._in_use: set[Connection] = set()
         self._is_closed = False
@@ -328,8 +329,7 @@ class Httptools:
         try:
             origin, target = split(url)
             request = encode(method, target, origin, headers, data)
-            async with self._places:
-                return await self._exchange(method, origin, request)
+            return await self._exchange(method, origin, request)
         except NotConnected as error:
             raise RequestFailed(error, sent=False) from None
         except OSError as error:
@@ -448,6 +448,45 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 }
 
 
+class ConnectionLimit:
+    """Lets CONNECTIONS_MAX requests be under way; others wait, in the order of arrival.
+
+    Once the first has waited for IN_TURN_S, the last goes first (adaptive LIFO). In a
+    line that is as long as shoppers' timeouts, each request would be sent just before
+    it is given up, and a target that answers thousands a second would serve nobody.
+    Unlike in asyncio's Semaphore, to leave costs the same however many wait.
+    """
+
+    def __init__(self) -> None:
+        self._free = CONNECTIONS_MAX
+        self._since_s: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+
+    async def acquire(self) -> None:
+        """Wait until a request may be sent; `release` must follow."""
+        if self._free:
+            self._free -= 1
+            return
+        turn = asyncio.get_running_loop().create_future()
+        self._since_s[turn] = time.monotonic()
+        try:
+            await turn
+        except asyncio.CancelledError:
+            self._since_s.pop(turn, None)
+            if not turn.cancelled():  # its turn had just come
+                self.release()
+            raise
+
+    def release(self) -> None:
+        """A request has ended."""
+        while self._since_s:
+            waited_s = time.monotonic() - next(iter(self._since_s.values()))
+            turn, _ = self._since_s.popitem(last=waited_s > IN_TURN_S)
+            if not turn.cancelled():
+                turn.set_result(None)
+                return
+        self._free += 1
+
+
 class HttpClient:
     """Requests to the endpoints of one target; after a refused connection the next
     attempt uses the next endpoint. `client` names the transport."""
@@ -456,6 +495,7 @@ class HttpClient:
         self._urls = cycle(urls)
         self._client = client
         self._transport: Transport | None = None
+        self._limit = ConnectionLimit()
 
     async def open(self) -> None:
         """Make the connection pool."""
@@ -463,9 +503,9 @@ class HttpClient:
 
     async def close(self) -> None:
         """Close the pool."""
-        if self._transport is not None:
-            await self._transport.close()
-            self._transport = None
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            await transport.close()
 
     async def request(
         self,
@@ -475,15 +515,20 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """One request; raises RequestFailed without a complete response."""
-        assert self._transport is not None, "open() comes first"
+        transport = self._transport
+        assert transport is not None, "open() comes first"
         url = path if path.startswith("http") else next(self._urls) + path
         data = None if body is None else orjson.dumps(body)
         all_headers = dict(headers or {})
         if data is not None:
             all_headers["Content-Type"] = "application/json"
-        status, told, raw = await self._transport.exchange(
-            method, url, all_headers, data
-        )
+        await self._limit.acquire()
+        try:
+            if transport is not self._transport:
+                raise RequestFailed(NotConnected("the client was closed"), sent=False)
+            status, told, raw = await transport.exchange(method, url, all_headers, data)
+        finally:
+            self._limit.release()
         return Reply(status, _json(raw), told)
 
 

@@ -57,6 +57,18 @@ class RpcRefusal(BenchError):
         self.data = error.get("data")
 
 
+class Batch(list[tuple[str, tuple[Any, ...]]]):
+    """Calls with their requests, which are made once however many ask; not to be
+    changed."""
+
+    def __init__(self, calls: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
+        super().__init__(calls)
+        self.bodies = [
+            [_request(n, *call) for n, call in enumerate(self[at : at + BATCH_MAX])]
+            for at in range(0, len(self), BATCH_MAX)
+        ]
+
+
 class Nodes:
     """The nodes of a chain, by URL."""
 
@@ -148,14 +160,12 @@ class Nodes:
         """Several calls in as few requests as the batch limit allows. Refused calls
         appear as RpcRefusal in the list, not as exceptions."""
         results: list[Any] = []
-        for first in range(0, len(calls), BATCH_MAX):
-            chunk = calls[first : first + BATCH_MAX]
-            body = [_request(n, method, p) for n, (method, p) in enumerate(chunk)]
+        for body in (calls if isinstance(calls, Batch) else Batch(calls)).bodies:
             answers = await self._post(node, body)
             if not isinstance(answers, list):
                 raise RpcRefusal({"message": f"a batch was refused: {answers}"})
             by_id = {answer.get("id"): answer for answer in answers}
-            for number in range(len(chunk)):
+            for number in range(len(body)):
                 try:
                     results.append(_result(by_id[number]))
                 except RpcRefusal as refusal:

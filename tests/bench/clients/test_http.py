@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -418,3 +419,64 @@ async def test_an_error_is_kept_without_the_secrets_of_its_url(client: str) -> N
     finally:
         await adapter.close()
     assert "hunter2" not in str(caught.value)
+
+
+# More shoppers than connections
+
+
+async def in_line(
+    count: int, monkeypatch: pytest.MonkeyPatch
+) -> tuple[http.ConnectionLimit, list[asyncio.Task[None]], SimpleNamespace]:
+    """So many wait for the one connection, from second 0 of a clock on."""
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(http, "time", clock)
+    monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)
+    limit = http.ConnectionLimit()
+    await limit.acquire()
+    waiting = [asyncio.create_task(limit.acquire()) for _ in range(count)]
+    await asyncio.sleep(0)
+    return limit, waiting, clock
+
+
+@pytest.mark.parametrize(("now_s", "order"), [(0.4, [0, 1, 2]), (0.6, [2, 1, 0])])
+async def test_a_short_line_goes_in_order_and_a_long_one_from_its_end(
+    now_s: float, order: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit, waiting, clock = await in_line(3, monkeypatch)
+    clock.monotonic = lambda: now_s
+    for count in (1, 2, 3):
+        limit.release()
+        await asyncio.sleep(0)
+        assert {n for n, one in enumerate(waiting) if one.done()} == set(order[:count])
+
+
+async def test_who_leaves_the_line_takes_no_connection_along(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    limit, waiting, _ = await in_line(4, monkeypatch)
+    early, just_before, just_after, stays = waiting
+    early.cancel()
+    await asyncio.sleep(0)
+    assert len(limit._since_s) == 3
+    just_before.cancel()
+    limit.release()
+    just_after.cancel()
+    await asyncio.wait_for(stays, DEADLINE_S)
+    limit.release()
+    assert limit._free == 1
+
+
+@both
+async def test_who_waits_for_a_connection_has_sent_nothing(
+    client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)
+    async with meeting(client) as (http_client, server):
+        await asyncio.gather(*(http_client.request("GET", "/json") for _ in range(5)))
+        assert server.connections == 1
+        asked = (http_client.request("POST", "/never") for _ in range(2))
+        ended = asyncio.gather(*asked, return_exceptions=True)
+        await server.never_came.wait()
+        await http_client.close()
+        assert [broken.sent for broken in await ended] == [True, False]
+        await server.never_left.wait()
