@@ -315,7 +315,7 @@ class Shop:
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def view_of(self, function: str, key: int) -> View:
-        """The same for a view of one number or address, in a tenth of the time."""
+        """The same for a view of one number or address, without the ABI encoder."""
         data = f"{KEYED_VIEWS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
