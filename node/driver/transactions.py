@@ -32,6 +32,9 @@ AFTER_COMMIT_MS = 1_000
 """How long the status for validators waits for a vote that it can leave with."""
 NEWS_EVERY_MS = 250
 """Where blocks follow each other sooner, most votes leave without it."""
+OVERDUE_MS = 10_000
+"""What this node accepted and still holds after so long is offered again, and so often:
+the others' pools may have been full."""
 
 
 class GossipRunner:
@@ -48,9 +51,10 @@ class GossipRunner:
         self._context = context
         self._alarm = context.alarm(self._on_due)
         self._status_alarm = context.alarm(self.announce)
-        self._status_due_ms = self._news_from_ms = 0
+        self._status_due_ms = self._news_from_ms = self._overdue_at_ms = 0
         self._has_news = False
         """There were commits since the last status."""
+        context.dropped.subscribe(lambda dropped: gossip.on_evicted(dropped.raw))
 
     @property
     def status(self) -> Status:
@@ -100,9 +104,13 @@ class GossipRunner:
         self.gossip.on_disconnected(peer)
 
     def on_status(self, peer: Address, theirs: Status) -> None:
-        """The peer's pool may be much smaller than ours."""
-        context = self._context
-        if self.gossip.on_status(peer, theirs, context.height, context.now_ms):
+        """The peer's pool may be much smaller than ours, or lack what waits here."""
+        context, now_ms = self._context, self._context.now_ms
+        if self.gossip.on_status(peer, theirs, context.height, now_ms):
+            self._set_alarm()
+        elif now_ms >= self._overdue_at_ms:
+            self._overdue_at_ms = now_ms + OVERDUE_MS
+            self.gossip.send_again(context.pool.overdue(now_ms - OVERDUE_MS))
             self._set_alarm()
 
     def on_admitted(

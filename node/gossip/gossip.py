@@ -18,9 +18,10 @@ The scheme, made for a full mesh of validators:
 4. Request. A proposal names transactions by hash; what is missing is asked of the
    proposer, then of others (`Fetcher`).
 
-A transaction that a pool dropped is not requested again: any validator that still has
-it can propose it. The driver calls this module with events and `at_ms`, and sends the
-messages that it returns.
+A transaction that a pool refused or evicted is not requested again. The node that
+accepted it keeps it, and offers it once more if it waits for long (`send_again`): a
+follower cannot propose it. The driver calls this module with events and `at_ms`, and
+sends the messages that it returns.
 """
 
 from collections import deque
@@ -127,6 +128,12 @@ class Seen:
             else:
                 unknown.append(raw)
         return unknown
+
+    def forget(self, raw: bytes) -> None:
+        """The transaction is new if it comes again."""
+        self._old.pop(raw, None)
+        if self._young.pop(raw, None) is not None:
+            self._young_bytes -= len(raw)
 
     def clear(self, bits: int) -> None:
         """Clear the bits of disconnected peers, so that they can be reused. Scans
@@ -269,6 +276,19 @@ class Gossip:
             entry.backlog.extend(h for h, _ in self._pool.oldest(MAX_BACKLOG))
             return True
         return False
+
+    def on_evicted(self, raw: bytes) -> None:
+        """The pool had no room for a transaction; it may have when it comes again."""
+        self._seen.forget(raw)
+
+    def send_again(self, hashes: Iterable[Hash32]) -> None:
+        """Repair these also for peers that were sent them, unless they wait because
+        of the load."""
+        if len(self._pool) > self._limits.busy_count or not (overdue := list(hashes)):
+            return
+        for entry in self._peers.values():
+            entry.resend = True
+            entry.backlog.extend(overdue)
 
     def hurry(self) -> None:
         """A block that names them is about to be proposed: send new transactions at the

@@ -3,11 +3,11 @@
 Operations work in bulk, within fixed limits, and are deterministic. Every admitted
 transaction leaves by inclusion or with a reason that is returned (`Dropped`). The pool
 does not decode transactions, check signatures or read state: the executor recovers the
-entries, and the caller passes nonces and balances. Rules are in `selection`,
-`replacement` and `eviction`.
+entries, and the caller passes nonces and balances. The rules of selection,
+replacement and eviction are in `queues`.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from chandlery.node.chain.transaction import TxInfo
@@ -44,12 +44,15 @@ _NO_ACCOUNT = (0, 0)
 class _Batch:
     """State shared by the entries of one `add` call."""
 
-    __slots__ = ("at_ms", "base_fee", "dropped", "room")
+    __slots__ = ("at_ms", "base_fee", "dropped", "is_local", "room")
 
-    def __init__(self, base_fee: int, at_ms: int, room: tuple[int, int]) -> None:
+    def __init__(
+        self, base_fee: int, at_ms: int, is_local: bool, limits: PoolLimits
+    ) -> None:
         self.base_fee = base_fee
         self.at_ms = at_ms
-        self.room = room
+        self.is_local = is_local
+        self.room = limits.room(is_local)
         self.dropped: list[Dropped] = []
 
 
@@ -65,6 +68,8 @@ class TxPool:
         )
         self._entries: dict[Hash32, Entry] = {}
         self._queues: dict[Address, SenderQueue] = {}
+        self._local: dict[Hash32, Entry] = {}
+        """Those of this node's own clients, oldest first."""
         self._quarantined: dict[Hash32, str] = {}
         self._bytes = 0
         self._gapped = 0
@@ -103,9 +108,10 @@ class TxPool:
 
         `accounts` gives (nonce, balance) at the head for every sender of the entries; a
         missing one counts as an empty account. `is_local` marks transactions of this
-        node's own clients, which cannot use the pool's reserve.
+        node's own clients, which cannot use the pool's reserve, and are evicted only
+        for a higher price.
         """
-        batch = _Batch(base_fee, at_ms, self.limits.room(is_local))
+        batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self.expire(at_ms)
         admissions = []
         for info, raw in entries:
@@ -162,16 +168,21 @@ class TxPool:
         if nonce != queue.ready_end and self._has_no_room_for_gaps(queue):
             detail = f"nonce {queue.ready_end} is missing, tx nonce {nonce}"
             return Admission(Refusal.GAP_LIMIT, detail)
-        if self._is_full(raw, batch) and not self._make_room(info, raw, queue, batch):
+        is_full = self._is_full(raw, batch.room)
+        if is_full and not self._make_room(info, raw, queue, batch):
             return Admission(Refusal.POOL_FULL, f"{len(self._entries)} transactions")
         ready_end = queue.ready_end
-        self._seq += 1
-        entry = Entry(info, raw, self._seq, batch.at_ms)
-        queue.put(entry)
+        queue.put(self._enter(info, raw, batch))
         self._gapped += 1 - (queue.ready_end - ready_end)
-        self._entries[info.hash] = entry
-        self._bytes += len(raw)
         return ADMITTED
+
+    def _enter(self, info: TxInfo, raw: bytes, batch: _Batch) -> Entry:
+        self._seq += 1
+        entry = self._entries[info.hash] = Entry(info, raw, self._seq, batch.at_ms)
+        self._bytes += len(raw)
+        if batch.is_local:
+            self._local[info.hash] = entry
+        return entry
 
     def _replace(
         self, old: Entry, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
@@ -184,12 +195,7 @@ class TxPool:
             return queue.insufficient(more)
         if self._bytes + len(raw) - len(old.raw) > self.limits.bytes:
             return Admission(Refusal.POOL_FULL, f"{self._bytes} bytes")
-        self._seq += 1
-        entry = Entry(info, raw, self._seq, batch.at_ms)
-        queue.replace(entry)
-        del self._entries[old.info.hash]
-        self._entries[info.hash] = entry
-        self._bytes += len(raw) - len(old.raw)
+        self._leave([queue.replace(self._enter(info, raw, batch))])
         batch.dropped.append(Dropped(old.info.hash, DropReason.REPLACED))
         return Admission(replaced=old.info.hash)
 
@@ -209,8 +215,8 @@ class TxPool:
             or self._gapped >= self.limits.gapped
         )
 
-    def _is_full(self, raw: bytes, batch: _Batch) -> bool:
-        transactions, most_bytes = batch.room
+    def _is_full(self, raw: bytes, room: tuple[int, int]) -> bool:
+        transactions, most_bytes = room
         return len(self._entries) >= transactions or self._bytes + len(raw) > most_bytes
 
     def _make_room(
@@ -218,22 +224,29 @@ class TxPool:
     ) -> bool:
         """Evict worse transactions, at most a fixed number, since the search scans all
         senders. A search without result is remembered until the next block."""
+        is_first = not queue.txs and info.nonce == queue.nonce
+        transactions, most_bytes = room = self.limits.room(batch.is_local, is_first)
+        if not self._is_full(raw, room):
+            return True
+        # It needs one place, however much of the reserve others have taken.
+        room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
         newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
         if self._staying is not None and not gives_way(self._staying, newcomer):
             return False
         others = (other for other in self._queues.values() if other is not queue)
         enough = int(len(self._entries) * self.limits.evict_share)
         freed = 0
-        for victim_queue, victim in worse_than(newcomer, others, batch.base_fee):
-            self._remove(victim_queue, victim)
-            batch.dropped.append(Dropped(victim.info.hash, DropReason.EVICTED))
+        for owner, victim in worse_than(newcomer, others, batch.base_fee, self._local):
+            batch.dropped.append(Dropped.evicted(self._remove(owner, victim)))
             freed += 1
-            if freed >= enough and not self._is_full(raw, batch):
+            if freed >= enough and not self._is_full(raw, room):
                 break
         self._forget_empty()
         queues = self._queues.values()
-        self._staying = None if freed else worst_rank(queues, batch.base_fee)
-        return not self._is_full(raw, batch)
+        self._staying = (
+            None if freed else worst_rank(queues, batch.base_fee, self._local)
+        )
+        return not self._is_full(raw, room)
 
     # Selection and queries
 
@@ -264,6 +277,15 @@ class TxPool:
     def oldest(self, count: int) -> list[tuple[Hash32, bytes]]:
         """Up to `count` transactions in the order of their admission."""
         return [(h, entry.raw) for h, entry in islice(self._entries.items(), count)]
+
+    def overdue(self, since_ms: int) -> Iterator[Hash32]:
+        """Executable transactions of this node's own clients that have waited since
+        then or longer, oldest first."""
+        for info, _, _, at_ms in self._local.values():
+            if at_ms > since_ms:
+                return
+            if info.nonce < self._queues[info.sender].ready_end:
+                yield info.hash
 
     def next_nonce(self, sender: Address) -> int | None:
         """The nonce after the sender's executable transactions; None if there are
@@ -360,18 +382,21 @@ class TxPool:
         before = queue.gapped
         used = queue.advance(nonce)
         self._gapped += queue.gapped - before
-        for entry in used:
-            del self._entries[entry.info.hash]
-            self._bytes -= len(entry.raw)
+        self._leave(used)
         return used
 
     def _remove(self, queue: SenderQueue, entry: Entry) -> Entry:
         before = queue.gapped
         queue.remove(entry.info.nonce)
         self._gapped += queue.gapped - before
-        del self._entries[entry.info.hash]
-        self._bytes -= len(entry.raw)
+        self._leave([entry])
         return entry
+
+    def _leave(self, entries: Iterable[Entry]) -> None:
+        for info, raw, _, _ in entries:
+            del self._entries[info.hash]
+            self._local.pop(info.hash, None)
+            self._bytes -= len(raw)
 
     def _trim(self, queue: SenderQueue) -> list[Dropped]:
         """Transactions behind a new nonce gap now count against the limits of gaps."""
@@ -380,8 +405,7 @@ class TxPool:
             queue.gapped > self.limits.gapped_per_sender
             or self._gapped > self.limits.gapped
         ):
-            entry = self._remove(queue, queue.tail())
-            dropped.append(Dropped(entry.info.hash, DropReason.EVICTED))
+            dropped.append(Dropped.evicted(self._remove(queue, queue.tail())))
         return dropped
 
     def _forget_empty(self) -> None:

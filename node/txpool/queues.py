@@ -5,8 +5,8 @@ Refusals use geth's wording.
 """
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, TypeAlias
 
@@ -83,6 +83,13 @@ class Dropped:
     hash: Hash32
     reason: DropReason
     detail: str = ""
+    raw: bytes = field(default=b"", compare=False, repr=False)
+    """Its bytes, if it may be admitted again later."""
+
+    @classmethod
+    def evicted(cls, entry: Entry) -> "Dropped":
+        """One for which there is no room now."""
+        return cls(entry.info.hash, DropReason.EVICTED, raw=entry.raw)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,13 +155,16 @@ class PoolLimits:
     """The limit of a block's body: more can never be included."""
     reserved_share: float = 1 / 8
     """Part of `transactions` and `bytes` that this node's own clients cannot use: it is
-    for what other validators have admitted."""
+    for what other validators have admitted. Half of it is open to a client who has
+    nothing waiting, so that no flood keeps newcomers out."""
     evict_share: float = 1 / 256
     """Part of a full pool that one search for worse transactions frees at most."""
 
-    def room(self, is_local: bool) -> tuple[int, int]:
-        """(transactions, bytes) available to local clients, or to peers."""
-        share = 1 - self.reserved_share if is_local else 1
+    def room(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
+        """(transactions, bytes) available to local clients, or to peers. `is_first`:
+        nothing else of the sender waits."""
+        reserved = self.reserved_share / 2 if is_first else self.reserved_share
+        share = 1 - reserved if is_local else 1
         return int(self.transactions * share), int(self.bytes * share)
 
     @property
@@ -357,6 +367,10 @@ def is_payable(queue: SenderQueue, base_fee: int) -> bool:
 FLOOD_FACTOR = 2
 """How many times as much a sender must hold to give way at one price."""
 
+SMALL_BYTES = 3_000
+"""Transactions behind gaps that are no larger cannot fill a pool: their number is
+limited."""
+
 Rank: TypeAlias = tuple[int, int, int]
 """(executable, effective tip, minus the sender's count): the smallest leaves first."""
 
@@ -368,7 +382,10 @@ def rank(info: TxInfo, queue: SenderQueue, count: int, base_fee: int) -> Rank:
 
 
 def worse_than(
-    newcomer: Rank, queues: Iterable[SenderQueue], base_fee: int
+    newcomer: Rank,
+    queues: Iterable[SenderQueue],
+    base_fee: int,
+    local: Container[Hash32] = (),
 ) -> Iterator[tuple[SenderQueue, Entry]]:
     """Candidates for eviction from a full pool in favour of the newcomer, worst first.
     The caller removes each one before requesting the next.
@@ -380,11 +397,14 @@ def worse_than(
     with less than half as many. So a flood makes room for others, while the senders of
     an overloaded network, who all have about as many, do not evict each other's
     transactions, which would create nonce gaps.
+
+    What this node accepted from its own clients (`local`) gives way only to a higher
+    tip, unless it is large and behind a gap: no other node need have it.
     """
     heap: list[tuple[Rank, int, SenderQueue]] = []
     for queue in queues:
         if queue.txs:
-            heap.append(_ranked(queue, base_fee))
+            heap.append(_ranked(queue, base_fee, local))
     heapq.heapify(heap)
     while heap:
         worst, _, queue = heap[0]
@@ -392,14 +412,16 @@ def worse_than(
             return
         yield queue, queue.tail()
         if queue.txs:
-            heapq.heapreplace(heap, _ranked(queue, base_fee))
+            heapq.heapreplace(heap, _ranked(queue, base_fee, local))
         else:
             heapq.heappop(heap)
 
 
-def worst_rank(queues: Iterable[SenderQueue], base_fee: int) -> Rank | None:
+def worst_rank(
+    queues: Iterable[SenderQueue], base_fee: int, local: Container[Hash32] = ()
+) -> Rank | None:
     """The rank of the first candidate; if it is not evicted, none is."""
-    ranks = (_ranked(queue, base_fee)[0] for queue in queues if queue.txs)
+    ranks = (_ranked(queue, base_fee, local)[0] for queue in queues if queue.txs)
     return min(ranks, default=None)
 
 
@@ -410,11 +432,15 @@ def gives_way(worst: Rank, newcomer: Rank) -> bool:
     return -worst[2] > FLOOD_FACTOR * -newcomer[2]
 
 
-def _ranked(queue: SenderQueue, base_fee: int) -> tuple[Rank, int, SenderQueue]:
+def _ranked(
+    queue: SenderQueue, base_fee: int, local: Container[Hash32]
+) -> tuple[Rank, int, SenderQueue]:
     """Ties are broken by the newest arrival first; `seq` is unique."""
     entry = queue.tail()
-    worst = rank(entry.info, queue, len(queue.txs), base_fee)
-    return worst, -entry.seq, queue
+    executable, tip, count = rank(entry.info, queue, len(queue.txs), base_fee)
+    if entry.info.hash in local and (executable or len(entry.raw) <= SMALL_BYTES):
+        executable, count = 1, 0
+    return (executable, tip, count), -entry.seq, queue
 
 
 def refuse_evicted(

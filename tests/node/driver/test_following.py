@@ -1,11 +1,23 @@
-"""A node that only follows has a block as soon as its source does."""
+"""A node that only follows has a block as soon as its source does, and gets its
+clients' transactions into one."""
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.node.driver.cluster import SETTINGS, Cluster, TestNode, key_of
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.txpool.queues import PoolLimits
+from tests.node.driver.cluster import (
+    DEADLINE_S,
+    SETTINGS,
+    Cluster,
+    TestNode,
+    key_of,
+    news_of,
+    transfer,
+)
 
 NEVER_MS = 3_600_000
 
@@ -37,3 +49,27 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
         await second.reach(source.driver.head.header.number + 3)
         for follower in followers:
             await follower.kill()
+
+
+async def test_a_follower_offers_again_what_the_validators_evicted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their pools are not much smaller than its own, which would be another reason."""
+    monkeypatch.setattr("chandlery.node.driver.transactions.OVERDUE_MS", 100)
+    async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(DEADLINE_S):
+        (validator,) = cluster.nodes
+        follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
+        await follower.start()
+        await follower.reach(1)
+        validator.pool.limits = PoolLimits(3, gapped_share=1, reserved_share=0)
+        await validator.driver.submit([transfer(2, 8), transfer(2, 9)])
+        admitted, order = news_of(validator.driver.admitted), transfer(0, 1)
+        dropped = news_of(validator.driver.dropped)
+        await follower.driver.submit([order])
+        while keccak256(order) not in validator.pool:
+            await admitted.get()
+        await validator.include([transfer(1, 0)])
+        assert (await dropped.get()).hash == keccak256(order)
+        validator.pool.limits = PoolLimits()
+        await follower.include([transfer(0, 0), transfer(0, 2)])
+        await follower.kill()

@@ -550,3 +550,15 @@ def test_requests_and_wants_are_bounded() -> None:
     assert len(fetch) == MAX_WANTS - 1
     fetch.clear()
     assert fetch.tick(1_000, PEERS) == []
+
+
+def test_what_waits_because_of_the_load_is_not_sent_again() -> None:
+    mesh = GossipMesh(2, GossipLimits(busy_count=1))
+    mesh.link_all()
+    here, there = mesh.nodes
+    for raw, copies in ((b"first", 2), (b"second", 3)):
+        mesh.submit(0, raw)
+        mesh.advance(10)
+        here.gossip.send_again([keccak256(raw)])
+        mesh.advance(1_000)
+        assert there.copies == copies

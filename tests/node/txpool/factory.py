@@ -27,9 +27,11 @@ class Bench:
         self.at_ms = 0
         self.dropped: list[tuple[bytes, str]] = []
 
-    def add(self, *transactions: Transaction) -> list[str]:
+    def add(self, *transactions: Transaction, is_local: bool = False) -> list[str]:
         """Add as one batch; the refusals' words, "" for an admitted one."""
-        result = self.pool.add(transactions, self.accounts, self.base_fee, self.at_ms)
+        result = self.pool.add(
+            transactions, self.accounts, self.base_fee, self.at_ms, is_local
+        )
         self.dropped += [(d.hash, d.reason.name) for d in result.dropped]
         return [a.refusal.value if a.refusal else "" for a in result.admissions]
 

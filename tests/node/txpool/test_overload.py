@@ -105,6 +105,19 @@ def test_blocks_stay_full_and_nothing_that_was_admitted_is_lost() -> None:
         assert all(digest in pool for digest in waiting)
 
 
+def test_customers_who_come_late_cost_the_early_ones_no_order() -> None:
+    network = Overload()
+    late = [[turns.pop() for _ in range(4)] for turns in network.turns]
+    for number in range(100):
+        if number == 50:
+            for turns, customers in zip(network.turns, late, strict=True):
+                turns += customers
+        assert network.step(number) == BLOCK
+    assert all(customer.head for customers in late for customer in customers)
+    for digest in network.admitted.keys() - network.final.keys():
+        assert any(digest in pool for pool in network.pools)
+
+
 @pytest.mark.parametrize("is_local", [True, False], ids=["clients", "peers"])
 def test_clients_leave_the_reserve_to_peers(is_local: bool) -> None:
     pool = TxPool(PoolLimits(transactions=80, bytes=8_000))

@@ -9,6 +9,7 @@ from chandlery.node.txpool import pool
 from chandlery.node.txpool.queues import (
     EXPIRE_INTERVAL_MS,
     MAX_QUARANTINED,
+    SMALL_BYTES,
     DropReason,
     PoolLimits,
     Rank,
@@ -398,6 +399,59 @@ def test_a_search_in_vain_keeps_nobody_out_for_whom_the_worst_would_leave() -> N
     assert bench.add(tx(CAROL, 0, fee=4)) == ["txpool is full"]
     assert bench.add(tx(CAROL, 0, fee=6)) == [""]
     assert [reason for _, reason in bench.dropped] == ["EVICTED"]
+
+
+# What this node's own clients were told is accepted.
+
+HALF_RESERVED = PoolLimits(transactions=8, reserved_share=0.5)
+
+
+def test_a_newcomer_finds_room_beside_an_accepted_flood() -> None:
+    bench = Bench(HALF_RESERVED)
+    bench.accounts[DAVE] = 0, RICH
+    bench.add(*(tx(ALICE, nonce) for nonce in range(4)), is_local=True)
+    full = "txpool is full"
+    coming = tx(ALICE, 4), tx(DAVE, 1), tx(BOB, 0), tx(BOB, 1), tx(CAROL, 0)
+    assert bench.add(*coming, is_local=True) == [full, full, "", full, ""]
+    assert bench.add(tx(DAVE, 0), is_local=True) == [full]
+    assert bench.add(tx(BOB, 1), tx(CAROL, 1), tx(DAVE, 0)) == ["", "", full]
+    assert bench.dropped == []
+
+
+def test_a_client_takes_one_place_of_the_flood_that_peers_sent() -> None:
+    bench = Bench(HALF_RESERVED)
+    flood = [tx(ALICE, nonce) for nonce in range(8)]
+    bench.add(*flood)
+    assert bench.add(tx(BOB, 0), is_local=True) == [""]
+    assert bench.dropped == [(hash_of(flood[-1]), "EVICTED")]
+
+
+def test_what_was_accepted_here_gives_way_to_a_higher_price() -> None:
+    bench = Bench(PoolLimits(transactions=4, reserved_share=0))
+    flood = [tx(ALICE, nonce) for nonce in range(4)]
+    bench.add(*flood, is_local=True)
+    assert bench.add(tx(BOB, 0), tx(BOB, 0, fee=2)) == ["txpool is full", ""]
+    assert bench.dropped == [(hash_of(flood[-1]), "EVICTED")]
+
+
+def test_one_that_overtook_its_predecessor_stays_unless_it_is_large() -> None:
+    bench = Bench(PoolLimits(transactions=2, reserved_share=0, gapped_share=1))
+    small = tx(ALICE, 1)[0], bytes(SMALL_BYTES)
+    large = tx(BOB, 1)[0], bytes(SMALL_BYTES + 1)
+    bench.add(small, large, is_local=True)
+    assert bench.add(tx(CAROL, 0), tx(CAROL, 1)) == ["", "txpool is full"]
+    assert bench.dropped == [(hash_of(large), "EVICTED")]
+
+
+def test_overdue_is_what_was_accepted_here_long_ago_and_could_be_in_a_block() -> None:
+    bench = Bench()
+    included, waiting, gapped = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 3)
+    bench.add(included, waiting, gapped, is_local=True)
+    bench.add(tx(BOB, 0))
+    bench.at_ms = 1
+    bench.add(tx(CAROL, 0), is_local=True)
+    bench.pool.on_block([hash_of(included)], [(ALICE, 1, RICH)], 1)
+    assert list(bench.pool.overdue(0)) == [hash_of(waiting)]
 
 
 # Replacing a waiting transaction.
