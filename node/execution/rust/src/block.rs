@@ -27,6 +27,7 @@ use crate::continuation::{self, Continuation};
 use crate::database::{Changes, StateDb};
 use crate::error::{Fault, Kind, Refusal};
 use crate::evm::Machine;
+use crate::keccak::hash_all;
 use crate::limit::{TIMED_OUT, UNWATCHED_GAS};
 use crate::machine::{
     BEACON_ROOTS, CONSOLIDATION_REQUESTS, Env, HISTORY_STORAGE, WITHDRAWAL_REQUESTS,
@@ -333,8 +334,8 @@ fn bloom(db: &mut StateDb<'_>, logs: &[Log]) -> Result<Bloom, Fault> {
     let mut bloom = Bloom::ZERO;
     for log in logs {
         bloom.accrue(BloomInput::Hash(db.key(log.address)?));
-        for topic in log.topics() {
-            bloom.accrue(BloomInput::Raw(topic.as_slice()));
+        for hash in hash_all(log.topics()) {
+            bloom.accrue(BloomInput::Hash(hash));
         }
     }
     Ok(bloom)

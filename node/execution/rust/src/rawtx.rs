@@ -1,10 +1,10 @@
 //! Raw transactions taken apart: legacy lists and EIP-2718 envelopes of types 1 to 4.
 //!
 //! Canonical RLP and nothing else: every spelling has one hash. The signed part of a
-//! transaction is its list without the last three fields, so the signing hash is made
+//! transaction is its list without the last three fields, so the signed message is made
 //! from the bytes as they are, without encoding anything again.
 
-use alloy_primitives::{B256, Bytes, TxKind, U256, keccak256};
+use alloy_primitives::{Bytes, TxKind, U256};
 use alloy_rlp::{Decodable, Encodable, Header};
 use revm::context::TxEnv;
 use revm::context_interface::either::Either;
@@ -25,7 +25,8 @@ pub struct Fields {
     pub v: u64,
     pub r: U256,
     pub s: U256,
-    pub signing_hash: B256,
+    /// The bytes whose hash was signed.
+    pub message: Vec<u8>,
 }
 
 impl Fields {
@@ -108,7 +109,7 @@ fn legacy(mut raw: &[u8]) -> Rlp<Fields> {
         chain_id.encode(&mut tail);
         tail.extend_from_slice(&[0x80, 0x80]);
     }
-    Ok(Fields { env, v, r, s, signing_hash: signing_hash(None, signed, &tail) })
+    Ok(Fields { env, v, r, s, message: message(None, signed, &tail) })
 }
 
 fn typed(tx_type: u8, mut raw: &[u8]) -> Rlp<Fields> {
@@ -151,16 +152,16 @@ fn typed(tx_type: u8, mut raw: &[u8]) -> Rlp<Fields> {
     let v = u64::from(u8::decode(from)?);
     let (r, s) = (U256::decode(from)?, U256::decode(from)?);
     finish(from)?;
-    Ok(Fields { env, v, r, s, signing_hash: signing_hash(Some(tx_type), signed, &[]) })
+    Ok(Fields { env, v, r, s, message: message(Some(tx_type), signed, &[]) })
 }
 
-fn signing_hash(tx_type: Option<u8>, signed: &[u8], tail: &[u8]) -> B256 {
+fn message(tx_type: Option<u8>, signed: &[u8], tail: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(signed.len() + tail.len() + 10);
     bytes.extend(tx_type);
     Header { list: true, payload_length: signed.len() + tail.len() }.encode(&mut bytes);
     bytes.extend_from_slice(signed);
     bytes.extend_from_slice(tail);
-    keccak256(bytes)
+    bytes
 }
 
 /// One EIP-7702 authorization in RLP, as `Call.authorizations` holds them.

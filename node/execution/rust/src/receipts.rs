@@ -4,10 +4,11 @@
 //! as much as its execution; here a few microseconds. `node/rpc/formats.py` says what
 //! each field is, and a test holds the two to each other.
 
-use alloy_primitives::{Address, B256, keccak256};
+use alloy_primitives::{Address, B256};
 use alloy_rlp::{Decodable, Header};
 
 use crate::json::{Object, write_data};
+use crate::keccak::hash_all;
 use crate::rawtx::{Fields, decode};
 
 /// What the header of the block says.
@@ -30,6 +31,7 @@ pub fn json(
     }
     let mut out = Vec::with_capacity(raws.len() * 2_048);
     let (mut gas, mut logs) = (0, 0);
+    let hashes = hash_all(raws);
     out.push(b'[');
     for (at, (raw, receipt)) in raws.iter().zip(receipts).enumerate() {
         if at > 0 {
@@ -40,14 +42,14 @@ pub fn json(
         let receipt =
             Receipt::read(receipt).map_err(|error| format!("receipt {at}: {error}"))?;
         let mut object = Object::begin(&mut out);
-        outline(&mut object, place, at, raw, (&fields, &senders[at]));
+        let origin = (hashes[at], at);
+        outline(&mut object, place, origin, (&fields, &senders[at]));
         object.number("status", u64::from(receipt.succeeded));
         object.number("cumulativeGasUsed", receipt.gas);
         object.number("gasUsed", receipt.gas.saturating_sub(gas));
         object.data("logsBloom", receipt.bloom);
         object.name("logs");
         object.out.push(b'[');
-        let origin = (keccak256(raw), at);
         let count = write_logs(object.out, place, origin, receipt.logs, logs)
             .map_err(|error| format!("receipt {at}: {error}"))?;
         object.out.push(b']');
@@ -62,8 +64,7 @@ pub fn json(
 fn outline(
     object: &mut Object<'_>,
     place: &Place,
-    at: usize,
-    raw: &[u8],
+    (hash, at): (B256, usize),
     (fields, sender): (&Fields, &Address),
 ) {
     let env = &fields.env;
@@ -72,7 +73,7 @@ fn outline(
     let priority = env.gas_priority_fee.unwrap_or(env.gas_price);
     let price = env.gas_price.min(place.base_fee.saturating_add(priority));
     object.number("type", u64::from(env.tx_type));
-    object.data("transactionHash", keccak256(raw).as_slice());
+    object.data("transactionHash", hash.as_slice());
     object.number("transactionIndex", at as u64);
     object.data("blockHash", place.digest.as_slice());
     object.number("blockNumber", place.number);

@@ -20,6 +20,7 @@ use serde_json::Value;
 use crate::changes;
 use crate::continuation::{self, Continuation};
 use crate::error::{Fault, Kind, Refusal, Trouble};
+use crate::keccak::hash_all;
 use crate::machine::Fork;
 use crate::parallel;
 use crate::phases::{Phase, Span};
@@ -38,9 +39,9 @@ const CACHED_BYTES: usize = 64 << 20;
 /// Transactions whose bytes are gone but whose senders are still known.
 const KNOWN_SENDERS: usize = 65_536;
 /// Signatures from which on the thread pool is worth its cost.
-const PARALLEL_SIGNATURES: usize = 64;
+const PARALLEL_SIGNATURES: usize = 96;
 /// Signatures that one thread recovers together.
-const SIGNATURES_AT_ONCE: usize = 32;
+const SIGNATURES_AT_ONCE: usize = 64;
 
 /// A transaction that could be in a block, as far as its bytes tell.
 #[derive(Debug)]
@@ -192,13 +193,12 @@ pub fn inspect(raw: &[u8], chain_id: u64) -> Result<(Address, u64), Refusal> {
 
 /// Recovers who signed; `hash` is the transaction's.
 pub fn recover(raw: &[u8], hash: B256, fields: Fields) -> Result<Tx, Refusal> {
-    let signer = signers::recover(&signed(&fields));
+    let signer = signers::recover(&signed(&fields, keccak256(&fields.message)));
     sent(raw, hash, fields, signer)
 }
 
-fn signed(fields: &Fields) -> Signed {
-    let (r, s, hash) = (fields.r, fields.s, fields.signing_hash);
-    Signed { r, s, is_odd: fields.is_odd(), hash }
+fn signed(fields: &Fields, hash: B256) -> Signed {
+    Signed { r: fields.r, s: fields.s, is_odd: fields.is_odd(), hash }
 }
 
 fn sent(
@@ -440,18 +440,20 @@ impl Checker {
         hashes: &[B256],
         known: &[Known],
     ) -> Vec<Checked> {
-        let mut unknown = Vec::new();
         let checked: Vec<ControlFlow<Checked, Fields>> = raws
             .iter()
             .zip(hashes)
             .zip(known)
             .map(|((raw, hash), known)| self.check_known(raw, *hash, known))
-            .inspect(|checked| {
-                if let ControlFlow::Continue(fields) = checked {
-                    unknown.push(signed(fields));
-                }
-            })
             .collect();
+        let open = checked.iter().filter_map(|checked| match checked {
+            ControlFlow::Continue(fields) => Some(fields),
+            ControlFlow::Break(_) => None,
+        });
+        let messages: Vec<_> = open.clone().map(|fields| &fields.message).collect();
+        let hashed = open.zip(hash_all(&messages));
+        let unknown: Vec<_> =
+            hashed.map(|(fields, hash)| signed(fields, hash)).collect();
         let mut signers = signers::recover_all(&unknown).into_iter();
         let finish = |((checked, raw), hash): ((_, &&[u8]), &B256)| match checked {
             ControlFlow::Break(checked) => checked,
@@ -492,7 +494,7 @@ impl Checker {
     /// Each transaction checked, in the order given.
     pub fn check_all(&self, raws: &[&[u8]]) -> Vec<Checked> {
         let _span = Span::begin(Phase::Recover);
-        let hashes = crate::keccak::hash_all(raws);
+        let hashes = hash_all(raws);
         let known: Vec<Known> = {
             let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
             hashes.iter().map(|hash| cache.get(hash)).collect()

@@ -1,15 +1,15 @@
-//! Numbers modulo p = 2^256 - 2^32 - 977, four at a time: one in each 64-bit lane.
+//! Numbers modulo p = 2^256 - 2^32 - 977, N at a time: one in each 64-bit lane.
 //!
 //! A number has nine limbs of 29 bits, the last of 24. A limb may hold more than its bits
 //! until the next multiplication: one of magnitude m is below m * (2^29 + 2^12), the last
 //! one below m * (2^24 + 2^12). A product has magnitude 1. Comments say what a function asks
 //! of magnitudes: no sum leaves its 64 bits then, and no difference falls below zero.
 
-use std::arch::asm;
-use std::arch::x86_64::*;
 use std::array::from_fn;
 
 use alloy_primitives::{U256, uint};
+
+use super::lanes::{Lanes, compiled};
 
 /// The field's order.
 pub const P: U256 =
@@ -21,9 +21,10 @@ const TOP_MASK: u64 = (1 << (256 - 8 * BITS)) - 1;
 /// 2^256 = 2^32 + FOLD modulo p, and 2^32 is 8 in limb 1.
 const FOLD: u64 = 977;
 
-/// Four numbers modulo p.
+/// N numbers modulo p.
 #[derive(Clone, Copy)]
-pub struct Field([__m256i; LIMBS]);
+#[repr(align(64))]
+pub struct Field<const N: usize>([Lanes<N>; LIMBS]);
 
 /// One number's limbs, all within their bits.
 pub const fn limbs(number: U256) -> [u64; LIMBS] {
@@ -70,74 +71,46 @@ fn number(mut limbs: [u64; LIMBS]) -> U256 {
     U256::from_limbs(words).reduce_mod(P)
 }
 
-#[allow(unsafe_code)]
-fn lanes(quad: __m256i) -> [u64; 4] {
-    // SAFETY: both are 32 bytes, and any bytes are numbers.
-    unsafe { std::mem::transmute(quad) }
-}
-
 /// a * b, and b stays in memory unless it is `LOADED`.
-///
-/// Left to itself the compiler loads all limbs of both factors, finds that there are not
-/// enough registers, and stores most of them again: a product takes half as long again.
-#[inline]
-#[target_feature(enable = "avx2")]
-#[allow(unsafe_code)]
-fn times<const LOADED: bool>(a: __m256i, b: &__m256i) -> __m256i {
-    if LOADED {
-        return _mm256_mul_epu32(a, *b);
-    }
-    let product;
-    // SAFETY: it reads the 32 bytes that b refers to, and does nothing else.
-    unsafe {
-        asm!(
-            "vpmuludq {}, {}, ymmword ptr [{}]",
-            lateout(ymm_reg) product,
-            in(ymm_reg) a,
-            in(reg) b,
-            options(pure, readonly, nostack, preserves_flags)
-        );
-    }
-    product
+#[inline(always)]
+fn times<const LOADED: bool, const N: usize>(a: Lanes<N>, b: &Lanes<N>) -> Lanes<N> {
+    if LOADED { a.times(*b) } else { a.times_stored(b) }
 }
 
 /// The sum of the products that belong to limb K of a * b.
-#[inline]
-#[target_feature(enable = "avx2")]
-fn products<const K: usize>(a: &Field, b: &Field) -> __m256i {
+#[inline(always)]
+fn products<const K: usize, const N: usize>(a: &Field<N>, b: &Field<N>) -> Lanes<N> {
     let (first, end) = (K.saturating_sub(LIMBS - 1), LIMBS.min(K + 1));
-    let mut sum = times::<false>(a.0[first], &b.0[K - first]);
+    let mut sum = times::<false, N>(a.0[first], &b.0[K - first]);
     for at in first + 1..end {
-        sum = _mm256_add_epi64(sum, times::<false>(a.0[at], &b.0[K - at]));
+        sum = sum + times::<false, N>(a.0[at], &b.0[K - at]);
     }
     sum
 }
 
 /// The same of m * a^2 for a small m: `once` is m * a, `twice` is 2 * m * a.
-#[inline]
-#[target_feature(enable = "avx2")]
-fn squares<const K: usize, const LOADED: bool>(
-    once: &Field,
-    twice: &Field,
-    a: &Field,
-) -> __m256i {
+#[inline(always)]
+fn squares<const K: usize, const LOADED: bool, const N: usize>(
+    once: &Field<N>,
+    twice: &Field<N>,
+    a: &Field<N>,
+) -> Lanes<N> {
     let first = K.saturating_sub(LIMBS - 1);
     let mut sum = if K.is_multiple_of(2) {
-        times::<LOADED>(once.0[K / 2], &a.0[K / 2])
+        times::<LOADED, N>(once.0[K / 2], &a.0[K / 2])
     } else {
-        times::<LOADED>(twice.0[first], &a.0[K - first])
+        times::<LOADED, N>(twice.0[first], &a.0[K - first])
     };
     for at in first + K % 2..K.div_ceil(2) {
-        sum = _mm256_add_epi64(sum, times::<LOADED>(twice.0[at], &a.0[K - at]));
+        sum = sum + times::<LOADED, N>(twice.0[at], &a.0[K - at]);
     }
     sum
 }
 
 /// `plus` where limb K is one of the result's, and zero for those that are folded.
-#[inline]
-#[target_feature(enable = "avx2")]
-fn with<const K: usize>(sum: __m256i, plus: &Field) -> __m256i {
-    if K < LIMBS { _mm256_add_epi64(sum, plus.0[K]) } else { sum }
+#[inline(always)]
+fn with<const K: usize, const N: usize>(sum: Lanes<N>, plus: &Field<N>) -> Lanes<N> {
+    if K < LIMBS { sum + plus.0[K] } else { sum }
 }
 
 /// The number whose limb K, of 17, is the expression: below 2^64 - 2^46 in limbs 0 to 15
@@ -151,58 +124,58 @@ macro_rules! reduced {
         reduced!($k, $sum, 0 9, 1 10, 2 11, 3 12, 4 13, 5 14, 6 15, 7 16)
     };
     ($k:ident, $sum:expr, $($low:literal $high:literal),*) => {{
-        let mask = _mm256_set1_epi64x(MASK as i64);
-        let fold = _mm256_set1_epi64x((FOLD << 5) as i64);
+        let mask = Lanes::splat(MASK);
+        let fold = Lanes::splat(FOLD << 5);
         let mut limbs = [mask; LIMBS];
         let mut upper = {
             const $k: usize = 8;
             $sum
         };
-        let eighth = _mm256_and_si256(upper, mask);
-        upper = _mm256_srli_epi64::<29>(upper);
-        let mut lower = _mm256_set1_epi64x(0);
+        let eighth = upper & mask;
+        upper = upper >> 29;
+        let mut lower = Lanes::splat(0);
         $(
-            upper = _mm256_add_epi64(upper, {
+            upper = upper + {
                 const $k: usize = $high;
                 $sum
-            });
-            let cut = _mm256_and_si256(upper, mask);
-            upper = _mm256_srli_epi64::<29>(upper);
-            lower = _mm256_add_epi64(lower, {
+            };
+            let cut = upper & mask;
+            upper = upper >> 29;
+            lower = lower + {
                 const $k: usize = $low;
                 $sum
-            });
-            lower = _mm256_add_epi64(lower, _mm256_mul_epu32(cut, fold));
-            limbs[$low] = _mm256_and_si256(lower, mask);
-            lower = _mm256_srli_epi64::<29>(lower);
-            lower = _mm256_add_epi64(lower, _mm256_slli_epi64::<8>(cut));
+            };
+            lower = lower + cut.times(fold);
+            limbs[$low] = lower & mask;
+            lower = lower >> 29;
+            lower = lower + (cut << 8);
         )*
-        lower = _mm256_add_epi64(lower, _mm256_mul_epu32(upper, fold));
-        lower = _mm256_add_epi64(lower, eighth);
-        limbs[8] = _mm256_and_si256(lower, _mm256_set1_epi64x(TOP_MASK as i64));
-        lower = _mm256_srli_epi64::<24>(lower);
+        lower = lower + upper.times(fold);
+        lower = lower + eighth;
+        limbs[8] = lower & Lanes::splat(TOP_MASK);
+        lower = lower >> 24;
         // lower + 2^13 * upper is left, at 2^256; upper is below 2^23, lower below 2^15.
-        let over = _mm256_add_epi64(lower, _mm256_slli_epi64::<13>(upper));
-        let mut first = _mm256_mul_epu32(lower, _mm256_set1_epi64x(FOLD as i64));
-        let fold = _mm256_set1_epi64x((FOLD << 13) as i64);
-        first = _mm256_add_epi64(first, _mm256_mul_epu32(upper, fold));
-        first = _mm256_add_epi64(first, limbs[0]);
-        limbs[0] = _mm256_and_si256(first, mask);
-        let mut second = _mm256_add_epi64(limbs[1], _mm256_slli_epi64::<3>(over));
-        second = _mm256_add_epi64(second, _mm256_srli_epi64::<29>(first));
-        limbs[1] = _mm256_and_si256(second, mask);
-        limbs[2] = _mm256_add_epi64(limbs[2], _mm256_srli_epi64::<29>(second));
+        let over = lower + (upper << 13);
+        let mut first = lower.times(Lanes::splat(FOLD));
+        let fold = Lanes::splat(FOLD << 13);
+        first = first + upper.times(fold);
+        first = first + limbs[0];
+        limbs[0] = first & mask;
+        let mut second = limbs[1] + (over << 3);
+        second = second + (first >> 29);
+        limbs[1] = second & mask;
+        limbs[2] = limbs[2] + (second >> 29);
         Field(limbs)
     }};
 }
 
 /// The array whose entry `at` is the expression.
 ///
-/// A loop: the closure of an `array::from_fn` has the processor's features and
-/// `from_fn` has not, so that each entry may cost a call.
+/// A loop: `array::from_fn` and its closure lack the processor's features, so that each
+/// entry may cost a call.
 macro_rules! each {
     ($at:ident => $entry:expr) => {{
-        let mut entries = [_mm256_setzero_si256(); LIMBS];
+        let mut entries = [Lanes::splat(0); LIMBS];
         for $at in 0..LIMBS {
             entries[$at] = $entry;
         }
@@ -210,135 +183,131 @@ macro_rules! each {
     }};
 }
 
-impl Field {
+impl<const N: usize> Field<N> {
     /// The same number in every lane.
-    #[inline]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn splat(number: U256) -> Self {
         let limbs = limbs(number);
-        Self(each!(at => _mm256_set1_epi64x(limbs[at] as i64)))
+        Self(each!(at => Lanes::splat(limbs[at])))
     }
 
-    #[target_feature(enable = "avx2")]
-    pub fn new(numbers: [U256; 4]) -> Self {
-        let [a, b, c, d] = numbers.map(limbs);
-        Self(each!(at => quad([a[at], b[at], c[at], d[at]])))
+    #[inline(always)]
+    pub fn new(numbers: [U256; N]) -> Self {
+        let limbs = numbers.map(limbs);
+        Self(each!(at => Lanes(from_fn(|lane| limbs[lane][at]))))
     }
 
     /// The numbers below p; any magnitude up to 8.
-    pub fn numbers(&self) -> [U256; 4] {
-        let limbs = self.0.map(lanes);
-        from_fn(|lane| number(from_fn(|at| limbs[at][lane])))
+    pub fn numbers(&self) -> [U256; N] {
+        from_fn(|lane| number(from_fn(|at| self.0[at].0[lane])))
     }
 
     /// Magnitudes whose product is at most 7.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn mul(&self, other: &Self) -> Self {
-        reduced!(K => products::<K>(self, other))
+        compiled!(N, reduced!(K => products::<K, N>(self, other)))
     }
 
     /// self * other + plus. Magnitudes whose product is at most 7, and at most 8.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn mul_add(&self, other: &Self, plus: &Self) -> Self {
-        reduced!(K => with::<K>(products::<K>(self, other), plus))
+        compiled!(N, reduced!(K => with::<K, N>(products::<K, N>(self, other), plus)))
     }
 
     /// a * b + c * d. Magnitudes whose products are at most 7 together.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn sum_of_products(a: &Self, b: &Self, c: &Self, d: &Self) -> Self {
-        reduced!(K => _mm256_add_epi64(products::<K>(a, b), products::<K>(c, d)))
+        compiled!(N, reduced!(K => products::<K, N>(a, b) + products::<K, N>(c, d)))
     }
 
     /// Magnitude at most 2.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn square(&self) -> Self {
-        let twice = self.add(self);
-        reduced!(K => squares::<K, false>(self, &twice, self))
+        compiled!(N, {
+            let twice = self.add(self);
+            reduced!(K => squares::<K, false, N>(self, &twice, self))
+        })
     }
 
     /// Squared so many times. Magnitude at most 2.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     fn squared(&self, times: usize) -> Self {
-        let mut power = *self;
-        for _ in 0..times {
-            let twice = power.add(&power);
-            power = reduced!(K => squares::<K, true>(&power, &twice, &power));
-        }
-        power
+        compiled!(N, {
+            let mut power = *self;
+            for _ in 0..times {
+                let twice = power.add(&power);
+                power = reduced!(K => squares::<K, true, N>(&power, &twice, &power));
+            }
+            power
+        })
     }
 
     /// self^2 + plus. Magnitudes at most 2, and at most 8.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn square_add(&self, plus: &Self) -> Self {
-        let twice = self.add(self);
-        reduced!(K => with::<K>(squares::<K, false>(self, &twice, self), plus))
+        compiled!(N, {
+            let twice = self.add(self);
+            reduced!(K => with::<K, N>(squares::<K, false, N>(self, &twice, self), plus))
+        })
     }
 
     /// 3 * self^2. Magnitude 1.
-    #[inline(never)]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn square_tripled(&self) -> Self {
-        let twice = self.add(self);
-        let (thrice, six) = (twice.add(self), twice.add(&twice).add(&twice));
-        reduced!(K => squares::<K, false>(&thrice, &six, self))
+        compiled!(N, {
+            let twice = self.add(self);
+            let (thrice, six) = (twice.add(self), twice.add(&twice).add(&twice));
+            reduced!(K => squares::<K, false, N>(&thrice, &six, self))
+        })
     }
 
     /// The magnitudes add up.
-    #[inline]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn add(&self, other: &Self) -> Self {
-        Self(each!(at => _mm256_add_epi64(self.0[at], other.0[at])))
+        Self(each!(at => self.0[at] + other.0[at]))
     }
 
     /// self - other: `other` has a magnitude below M, the result M more than self.
-    #[inline]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn sub<const M: u64>(&self, other: &Self) -> Self {
         self.add(&other.neg::<M>())
     }
 
     /// M * p - self: a magnitude below M becomes M.
-    #[inline]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn neg<const M: u64>(&self) -> Self {
         let p = const { limbs(P) };
         Self(each!(at => {
-            _mm256_sub_epi64(_mm256_set1_epi64x((M * p[at]) as i64), self.0[at])
+            Lanes::splat(M * p[at]) - self.0[at]
         }))
     }
 
     /// The same number with magnitude 1. Magnitude at most 4.
-    #[inline]
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn carried(&self) -> Self {
-        let mask = _mm256_set1_epi64x(MASK as i64);
-        let over = _mm256_srli_epi64::<24>(self.0[8]);
-        let fold = _mm256_mul_epu32(over, _mm256_set1_epi64x(FOLD as i64));
-        let mut limbs = each!(at => _mm256_and_si256(self.0[at], mask));
-        limbs[8] = _mm256_and_si256(self.0[8], _mm256_set1_epi64x(TOP_MASK as i64));
+        let mask = Lanes::splat(MASK);
+        let over = self.0[8] >> 24;
+        let fold = over.times(Lanes::splat(FOLD));
+        let mut limbs = each!(at => self.0[at] & mask);
+        limbs[8] = self.0[8] & Lanes::splat(TOP_MASK);
         for at in 1..LIMBS {
-            let carry = _mm256_srli_epi64::<29>(self.0[at - 1]);
-            limbs[at] = _mm256_add_epi64(limbs[at], carry);
+            let carry = self.0[at - 1] >> 29;
+            limbs[at] = limbs[at] + carry;
         }
-        limbs[0] = _mm256_add_epi64(limbs[0], fold);
-        limbs[1] = _mm256_add_epi64(limbs[1], _mm256_slli_epi64::<3>(over));
+        limbs[0] = limbs[0] + fold;
+        limbs[1] = limbs[1] + (over << 3);
         Self(limbs)
     }
 
-    /// Where `is_other` has all bits, `other`.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    pub fn or(&self, other: &Self, is_other: __m256i) -> Self {
-        Self(each!(at => _mm256_blendv_epi8(self.0[at], other.0[at], is_other)))
+    /// In the lanes that are true, `other`.
+    #[inline(always)]
+    pub fn or(&self, other: &Self, is_other: [bool; N]) -> Self {
+        let mask = Lanes(is_other.map(|lane| u64::from(lane).wrapping_neg()));
+        Self(each!(at => self.0[at] + ((other.0[at] - self.0[at]) & mask)))
     }
 
     /// self^(2^223 - 1), self^(2^22 - 1) and self^3: where the powers below begin.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     fn ones(&self) -> [Self; 3] {
         let two = self.square().mul(self);
         let three = two.square().mul(self);
@@ -354,68 +323,43 @@ impl Field {
     }
 
     /// self^((p + 1) / 4): a square root, if there is one. Magnitude 1.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn sqrt(&self) -> Self {
         let [most, twenty_two, two] = self.ones();
         most.squared(23).mul(&twenty_two).squared(6).mul(&two).squared(2)
     }
 
     /// self^(p - 2): the inverse, or 0 of 0. Magnitude 1.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn invert(&self) -> Self {
         let [most, twenty_two, two] = self.ones();
         let most = most.squared(23).mul(&twenty_two).squared(5).mul(self);
         most.squared(3).mul(&two).squared(2).mul(self)
     }
 
-    /// Its lanes in another order.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    pub fn swapped<const LANES: i32>(&self) -> Self {
-        Self(each!(at => _mm256_permute4x64_epi64::<LANES>(self.0[at])))
+    /// Each lane in the place of the one that is so far away, a power of two.
+    #[inline(always)]
+    pub fn swapped(&self, distance: usize) -> Self {
+        Self(each!(at => Lanes(from_fn(|lane| self.0[at].0[lane ^ distance]))))
     }
 
     /// x and y of one entry of a table for each lane.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    pub fn pair(entries: [&Packed; 4]) -> [Self; 2] {
-        let low = _mm256_set1_epi64x(u32::MAX.into());
-        let [a, b, c, d] = entries;
-        let words = each!(at => quad([a[at], b[at], c[at], d[at]]));
-        let x = each!(at => _mm256_and_si256(words[at], low));
-        let y = each!(at => _mm256_srli_epi64::<32>(words[at]));
+    #[inline(always)]
+    pub fn pair(entries: [&Packed; N]) -> [Self; 2] {
+        let low = Lanes::splat(u32::MAX.into());
+        let words = each!(at => Lanes(from_fn(|lane| entries[lane][at])));
+        let x = each!(at => words[at] & low);
+        let y = each!(at => words[at] >> 32);
         [Self(x), Self(y)]
     }
 
     /// Each lane's x and y for a table; magnitudes at most 7.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    pub fn packed(x: &Self, y: &Self) -> [Packed; 4] {
-        let words =
-            each!(at => _mm256_add_epi64(x.0[at], _mm256_slli_epi64::<32>(y.0[at])));
-        let words = words.map(lanes);
-        from_fn(|lane| words.map(|word| word[lane]))
+    #[inline(always)]
+    pub fn packed(x: &Self, y: &Self) -> [Packed; N] {
+        let words = each!(at => x.0[at] + (y.0[at] << 32));
+        from_fn(|lane| from_fn(|at| words[at].0[lane]))
     }
 }
 
-/// Lanes in the order 1, 0, 3, 2.
-pub const NEIGHBOURS: i32 = 0b10_11_00_01;
-/// Lanes in the order 2, 3, 0, 1.
-pub const PAIRS: i32 = 0b01_00_11_10;
-
 /// Limbs of x in the lower halves, of y in the upper ones.
 pub type Packed = [u64; LIMBS];
-
-#[inline]
-#[target_feature(enable = "avx2")]
-fn quad(lanes: [u64; 4]) -> __m256i {
-    let [a, b, c, d] = lanes;
-    _mm256_set_epi64x(d as i64, c as i64, b as i64, a as i64)
-}
-
-/// All bits of the lanes that are true.
-#[inline]
-#[target_feature(enable = "avx2")]
-pub fn mask(lanes: [bool; 4]) -> __m256i {
-    quad(lanes.map(|lane| u64::from(lane).wrapping_neg()))
-}

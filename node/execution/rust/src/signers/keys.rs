@@ -1,43 +1,39 @@
-//! The keys of many signatures: four at a time.
+//! The keys of many signatures: N at a time.
 
-use alloy_primitives::Address;
+use alloy_primitives::{Address, B256};
 
+use super::lanes::compiled;
 use super::point::{self, Plain};
 use super::scalar;
 use super::signature::Signed;
+use crate::keccak::hash_all;
 
-pub fn address_of([x, y]: Plain) -> Address {
-    let mut key = [0; 64];
-    key[..32].copy_from_slice(&x.to_be_bytes::<32>());
-    key[32..].copy_from_slice(&y.to_be_bytes::<32>());
-    Address::from_raw_public_key(&key)
-}
-
-/// The key that made the signature, if there is no doubt.
-#[target_feature(enable = "avx2")]
-pub fn key_of(signed: &Signed) -> Option<Plain> {
-    keys_of(std::slice::from_ref(signed)).pop().flatten()
+/// The address of each key that there is.
+pub fn addresses_of(keys: &[Option<Plain>]) -> Vec<Option<Address>> {
+    let bytes = |key: &Plain| B256::from(key[0]).concat_const::<32, 64>(key[1].into());
+    let found: Vec<_> = keys.iter().flatten().map(bytes).collect();
+    let mut addresses = hash_all(&found).into_iter().map(Address::from_word);
+    keys.iter().map(|key| key.and_then(|_| addresses.next())).collect()
 }
 
 /// The keys of those of whom there is no doubt.
-#[target_feature(enable = "avx2")]
-pub fn keys_of(signed: &[Signed]) -> Vec<Option<Plain>> {
+pub fn keys_of<const N: usize>(signed: &[Signed]) -> Vec<Option<Plain>> {
     let Some(factors) = scalar::factors(signed) else {
         return vec![None; signed.len()];
     };
-    // A quad that is not full repeats its last one.
-    let quad = |at: usize| {
-        std::array::from_fn::<usize, 4, _>(|lane| (4 * at + lane).min(signed.len() - 1))
+    // A group that is not full repeats its last one.
+    let group = |at: usize| {
+        std::array::from_fn::<usize, N, _>(|lane| (N * at + lane).min(signed.len() - 1))
     };
-    let (keys, are_points): (Vec<_>, Vec<_>) = (0..signed.len().div_ceil(4))
+    let (keys, are_points): (Vec<_>, Vec<_>) = (0..signed.len().div_ceil(N))
         .map(|at| {
-            let quad = quad(at);
-            let r = quad.map(|at| signed[at].r);
-            let is_odd = quad.map(|at| signed[at].is_odd);
-            point::keys(r, is_odd, quad.map(|at| &factors[at]))
+            let group = group(at);
+            let r = group.map(|at| signed[at].r);
+            let is_odd = group.map(|at| signed[at].is_odd);
+            compiled!(N, point::keys(r, is_odd, group.map(|at| &factors[at])))
         })
         .unzip();
-    let found = point::coordinates(&keys).into_iter().flatten();
+    let found = compiled!(N, point::coordinates(&keys)).into_iter().flatten();
     let are_points = are_points.into_iter().flatten();
     let sound = found.zip(are_points).map(|(key, is_point)| key.filter(|_| is_point));
     sound.take(signed.len()).collect()

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use alloy_primitives::Address;
 
-use super::keys::{address_of, key_of};
+use super::keys::{addresses_of, keys_of};
+use super::lanes::compiled;
 use super::point::Comb;
 use super::scalar::factors_of_key;
 use super::signature::Signed;
@@ -20,17 +21,17 @@ const KEPT: usize = 128;
 static KNOWN: Mutex<Vec<(Address, Arc<Comb>)>> = Mutex::new(Vec::new());
 
 /// Who signed, if there is no doubt. Whom one expected rightly is known from then on.
-#[target_feature(enable = "avx2")]
 pub fn signer(likely: Address, signed: &Signed) -> Option<Address> {
     let Some(comb) = comb_of(likely) else {
-        let key = key_of(signed)?;
-        let signer = address_of(key);
+        let key = keys_of::<4>(&[*signed])[0]?;
+        let signer = addresses_of(&[Some(key)])[0]?;
         if signer == likely {
             keep(likely, Comb::new(key));
         }
         return Some(signer);
     };
-    let [x, y] = comb.sum(&factors_of_key(signed)?)?;
+    let factors = factors_of_key(signed)?;
+    let [x, y] = compiled!(4, comb.sum(&factors))?;
     (x == signed.r && y.bit(0) == signed.is_odd).then_some(likely)
 }
 

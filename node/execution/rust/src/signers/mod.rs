@@ -1,4 +1,5 @@
-//! Who signed, for many signatures at once: four at a time where the machine has AVX2.
+//! Who signed, for many signatures at once: four at a time where the machine has AVX2,
+//! eight with AVX-512.
 //!
 //! libsecp256k1 is right, this is fast, and they give the same answers: whatever is
 //! unusual here (r is no point's x, a sum met one of its exceptions, a key is not on the
@@ -15,6 +16,8 @@ mod keys;
 #[cfg(target_arch = "x86_64")]
 mod known;
 #[cfg(target_arch = "x86_64")]
+mod lanes;
+#[cfg(target_arch = "x86_64")]
 mod point;
 #[cfg(target_arch = "x86_64")]
 mod scalar;
@@ -26,16 +29,18 @@ use alloy_primitives::Address;
 
 pub use signature::{HALF_ORDER, ORDER, Signed, authorized, recover};
 
+/// Fewer are not worth eight lanes, for which some processors lower their clock a while.
+#[cfg(target_arch = "x86_64")]
+const MANY: usize = 13;
+
 /// Who signed each, or nobody.
 pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
     let mut signers = vec![None; signed.len()];
     #[cfg(target_arch = "x86_64")]
-    if signed.len() > 1 && is_x86_feature_detected!("avx2") {
-        // SAFETY: the machine has what the function is compiled for.
-        #[allow(unsafe_code)]
-        unsafe {
-            recover_quads(signed, &mut signers);
-        }
+    if signed.len() >= MANY && lanes::is_supported::<8>() {
+        signers = keys::addresses_of(&keys::keys_of::<8>(signed));
+    } else if signed.len() > 1 && lanes::is_supported::<4>() {
+        signers = keys::addresses_of(&keys::keys_of::<4>(signed));
     }
     for (signer, signed) in signers.iter_mut().zip(signed) {
         if signer.is_none() {
@@ -49,20 +54,8 @@ pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 pub fn recover_from(likely: Address, signed: &Signed) -> Option<Address> {
     #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") {
-        // SAFETY: the machine has what the function is compiled for.
-        #[allow(unsafe_code)]
-        let found = unsafe { known::signer(likely, signed) };
-        return found.or_else(|| recover(signed));
+    if lanes::is_supported::<4>() {
+        return known::signer(likely, signed).or_else(|| recover(signed));
     }
     recover(signed)
-}
-
-/// Those of whom there is no doubt.
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
-fn recover_quads(signed: &[Signed], signers: &mut [Option<Address>]) {
-    for (signer, key) in signers.iter_mut().zip(keys::keys_of(signed)) {
-        *signer = key.map(keys::address_of);
-    }
 }

@@ -1,4 +1,4 @@
-//! Points of the curve y^2 = x^3 + 7, four at a time, and the sum that is a signer's key.
+//! Points of the curve y^2 = x^3 + 7, N at a time, and the sum that is a signer's key.
 //!
 //! The formulas know no exceptions: where a point is added to itself or to its opposite
 //! the sum has z = 0. So has every later one, because z is only ever multiplied. It is
@@ -13,7 +13,8 @@ use std::sync::LazyLock;
 
 use alloy_primitives::{U256, uint};
 
-use super::field::{self, Field, NEIGHBOURS, P, PAIRS, Packed, mask};
+use super::field::{self, Field, P, Packed};
+use super::lanes::compiled;
 use super::scalar::{Factors, HALF_BITS, Half};
 
 /// lambda * (x, y) = (BETA * x, y)
@@ -98,7 +99,7 @@ impl Comb {
 
     /// The sum of the point and the generator, each so many times; nothing where the
     /// formulas met an exception.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     pub fn sum(&self, factors: &Factors) -> Option<Plain> {
         let own = &self.0;
         let generator = &GENERATOR_COMB.0;
@@ -107,7 +108,10 @@ impl Comb {
         let multiple = |at: usize| {
             let row = at * POINT_MULTIPLES..(at + 1) * POINT_MULTIPLES;
             let digits = [a, b, c, d].map(|half| half.digit(at, POINT_BITS));
-            Affine::multiple(tables.map(|table| &table[row.clone()]), digits)
+            compiled!(
+                4,
+                Affine::multiple(tables.map(|table| &table[row.clone()]), digits)
+            )
         };
         // Each lane has half a factor; those of lambda times a point get their x at the end.
         let Affine { x, y } = multiple(0);
@@ -116,8 +120,8 @@ impl Comb {
             sum = sum.add(&sum.z, &multiple(at));
         }
         sum.x = sum.x.mul(&Field::new([U256::ONE, BETA, U256::ONE, BETA]));
-        let sum = sum.plus(&sum.swapped::<NEIGHBOURS>());
-        let sum = sum.plus(&sum.swapped::<PAIRS>());
+        let sum = sum.plus(&sum.swapped(1));
+        let sum = sum.plus(&sum.swapped(2));
         let [x, y, z] = [sum.x, sum.y, sum.z].map(|part| part.numbers()[0]);
         let inverse = z.inv_mod(P)?;
         let square = inverse.mul_mod(inverse, P);
@@ -128,31 +132,30 @@ impl Comb {
 /// Points (x, y), or (x / z^2, y / z^3) for a z that the context knows. Magnitudes 1;
 /// where `y` is negated, 2.
 #[derive(Clone, Copy)]
-struct Affine {
-    x: Field,
-    y: Field,
+struct Affine<const N: usize> {
+    x: Field<N>,
+    y: Field<N>,
 }
 
 /// Points (x / z^2, y / z^3). Magnitudes 1.
 #[derive(Clone, Copy)]
-pub struct Jacobian {
-    pub x: Field,
-    pub y: Field,
-    pub z: Field,
+pub struct Jacobian<const N: usize> {
+    pub x: Field<N>,
+    pub y: Field<N>,
+    pub z: Field<N>,
 }
 
-impl Affine {
+impl<const N: usize> Affine<N> {
     /// What the digit says of each lane's table.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    fn multiple(tables: [&[Packed]; 4], digits: [usize; 4]) -> Self {
+    #[inline(always)]
+    fn multiple(tables: [&[Packed]; N], digits: [usize; N]) -> Self {
         // A digit v is 2v - 2 * half + 1: half and above are 1, 3, ..., below are -1, ...
         let half = tables[0].len();
         let [x, y] = Field::pair(from_fn(|lane| {
             let digit = digits[lane];
             &tables[lane][if digit < half { half - 1 - digit } else { digit - half }]
         }));
-        Self { x, y: y.or(&y.neg::<2>(), mask(digits.map(|digit| digit < half))) }
+        Self { x, y: y.or(&y.neg::<2>(), digits.map(|digit| digit < half)) }
     }
 
     /// Odd multiples of the point, and of lambda times it, for each lane. They are points
@@ -160,8 +163,8 @@ impl Affine {
     ///
     /// The double and the multiple before it share their z all the way ("co-Z"), which
     /// spares half of an addition; then each gets the last one's z.
-    #[target_feature(enable = "avx2")]
-    fn odd_multiples(&self) -> ([[[Packed; POINT_MULTIPLES]; 2]; 4], Field) {
+    #[inline(always)]
+    fn odd_multiples(&self) -> ([[[Packed; POINT_MULTIPLES]; 2]; N], Field<N>) {
         let square = self.y.square();
         let twice = square.add(&square);
         let x = self.x.add(&self.x).mul(&twice);
@@ -178,14 +181,14 @@ impl Affine {
             (multiples[at], twice, ratios[at]) = twice.add_to(&multiples[at - 1]);
         }
         let beta = Field::splat(BETA);
-        let mut tables = [[[[0; field::LIMBS]; POINT_MULTIPLES]; 2]; 4];
+        let mut tables = [[[[0; field::LIMBS]; POINT_MULTIPLES]; 2]; N];
         let mut scale = Field::splat(U256::ONE);
         for at in (0..POINT_MULTIPLES).rev() {
             let square = scale.square();
             let x = multiples[at].x.mul(&square);
             let y = multiples[at].y.mul(&square.mul(&scale));
             let packed = [Field::packed(&x, &y), Field::packed(&x.mul(&beta), &y)];
-            for lane in 0..4 {
+            for lane in 0..N {
                 tables[lane][0][at] = packed[0][lane];
                 tables[lane][1][at] = packed[1][lane];
             }
@@ -195,9 +198,8 @@ impl Affine {
     }
 
     /// self + other, self once more, and by what their z is larger than the old one.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    fn add_to(&self, other: &Self) -> (Self, Self, Field) {
+    #[inline(always)]
+    fn add_to(&self, other: &Self) -> (Self, Self, Field<N>) {
         let ratio = self.x.sub::<2>(&other.x).carried();
         let slope = self.y.sub::<2>(&other.y).carried();
         let square = ratio.square();
@@ -210,9 +212,8 @@ impl Affine {
     }
 }
 
-impl Jacobian {
-    #[inline]
-    #[target_feature(enable = "avx2")]
+impl<const N: usize> Jacobian<N> {
+    #[inline(always)]
     fn double(&self) -> Self {
         let square = self.y.square();
         let twice = square.add(&square);
@@ -228,30 +229,31 @@ impl Jacobian {
     }
 
     /// self + other, which is a point where self has `z`.
-    #[inline]
-    #[target_feature(enable = "avx2")]
-    fn add(&self, z: &Field, other: &Affine) -> Self {
-        let square = z.square();
-        let ratio = other.x.mul_add(&square, &self.x.neg::<2>());
-        let slope = other.y.mul_add(&square.mul(z), &self.y.neg::<2>());
-        let square = ratio.square();
-        let cube = ratio.mul(&square);
-        let x = self.x.mul(&square);
-        let sum = slope.square_add(&cube.add(&x).add(&x).neg::<4>());
-        Self {
-            x: sum,
-            y: Field::sum_of_products(
-                &slope,
-                &x.sub::<2>(&sum),
-                &cube,
-                &self.y.neg::<2>(),
-            ),
-            z: self.z.mul(&ratio),
-        }
+    #[inline(always)]
+    fn add(&self, z: &Field<N>, other: &Affine<N>) -> Self {
+        compiled!(N, {
+            let square = z.square();
+            let ratio = other.x.mul_add(&square, &self.x.neg::<2>());
+            let slope = other.y.mul_add(&square.mul(z), &self.y.neg::<2>());
+            let square = ratio.square();
+            let cube = ratio.mul(&square);
+            let x = self.x.mul(&square);
+            let sum = slope.square_add(&cube.add(&x).add(&x).neg::<4>());
+            Self {
+                x: sum,
+                y: Field::sum_of_products(
+                    &slope,
+                    &x.sub::<2>(&sum),
+                    &cube,
+                    &self.y.neg::<2>(),
+                ),
+                z: self.z.mul(&ratio),
+            }
+        })
     }
 
     /// self + other.
-    #[target_feature(enable = "avx2")]
+    #[inline(always)]
     fn plus(&self, other: &Self) -> Self {
         let square = other.z.square();
         let scaled = Self {
@@ -262,41 +264,41 @@ impl Jacobian {
         scaled.add(&self.z, &Affine { x: other.x, y: other.y })
     }
 
-    #[target_feature(enable = "avx2")]
-    fn swapped<const LANES: i32>(&self) -> Self {
-        let [x, y, z] = [&self.x, &self.y, &self.z].map(|part| part.swapped::<LANES>());
+    #[inline(always)]
+    fn swapped(&self, distance: usize) -> Self {
+        let [x, y, z] = [&self.x, &self.y, &self.z].map(|part| part.swapped(distance));
         Self { x, y, z }
     }
 }
 
 /// The points whose x are given and whose y are odd or not, and which lanes have one.
-#[target_feature(enable = "avx2")]
-fn lift(x: [U256; 4], is_odd: [bool; 4]) -> (Affine, [bool; 4]) {
+#[inline(always)]
+fn lift<const N: usize>(x: [U256; N], is_odd: [bool; N]) -> (Affine<N>, [bool; N]) {
     let x = Field::new(x);
     let square = x.square().mul_add(&x, &Field::splat(SEVEN));
     let y = square.sqrt();
     let (found, wanted) = (y.square().numbers(), square.numbers());
     let parities = y.numbers().map(|y| y.bit(0));
-    let is_other = mask(from_fn(|lane| parities[lane] != is_odd[lane]));
+    let is_other = from_fn(|lane| parities[lane] != is_odd[lane]);
     let y = y.or(&y.neg::<2>(), is_other).carried();
     (Affine { x, y }, from_fn(|lane| found[lane] == wanted[lane]))
 }
 
 /// The keys that signed, and which lanes have a point with the x that is r. A key with
 /// z = 0 is none.
-#[target_feature(enable = "avx2")]
-pub fn keys(
-    r: [U256; 4],
-    is_odd: [bool; 4],
-    factors: [&Factors; 4],
-) -> (Jacobian, [bool; 4]) {
+#[inline(always)]
+pub fn keys<const N: usize>(
+    r: [U256; N],
+    is_odd: [bool; N],
+    factors: [&Factors; N],
+) -> (Jacobian<N>, [bool; N]) {
     let digits = |half: fn(&Factors) -> &Half, at: usize, bits: usize| {
         factors.map(|factors| half(factors).digit(at, bits))
     };
     let (point, is_point) = lift(r, is_odd);
     let (tables, scale) = point.odd_multiples();
     let points = [0, 1].map(|at| from_fn(|lane| &tables[lane][at][..]));
-    let generators = GENERATOR_TABLES.each_ref().map(|table| [&table[..]; 4]);
+    let generators = GENERATOR_TABLES.each_ref().map(|table| [&table[..]; N]);
     let mut at = HALF_BITS / POINT_BITS - 1;
     let first = Affine::multiple(points[0], digits(|it| &it.point[0], at, POINT_BITS));
     let one = Field::splat(U256::ONE);
@@ -327,22 +329,24 @@ pub fn keys(
 }
 
 /// x and y of each key, below p, where z is not 0 and they are on the curve.
-#[target_feature(enable = "avx2")]
-pub fn coordinates(keys: &[Jacobian]) -> Vec<[Option<[U256; 2]>; 4]> {
+#[inline(always)]
+pub fn coordinates<const N: usize>(
+    keys: &[Jacobian<N>],
+) -> Vec<[Option<[U256; 2]>; N]> {
     // One inversion for all: of the product, in which a z that is 0 counts as 1.
     let one = Field::splat(U256::ONE);
     let mut product = one;
-    let parts: Vec<(Field, Field, [bool; 4])> = keys
+    let parts: Vec<(Field<N>, Field<N>, [bool; N])> = keys
         .iter()
         .map(|key| {
             let is_zero = key.z.numbers().map(|z| z.is_zero());
-            let (before, z) = (product, key.z.or(&one, mask(is_zero)));
+            let (before, z) = (product, key.z.or(&one, is_zero));
             product = product.mul(&z);
             (before, z, is_zero)
         })
         .collect();
     let mut inverse = product.invert();
-    let mut found = vec![[None; 4]; keys.len()];
+    let mut found = vec![[None; N]; keys.len()];
     for ((key, (before, z, is_zero)), found) in
         keys.iter().zip(parts).zip(&mut found).rev()
     {

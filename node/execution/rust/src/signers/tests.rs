@@ -1,7 +1,5 @@
 //! Against libsecp256k1 and plain arithmetic, on a machine with AVX2; elsewhere nothing.
 
-#![allow(unsafe_code)]
-
 use alloy_primitives::{B256, U256, keccak256, uint};
 use revm::context_interface::transaction::{Authorization, SignedAuthorization};
 use secp256k1::{Message, SECP256K1, SecretKey};
@@ -33,10 +31,12 @@ fn signature_of(point: U256, generator: U256, is_odd: bool) -> Option<Signed> {
 }
 
 /// Who signed, without asking the library in case of doubt.
-fn quads(signed: &[Signed]) -> Vec<Option<Address>> {
-    let mut signers = vec![None; signed.len()];
-    unsafe { recover_quads(signed, &mut signers) };
-    signers
+fn by_lanes(signed: &[Signed]) -> Vec<Option<Address>> {
+    let found = keys::keys_of::<4>(signed);
+    if lanes::is_supported::<8>() {
+        assert_eq!(keys::keys_of::<8>(signed), found);
+    }
+    keys::addresses_of(&found)
 }
 
 fn has_avx2() -> bool {
@@ -51,9 +51,9 @@ fn signers_are_those_that_the_library_names() {
     let signed: Vec<Signed> = (0..400).map(signature).collect();
     let expected: Vec<_> = signed.iter().map(recover).collect();
     // Half of all numbers are no point's x; all others are found without help.
-    assert_eq!(quads(&signed), expected);
+    assert_eq!(by_lanes(&signed), expected);
     assert!(expected.iter().flatten().count() > 100);
-    for count in 0..10 {
+    for count in 0..26 {
         assert_eq!(recover_all(&signed[..count]), expected[..count]);
     }
 }
@@ -99,7 +99,7 @@ fn exceptions_of_the_formulas_are_noticed() {
         }
     }
     let expected: Vec<_> = signed.iter().map(recover).collect();
-    let found = quads(&signed);
+    let found = by_lanes(&signed);
     let doubts = found.iter().zip(&expected).filter(|(found, _)| found.is_none());
     let (exceptions, nobody): (Vec<_>, Vec<_>) =
         doubts.partition(|(_, who)| who.is_some());
@@ -148,7 +148,7 @@ fn whoever_is_expected_is_told_from_others() {
     }
     if has_avx2() {
         let (signer, last) = (signers[6], signature(6));
-        assert_eq!(unsafe { known::signer(signer, &last) }, None);
+        assert_eq!(known::signer(signer, &last), None);
     }
 }
 
@@ -176,19 +176,17 @@ fn bytes_are_a_signature_within_the_bounds_of_its_parts() {
     }
 }
 
-/// Four numbers with the largest limbs, and others, `magnitude` times.
-#[target_feature(enable = "avx2")]
-fn times(numbers: [U256; 4], magnitude: u64) -> (Field, [U256; 4]) {
+/// Numbers with the largest limbs, and others, `magnitude` times.
+fn times<const N: usize>(numbers: [U256; N], magnitude: u64) -> (Field<N>, [U256; N]) {
     let one = Field::new(numbers);
     let sum = (1..magnitude).fold(one, |sum, _| sum.add(&one));
     let factor = U256::from(magnitude);
     (sum, numbers.map(|number| number.mul_mod(factor, P)))
 }
 
-#[target_feature(enable = "avx2")]
-fn check_arithmetic(a: [U256; 4], b: [U256; 4]) {
-    let each = |a: [U256; 4], b: [U256; 4], run: fn(U256, U256) -> U256| {
-        std::array::from_fn::<U256, 4, _>(|lane| run(a[lane], b[lane]))
+fn check_arithmetic<const N: usize>(a: [U256; N], b: [U256; N]) {
+    let each = |a: [U256; N], b: [U256; N], run: fn(U256, U256) -> U256| {
+        std::array::from_fn::<U256, N, _>(|lane| run(a[lane], b[lane]))
     };
     let mul = |a, b| each(a, b, |a, b| a.mul_mod(b, P));
     let add = |a, b| each(a, b, |a, b| a.add_mod(b, P));
@@ -217,13 +215,18 @@ fn check_arithmetic(a: [U256; 4], b: [U256; 4]) {
     assert_eq!(inverse, x_is.map(|x| U256::from(!x.is_zero())));
     let (root, square) = (x.square().sqrt().numbers(), x_is.map(|x| x.reduce_mod(P)));
     assert!(
-        (0..4).all(|at| root[at] == square[at] || root[at] == negative(square)[at])
+        (0..N).all(|at| root[at] == square[at] || root[at] == negative(square)[at])
     );
 }
 
 #[test]
 fn arithmetic_holds_for_the_largest_limbs() {
-    if !has_avx2() {
+    check_largest_limbs::<4>();
+    check_largest_limbs::<8>();
+}
+
+fn check_largest_limbs<const N: usize>() {
+    if !lanes::is_supported::<N>() {
         return;
     }
     let one = U256::ONE;
@@ -232,10 +235,10 @@ fn arithmetic_holds_for_the_largest_limbs() {
     for at in 0..64 {
         let a = std::array::from_fn(|lane| ends[(at + lane) % 8]);
         let b = std::array::from_fn(|lane| ends[(at / 8 + lane) % 8]);
-        unsafe { check_arithmetic(a, b) };
+        check_arithmetic::<N>(a, b);
         let random =
             |side: u8| std::array::from_fn(|lane| random([at as u8, side, lane as u8]));
-        unsafe { check_arithmetic(random(0), random(1)) };
+        check_arithmetic::<N>(random(0), random(1));
     }
 }
 
