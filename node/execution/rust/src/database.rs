@@ -111,6 +111,12 @@ impl<'a> StateDb<'a> {
         Ok(self.load(address)?.key)
     }
 
+    /// What was read of an account's storage so far, by the hashes of the slots.
+    pub fn words_read(&self, address: &Address) -> Vec<(B256, U256)> {
+        let known = self.accounts.get(address).into_iter();
+        known.flat_map(|known| known.slots.values().copied()).collect()
+    }
+
     /// The hash of a slot's number, and its word. Contracts lay records out in a row: after
     /// the second slot of one, those that come next are looked up along with it.
     fn read(&mut self, address: Address, slot: U256) -> Result<(B256, U256), Fault> {

@@ -10,7 +10,7 @@
 //! trie state remote genesis history store saver
 //! database limit watch evm continuation machine changes tx overlay
 //! block header version propose window engine dev
-//! view trace scratch statetest
+//! view trace scratch brief statetest
 //! ```
 //!
 //! That is: tools; senders of transactions, receipts as JSON; the state, a persistent trie
@@ -23,6 +23,7 @@
 
 pub mod allocator;
 pub mod block;
+mod brief;
 pub mod changes;
 pub mod continuation;
 pub mod database;

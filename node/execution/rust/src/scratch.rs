@@ -8,9 +8,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, Log, TxKind, U256};
-use revm::bytecode::opcode::{
-    CALL, CALLCODE, CREATE, CREATE2, DELEGATECALL, GAS, STATICCALL,
-};
 use revm::context::TxEnv;
 use revm::context::result::ResultAndState;
 use revm::context_interface::Block;
@@ -42,12 +39,10 @@ use crate::tx::{BLOB, max_cost};
 use crate::view::View;
 use crate::watch::Watch;
 
+pub const INVALID_OPCODE: &str = "invalid opcode";
 const STACK_LIMIT: &str = "stack limit reached";
 const STACK_UNDERFLOW: &str = "stack underflow";
 const MAX_ACCESS_LIST_RUNS: u32 = 32;
-/// What lets a run go another way with more gas, although it had enough.
-const SEEING_GAS: [u8; 7] =
-    [GAS, CALL, CALLCODE, DELEGATECALL, STATICCALL, CREATE, CREATE2];
 
 /// A call as the RPC describes it.
 #[derive(Clone)]
@@ -237,20 +232,23 @@ impl Scratch {
         Ok(outcome)
     }
 
-    /// What a free call returns with its gas, and would with any more; nothing if it fails,
-    /// or if that is not sure. Precompiles are left out: they take long for their gas.
-    pub fn output_with_any_gas(&self, call: &Call) -> Result<Option<Bytes>, Trouble> {
-        let is_code = call.to.is_some_and(|to| !self.fork.precompiles().contains(&to));
-        if !is_code || call.gas_price > 0 || self.problem(call)?.is_some() {
-            return Ok(None);
+    /// Runs a call on a machine that lacks some instructions, and keeps nothing. Also gives
+    /// what it read of its contract's storage below the edits, by the hashes of the slots.
+    pub fn without(
+        &self,
+        call: &Call,
+        opcodes: impl IntoIterator<Item = u8>,
+    ) -> Result<(Outcome, Vec<(B256, U256)>), Trouble> {
+        if let Some(problem) = self.problem(call)? {
+            return Ok((Outcome::failed(problem), Vec::new()));
         }
         let mut machine = Machine::new(self.context(call), Watch::default());
-        for opcode in SEEING_GAS {
+        for opcode in opcodes {
             machine.instruction.insert_instruction(opcode, Instruction::unknown(), 0);
         }
         let ran = machine.transact(call.env(self.view.chain_id));
-        let (outcome, _) = ended(ran, call.gas)?;
-        Ok(outcome.error.is_empty().then_some(outcome.output))
+        let words = call.to.map(|to| machine.source().state().words_read(&to));
+        Ok((ended(ran, call.gas)?.0, words.unwrap_or_default()))
     }
 
     /// Runs a call until its access list has all that it touches: with other costs it may
@@ -431,7 +429,7 @@ fn words(reason: &HaltReason) -> &'static str {
         HaltReason::CreateContractSizeLimit => "max code size exceeded",
         HaltReason::OpcodeNotFound
         | HaltReason::InvalidFEOpcode
-        | HaltReason::NotActivated => "invalid opcode",
+        | HaltReason::NotActivated => INVALID_OPCODE,
         HaltReason::InvalidJump => "invalid jump destination",
         HaltReason::StackUnderflow => STACK_UNDERFLOW,
         HaltReason::StackOverflow => STACK_LIMIT,

@@ -96,9 +96,8 @@ impl View {
         asked: CallTuple<'py>,
         block_env: EnvTuple,
     ) -> PyResult<Option<Bound<'py, PyBytes>>> {
-        let scratch = self.inner.scratch(env(&block_env)?).map_err(raised)?;
-        let output =
-            scratch.output_with_any_gas(&call(asked, None)?).map_err(raised)?;
+        let (call, env) = (call(asked, None)?, env(&block_env)?);
+        let output = self.inner.output_with_any_gas(&call, env).map_err(raised)?;
         Ok(output.map(|output| PyBytes::new(py, &output)))
     }
 
