@@ -17,6 +17,8 @@ from chandlery.node.primitives.types import Hash32
 
 POOL_FILE = "pool.journal"
 MAX_OBSOLETE_BYTES = 1_000_000
+AT_ONCE_BYTES = 65_536
+"""The system takes so many sooner than a thread is woken and wakes the loop again."""
 ACCEPTED, GONE = b"+", b"-"
 _HEAD = struct.Struct(">II")
 _CHECKSUMS = {kind: zlib.crc32(kind) for kind in (ACCEPTED, GONE)}
@@ -40,8 +42,10 @@ class FilePoolJournal:
     a killed process loses nothing, a power failure may lose the newest seconds.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, at_once_bytes: int = 0) -> None:
+        """`add` itself appends so many bytes; it must not run beside `write` then."""
         self._path = path
+        self._at_once_bytes = at_once_bytes
         self._waiting: dict[Hash32, bytes] = {}
         """Accepted transactions that are still in the pool."""
         self._waiting_bytes = 0
@@ -74,6 +78,9 @@ class FilePoolJournal:
             if tx_hash not in self._waiting:
                 self._keep(tx_hash, raw)
                 self._unwritten.extend(_record(ACCEPTED, raw))
+        size = sum(map(len, self._unwritten))
+        if size <= self._at_once_bytes and not self._is_outdated(size):
+            self.write()
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
@@ -88,12 +95,8 @@ class FilePoolJournal:
         while self._unwritten:
             parts.append(self._unwritten.popleft())
         data = b"".join(parts)
-        obsolete = self._size + len(data) - self._waiting_bytes
         try:
-            if (
-                self._file is None
-                or obsolete > MAX_OBSOLETE_BYTES + self._waiting_bytes
-            ):
+            if self._file is None or self._is_outdated(len(data)):
                 self._write_anew()
             else:
                 _write_all(self._file, data)
@@ -109,6 +112,11 @@ class FilePoolJournal:
         if self._unwritten:
             self.write()
         self._close()
+
+    def _is_outdated(self, more_bytes: int) -> bool:
+        """True if the file is to be written anew rather than appended to."""
+        obsolete = self._size + more_bytes - self._waiting_bytes
+        return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._waiting_bytes
 
     def _keep(self, tx_hash: Hash32, raw: bytes) -> None:
         self._waiting[tx_hash] = raw

@@ -32,7 +32,12 @@ from chandlery.node.app.diagnosis import (
     findings,
     least_wait_ms,
 )
-from chandlery.node.app.journals import POOL_FILE, FilePoolJournal, KnownNodes
+from chandlery.node.app.journals import (
+    AT_ONCE_BYTES,
+    POOL_FILE,
+    FilePoolJournal,
+    KnownNodes,
+)
 from chandlery.node.app.logs import EventLog, configure_logging
 from chandlery.node.app.reachability import endpoint_finder, until_there
 from chandlery.node.app.restarts import (
@@ -368,7 +373,7 @@ def _open_ports(
         events = EventLog(directory.logs / "events.jsonl")
         stack.callback(events.close)
         on_event = events.write
-    journal = FilePoolJournal(config.directory / POOL_FILE)
+    journal = FilePoolJournal(config.directory / POOL_FILE, AT_ONCE_BYTES)
     stack.callback(journal.close)
     ports = DriverPorts(
         *(SystemClock(), lanes, store, safety, executor, mesh),

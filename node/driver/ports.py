@@ -207,7 +207,7 @@ class SafetyLog(Protocol):
 
 class PoolJournal(Protocol):
     """Keeps the transactions that clients were told are accepted, until they leave the
-    pool. Only `write` blocks."""
+    pool. Only `write` may take long."""
 
     def load(self) -> list[bytes]:
         """Those that a restart interrupted, in order."""

@@ -33,6 +33,24 @@ def written(path: Path, *raws: bytes) -> FilePoolJournal:
     return journal
 
 
+def test_little_is_appended_at_once_and_the_rest_left_to_write(tmp_path: Path) -> None:
+    path = tmp_path / "journal"
+    journal = FilePoolJournal(path, at_once_bytes=200)
+    large = bytes(2 * MAX_OBSOLETE_BYTES)
+
+    def is_at_once(raw: bytes) -> bool:
+        journal.add(named(raw))
+        is_there = raw in FilePoolJournal(path).load()
+        assert journal.is_behind != is_there
+        journal.write()
+        return is_there
+
+    assert [is_at_once(raw) for raw in (*RAWS[:2], large)] == [False, True, False]
+    journal.forget(named(large))  # the file is to be written anew
+    assert [is_at_once(raw) for raw in RAWS[2:4]] == [False, True]
+    journal.close()
+
+
 def test_what_was_accepted_is_loaded_in_its_order(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = written(path, *RAWS[:3])
