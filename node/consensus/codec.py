@@ -146,9 +146,7 @@ class VoteDecoder:
             message = decode_message(data, self._domain, verifier)
             payload = message.signed.payload
             if isinstance(payload, Proposal):
-                place = payload.height, payload.round, payload.digest
-                self._keep(Prepare(*place))
-                self._keep(Commit(*place))
+                self.expect(payload)
             elif isinstance(payload, Prepare | Commit):
                 self._keep(payload)
             return message
@@ -161,6 +159,12 @@ class VoteDecoder:
         if isinstance(payload, Prepare):
             return PrepareMessage(Signed(payload, author, seal))
         return CommitMessage(Signed(payload, author, seal))
+
+    def expect(self, proposal: Proposal) -> None:
+        """Votes for it are about to come."""
+        place = proposal.height, proposal.round, proposal.digest
+        self._keep(Prepare(*place))
+        self._keep(Commit(*place))
 
     def _keep(self, payload: Prepare | Commit) -> None:
         encoded = encode_payload(payload)

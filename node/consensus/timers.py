@@ -7,6 +7,7 @@ storm of ROUND_CHANGEs.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
@@ -60,6 +61,7 @@ class EngineConfig:
         )
 
     @classmethod
+    @lru_cache(16)  # asked at every height
     def following_need(
         cls, own: Address | None, consensus: ConsensusConfig
     ) -> "EngineConfig":

@@ -186,7 +186,8 @@ class SyncRunner:
     def resume(self) -> None:
         """Continue from the head, by the rules of the height after it."""
         head, now_ms = self._context.head, self._context.now_ms
-        self.machine.checks = replace(self.machine.checks, rules=self._context.rules)
+        if self.machine.checks.rules is not (rules := self._context.rules):
+            self.machine.checks = replace(self.machine.checks, rules=rules)
         self.machine.limits = self._limits()
         self._perform(self.machine.on_head(head.header, head.validators, now_ms))
 

@@ -126,8 +126,8 @@ class OwnSignatures:
             self._known[key] = record.digest
         if records:
             oldest = records[-1].height - KEPT_HEIGHTS
-            if min(self._known)[0] < oldest:
-                self._known = {k: d for k, d in self._known.items() if k[0] >= oldest}
+            while (first := next(iter(self._known)))[0] < oldest:
+                del self._known[first]
 
     def on_connected(self, peer: Address) -> None:
         """Ask the new peer."""

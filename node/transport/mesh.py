@@ -45,7 +45,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
-from chandlery.node.consensus.messages import PrepareMessage
+from chandlery.node.consensus.messages import PrepareMessage, ProposalMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status, TransactionBatch
 from chandlery.node.gossip.records import AddressBook, RecordKind
@@ -258,6 +258,8 @@ class Mesh:
             self._enqueue([connected], message)
 
     def broadcast(self, message: WireMessage) -> None:
+        if isinstance(message, ProposalMessage):
+            self._votes.expect(message.signed.payload)
         if self._peers:
             self._enqueue(list(self._peers.values()), message)
 
