@@ -55,7 +55,13 @@ TRANSACTION_MS = 4
 last RATE_MS: where few come, the machine is busy with something else, which would take
 what longer waits save."""
 DECIDING_MS = 100
-"""A block that takes longer waits for something else than this machine."""
+DECIDING_EACH_MS = 20
+MAX_DECIDING_MS = 1_500
+"""A block that takes longer, with so much for each transaction, waits for something
+else than this machine."""
+SPARE_MS = 3, 60
+"""Less is not worth a timer; after more, nodes would differ noticeably in their pending
+nonces."""
 COMPARED = 128
 """Blocks of a proposer whose quickest tells what one takes while nothing is busy: its
 way to the others is in all of them."""
@@ -87,6 +93,8 @@ class Spacing:
     def __init__(self) -> None:
         self.next_ms = 0
         """When the next block may begin."""
+        self.apart_ms = 0
+        """How long that is after the beginning of the last."""
         self._took_ms: dict[Address, deque[int]] = {}
         self._included: deque[tuple[int, int]] = deque()
         """(when final, transactions) of the blocks of the last RATE_MS."""
@@ -116,6 +124,7 @@ class Spacing:
         # If another validator began this block early, the next is not later for it.
         due_ms = min(self.next_ms, began_ms)
         self.next_ms = max(due_ms, began_ms - credit_ms) + spacing_ms
+        self.apart_ms = self.next_ms - began_ms
 
     @property
     def _lately(self) -> int:
@@ -166,11 +175,22 @@ class Pacing:
         """Whether a block has just begun, here or at its proposer, and is not final."""
         return self._context.now_ms < self._deciding_until_ms
 
-    def on_proposed(self, height: int) -> None:
+    @property
+    def spare_ms(self) -> int:
+        """How long a transaction may wait outside the pool and still be in the next
+        block: half of the time until that is likely to begin."""
+        next_ms = self._spaced_ms
+        if next_ms and self._proposed_ms is not None:
+            next_ms = self._proposed_ms + self._spacing.apart_ms
+        half_ms = (next_ms - self._context.now_ms) // 2
+        least_ms, most_ms = SPARE_MS
+        return min(half_ms, most_ms) if half_ms >= least_ms else 0
+
+    def on_proposed(self, height: int, transactions: int = 0) -> None:
         """A block of this height is to be checked."""
         if self._proposed_ms is None and height == self._context.height + 1:
             self._proposed_ms = self._context.now_ms
-            self._deciding_until_ms = self._proposed_ms + DECIDING_MS
+            self._decide(transactions)
 
     def on_head(self, included: int) -> bool:
         """A block with `included` transactions is the head. True if the next one should
@@ -207,9 +227,13 @@ class Pacing:
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._alarm.set(None if is_due else due_ms)
         if is_due:
-            self._deciding_until_ms = self._context.now_ms + DECIDING_MS
+            self._decide(self._waiting)
             self._on_begin()
         return is_due
+
+    def _decide(self, transactions: int) -> None:
+        most_ms = min(MAX_DECIDING_MS, DECIDING_MS + DECIDING_EACH_MS * transactions)
+        self._deciding_until_ms = self._context.now_ms + most_ms
 
     def _is_little(self, wait_ms: int) -> bool:
         """True if what waits is not worth holding a block back."""

@@ -80,7 +80,7 @@ class RpcService:
             *(self._chain, self.dispatcher, self._config),
             siblings=Siblings(folder),
             pages=Pages(own, folder, (), self._public_urls),
-            turns=ClientTurns(self._chain.is_deciding),
+            turns=self._new_turns(),
         )
         await server.start()
         self._servers.append(server)
@@ -114,7 +114,7 @@ class RpcService:
         if public.certificate:
             tls = RenewedCertificate(self._directory or Path(), public).context
         settings = public_settings(self._config, public)
-        turns = ClientTurns(self._chain.is_deciding)
+        turns = self._new_turns()
         return RpcServer(self._chain, dispatcher, settings, tls, None, pages, turns)
 
     async def stop(self) -> None:
@@ -123,3 +123,6 @@ class RpcService:
         self._logs.stop()
         for server in self._servers:
             await server.stop()
+
+    def _new_turns(self) -> ClientTurns:
+        return ClientTurns(self._chain.is_deciding, lambda: self._chain.head.number)

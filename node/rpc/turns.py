@@ -12,6 +12,8 @@ late, also for a validator's message. So reads rest after a slice from which the
 took time: a process that sleeps is woken at once. And while a block is being
 decided on such a machine, few reads are served: that takes milliseconds where every
 validator has the processor when its message comes, and many times as long if not.
+Beside a block that is late, new transactions wait too: else each block would take
+longer than the last, and leave more for the next.
 
 Whoever would wait longer than MAX_WAIT_S is refused at once, which costs little, and
 may ask again.
@@ -44,6 +46,13 @@ BESIDE_BLOCKS_PER_S = 500
 BESIDE_BLOCKS_BURST = 10
 """Questions for receipts, and as many other reads, that are served there while a block
 is being decided."""
+LATE_S = 0.2
+LATE_PER_S = 25
+"""Requests with transactions, and as many other reads, that are served there once a
+block has taken so long."""
+STILL_FULL_S = 0.25
+"""But only so long after the machine last took time: a block that waits for a far or
+dead validator gains nothing."""
 GIVING_WAY_S = 0.005
 """Then the line looks again so often."""
 
@@ -78,14 +87,21 @@ def is_waiting(body: bytes) -> bool:
 class ClientTurns:
     """One line for all connections of an event loop."""
 
-    def __init__(self, is_deciding: Callable[[], bool] = lambda: False) -> None:
-        """`is_deciding`: whether validators are at a block now."""
+    def __init__(
+        self,
+        is_deciding: Callable[[], bool] = lambda: False,
+        height: Callable[[], int] = int,
+    ) -> None:
+        """`is_deciding`: whether validators are at the block after `height` now."""
+        self._height = height
+        self._late_from = -1, 0.0
+        """A height, and when the block after it is late."""
+        self._late_orders = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
+        self._late_reads = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
         self._is_deciding = is_deciding
-        self._rations = [
-            TokenBucket(BESIDE_BLOCKS_PER_S, BESIDE_BLOCKS_BURST) for _ in range(2)
-        ]
-        """Of questions for receipts, and of other reads."""
-        self._full_until_s = 0.0
+        self._few_receipts = TokenBucket(BESIDE_BLOCKS_PER_S, BESIDE_BLOCKS_BURST)
+        self._few_reads = TokenBucket(BESIDE_BLOCKS_PER_S, BESIDE_BLOCKS_BURST)
+        self._lost_at_s = -FULL_S
         self._orders: deque[Turn] = deque()
         self._receipts: deque[Turn] = deque()
         self._reads: deque[Turn] = deque()
@@ -131,7 +147,7 @@ class ClientTurns:
         took_s, loop = self._left_s - began_s, asyncio.get_running_loop()
         has_lost = took_s - (time.thread_time() - cpu_s) >= LOST_S
         if has_lost:
-            self._full_until_s = self._left_s + FULL_S
+            self._lost_at_s = self._left_s
         if not (self._orders or self._receipts or self._reads):
             self._is_running = False
         elif has_given_way:
@@ -143,15 +159,14 @@ class ClientTurns:
             self._resting = loop.call_later(rest_s, self._run)
 
     def _serve(self, began_s: float) -> bool:
-        """One slice; False if reads have to give way to a block."""
+        """One slice; False if clients have to give way to a block."""
         served, now_s, may_read = 0, began_s, True
-        is_rationed = began_s < self._full_until_s and self._is_deciding()
+        is_rationed = began_s < self._lost_at_s + FULL_S and self._is_deciding()
         while now_s < began_s + SLICE_S:
             line = self._orders or self._receipts or self._reads
             if not line:
                 break
-            is_limited = is_rationed and line is not self._orders
-            if is_limited and not self._rations[line is self._reads].take():
+            if is_rationed and not (line := self._beside_block(now_s)):
                 may_read = False
                 break
             try:
@@ -165,6 +180,18 @@ class ClientTurns:
             self._slice_turns += (served - self._slice_turns) / 8
             self._owed_s = 0.0
         return may_read
+
+    def _beside_block(self, now_s: float) -> deque[Turn]:
+        """The line whose first may be served now, or an empty one."""
+        if (height := self._height()) != self._late_from[0]:
+            self._late_from = height, now_s + LATE_S
+        is_late = self._late_from[1] <= now_s < self._lost_at_s + STILL_FULL_S
+        if self._orders and (not is_late or self._late_orders.take()):
+            return self._orders
+        if self._receipts:
+            return self._receipts if self._few_receipts.take() else deque()
+        ration = self._late_reads if is_late else self._few_reads
+        return self._reads if self._reads and ration.take() else deque()
 
 
 T = TypeVar("T")

@@ -269,6 +269,17 @@ def test_a_block_is_being_decided_until_it_is_final_or_takes_long(play: Play) ->
     play(scenario)
 
 
+def test_a_large_block_counts_as_being_decided_for_longer(play: Play) -> None:
+    async def scenario(ground: Ground) -> None:
+        ground.pacing.on_head(0)
+        ground.pacing.on_proposed(1, 1_000)
+        for is_deciding in (True, False):
+            await asyncio.sleep(1)
+            assert ground.pacing.is_deciding == is_deciding
+
+    play(scenario)
+
+
 def test_few_that_wait_already_are_a_reason_to_begin_now(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 50)

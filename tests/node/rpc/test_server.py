@@ -458,6 +458,35 @@ async def test_transactions_are_served_first_then_receipts_and_then_other_reads(
     assert "".join(crowd.done) == "AB12abc"
 
 
+@pytest.mark.parametrize("until", ["the next block", "the machine has time"])
+async def test_beside_a_late_block_only_receipts_are_served_as_before(
+    clock: Clock, until: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns_module, "LATE_PER_S", 1e-6)
+    crowd, height, few = Crowd(clock), 7, turns_module.BESIDE_BLOCKS_BURST
+    crowd.turns = ClientTurns(lambda: True, lambda: height)
+
+    def held_up() -> None:
+        clock.now_s += turns_module.LATE_S
+        clock.lost_s += turns_module.LATE_S
+
+    for _ in range(2):  # the machine is found full, and then the block late
+        crowd.turns.add(held_up, True)
+    for _ in range(3 * few):
+        crowd.ask("order", is_order=True)
+        crowd.ask("receipt", is_receipt=True)
+        crowd.ask("read")
+    await crowd.until_done(5 * few)
+    await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
+    assert crowd.done == ["order"] * few + ["receipt"] * 3 * few + ["read"] * few
+    if until == "the next block":
+        height += 1
+    else:
+        clock.now_s += turns_module.STILL_FULL_S
+    async with asyncio.timeout(60):
+        await crowd.until_done(9 * few)
+
+
 def test_a_request_is_known_by_its_method() -> None:
     sending = b'[{"jsonrpc":"2.0","id":1,"method":"eth_sendRawTransaction","params":['
     asking = (
