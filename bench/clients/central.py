@@ -321,7 +321,11 @@ class CentralAdapter:
         match step.operation:
             case "place_order":
                 return await self._http.request(
-                    "POST", f"{at}/api/orders", self._purchase(operation), me
+                    "POST",
+                    f"{at}/api/orders",
+                    self._purchase(operation),
+                    me,
+                    is_write=True,
                 )
             case "track":
                 path = f"{at}/api/orders/{operation.order}"
@@ -333,7 +337,7 @@ class CentralAdapter:
                 delivery = sealed_address(session.number, position + 1)
                 body = {"delivery": "0x" + delivery.hex()}
                 path = f"{at}/api/profile/delivery"
-                return await self._http.request("PUT", path, body, me)
+                return await self._http.request("PUT", path, body, me, is_write=True)
 
     def _purchase(self, operation: Operation) -> dict[str, Any]:
         step = operation.step

@@ -292,6 +292,9 @@ KEYED_VIEWS = {
     function: "0x" + encode_call(function, key)[:4].hex()
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
+PLACE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
+"""Orders differ from it in their first six words. Under a crowd most are signed during
+the load, where the ABI encoder would take longer than the signature."""
 PLACED = "0x" + event_topic("OrderPlaced").hex()
 TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)  # the fifth word of its data
 
@@ -349,16 +352,9 @@ class Shop:
         if step.operation == "change_address":
             return self.profile_call(sealed_address(session.number, position + 1))
         design = self.designs[step.design]
-        data = encode_call(
-            "place",
-            design.shape,
-            design.size,
-            design.scent,
-            step.quantity,
-            design.price,
-            bytes.fromhex(step.reference),
-            b"",
-        )
+        words = design.shape, design.size, design.scent, step.quantity, design.price
+        chosen = b"".join([word.to_bytes(32) for word in words])
+        data = PLACE[:4] + chosen + bytes.fromhex(step.reference) + PLACE[-64:]
         value = design.price * step.quantity
         return Call(self._to, value, data, self.gas["place"])
 

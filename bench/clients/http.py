@@ -397,6 +397,7 @@ class Httptools:
         return connection
 
 
+@lru_cache(maxsize=64)
 def split(url: str) -> tuple[Origin, str]:
     """The server and the request target of a URL; NotConnected if it is invalid."""
     slash = url.find("/", len("https://"))
@@ -455,32 +456,38 @@ class ConnectionLimit:
     line that is as long as shoppers' timeouts, each request would be sent just before
     it is given up, and a target that answers thousands a second would serve nobody.
     Unlike in asyncio's Semaphore, to leave costs the same however many wait.
+
+    Writes go before reads: a real buyer waits for no other shopper's connection, and
+    a target that is slow with readers on purpose would be slow with buyers for it.
     """
 
     def __init__(self) -> None:
         self._free = CONNECTIONS_MAX
-        self._since_s: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        self._writes: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        self._reads: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        """Who waits, and since when."""
 
-    async def acquire(self) -> None:
+    async def acquire(self, is_write: bool = False) -> None:
         """Wait until a request may be sent; `release` must follow."""
         if self._free:
             self._free -= 1
             return
         turn = asyncio.get_running_loop().create_future()
-        self._since_s[turn] = time.monotonic()
+        line = self._writes if is_write else self._reads
+        line[turn] = time.monotonic()
         try:
             await turn
         except asyncio.CancelledError:
-            self._since_s.pop(turn, None)
+            line.pop(turn, None)
             if not turn.cancelled():  # its turn had just come
                 self.release()
             raise
 
     def release(self) -> None:
         """A request has ended."""
-        while self._since_s:
-            waited_s = time.monotonic() - next(iter(self._since_s.values()))
-            turn, _ = self._since_s.popitem(last=waited_s > IN_TURN_S)
+        while line := self._writes or self._reads:
+            waited_s = time.monotonic() - next(iter(line.values()))
+            turn, _ = line.popitem(last=waited_s > IN_TURN_S)
             if not turn.cancelled():
                 turn.set_result(None)
                 return
@@ -513,6 +520,7 @@ class HttpClient:
         path: str,
         body: object = None,
         headers: Mapping[str, str] | None = None,
+        is_write: bool = False,
     ) -> Reply:
         """One request; raises RequestFailed without a complete response."""
         transport = self._transport
@@ -522,7 +530,7 @@ class HttpClient:
         all_headers = dict(headers or {})
         if data is not None:
             all_headers["Content-Type"] = "application/json"
-        await self._limit.acquire()
+        await self._limit.acquire(is_write)
         try:
             if transport is not self._transport:
                 raise RequestFailed(NotConnected("the client was closed"), sent=False)

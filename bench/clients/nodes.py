@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -33,6 +34,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S
 from chandlery.bench.workload.scenario import CLIENTS
 
+SEND = "eth_sendRawTransaction"
 BATCH_MAX = 40
 RETURNS_MAX = 10
 AGAIN_S = 0.2
@@ -115,7 +117,7 @@ class Nodes:
     def farther_s(self, node: int) -> float:
         """How much longer its answers take than those of the nearest one that is up; 0
         for all that are near."""
-        if max(self._trips_s[node], default=0.0) <= FARTHER_S:
+        if not self._trips_s[node] or self._trips_s[node][-1] <= FARTHER_S:
             return 0.0
         known_s = [t[-1] if len(t) == TRIPS else 0.0 for t in self._trips_s]
         up_s = [s for s, is_out in zip(known_s, self._out, strict=True) if not is_out]
@@ -175,12 +177,11 @@ class Nodes:
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
         """Hand in signed transactions: for each None, or why it was refused, in lower
         case. One alone goes without a batch, as from any wallet."""
-        method = "eth_sendRawTransaction"
         try:
             if len(raws) == 1:
-                answers = [await self.call(node, method, *raws)]
+                answers = [await self.call(node, SEND, *raws)]
             else:
-                answers = await self.batch(node, [(method, (raw,)) for raw in raws])
+                answers = await self.batch(node, [(SEND, (raw,)) for raw in raws])
         except RpcRefusal as refusal:
             return [str(refusal).lower()] * len(raws)
         return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
@@ -197,9 +198,12 @@ class Nodes:
 
     async def _post(self, node: int, body: Any) -> Any:
         """The answer; a busy node is asked again when it says."""
+        request = self._http.request
+        if (body[0] if isinstance(body, list) else body)["method"] == SEND:
+            request = partial(request, is_write=True)
         for _ in range(RETURNS_MAX):
             try:
-                reply = await self._http.request("POST", self.urls[node], body)
+                reply = await request("POST", self.urls[node], body)
             except RequestFailed as broken:
                 if not broken.sent:
                     self.leave_out(node)

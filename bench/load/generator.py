@@ -7,9 +7,10 @@ whose patience ends leaves, and the operation is `unknown` if any of its request
 have had an effect. Retries use the same key and happen only as the scenario allows.
 
 The generator never slows its arrivals for a slow target. It drops sessions only beyond
-SESSIONS_UNDER_WAY_MAX, and reports how many. It also watches itself: a task that wakes
-every few milliseconds shows stalls of the event loop (a slow callback, garbage
-collection, a machine without a free core) even if no operation was due.
+SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many. It also watches itself:
+a task that wakes every few milliseconds shows stalls of the event loop (a slow
+callback, garbage collection, a machine without a free core) even if no operation was
+due.
 
 Event loops count timers in whole milliseconds and may fire early, and both would
 distort latencies. Here one kernel timer (timerfd, Linux), armed for the earliest
@@ -32,6 +33,7 @@ import asyncio
 import ctypes
 import gc
 import heapq
+import math
 import os
 import platform
 import struct
@@ -65,6 +67,7 @@ TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
 ITIMERSPEC = struct.Struct("@4l")  # seconds and nanoseconds of its interval and value
+TIMER_STEP_S = 0.001  # uvloop takes less for no time at all
 
 COLLECTIONS = 500, 1, 2_000
 """Young objects in small portions; all others after minutes."""
@@ -132,6 +135,75 @@ class PreciseTimer:
         assert self._libc is not None
         spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
         self._libc.timerfd_settime(self._file, TFD_TIMER_ABSTIME, spec, None)
+
+
+class Deadlines:
+    """`asyncio.timeout` for thousands of tasks, with one timer of the loop: one each
+    would be a tenth of the generator's work.
+
+        with deadlines.within(4.0):  # raises TimeoutError
+            await answer
+    """
+
+    def __init__(self) -> None:
+        self._due: list[tuple[float, int, _Deadline]] = []
+        self._order = count()
+        self._timer: asyncio.TimerHandle | None = None
+        self._armed_s = math.inf
+
+    def within(self, timeout_s: float) -> "_Deadline":
+        """For the running task."""
+        deadline, due_s = _Deadline(), time.monotonic() + timeout_s
+        for _ in range(2):  # more than are added, and never thousands at once
+            if self._due and self._due[0][2].task is None:
+                heapq.heappop(self._due)
+        heapq.heappush(self._due, (due_s, next(self._order), deadline))
+        if due_s < self._armed_s:
+            self._arm(due_s)
+        return deadline
+
+    def close(self) -> None:
+        """Stop the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._armed_s = None, math.inf
+
+    def _arm(self, due_s: float) -> None:
+        self.close()
+        wait_s = max(TIMER_STEP_S, due_s - time.monotonic())
+        self._timer = asyncio.get_running_loop().call_later(wait_s, self._fired)
+        self._armed_s = due_s
+
+    def _fired(self) -> None:
+        self.close()
+        now_s = time.monotonic()
+        while self._due and self._due[0][0] <= now_s:
+            heapq.heappop(self._due)[2].expire()
+        if self._due:
+            self._arm(self._due[0][0])
+
+
+class _Deadline:
+    """`task` is None once that has left it."""
+
+    __slots__ = ("_has_expired", "task")
+
+    def __init__(self) -> None:
+        self.task = asyncio.current_task()
+        self._has_expired = False
+
+    def expire(self) -> None:
+        self._has_expired = self.task is not None and self.task.cancel()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        task, self.task = self.task, None
+        # If the run was stopped as well, that counts.
+        is_late = self._has_expired and task is not None and not task.uncancel()
+        if is_late and kind is asyncio.CancelledError:
+            raise TimeoutError
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +297,10 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 SESSIONS_UNDER_WAY_MAX = 20_000
+CORE_SHARE_MAX = 0.85
+CORE_BURST_S = 0.05
+"""A generator that needs more, by so many seconds, lets nobody in. With a full core it
+would read answers only after their timeouts, and any target would seem to collapse."""
 TICK_MS = 10.0  # between two looks at its own lag
 CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
 
@@ -281,6 +357,8 @@ class Generator:
         self._history: LineWriter
         self._under_way: set[asyncio.Task[None]] = set()
         self._closed = False
+        self._deadlines = Deadlines()
+        self._least_excess_s = math.inf
         self.counts = Counts()
         self.waiting: dict[int, tuple[Operation, int]] = {}
         """By visit: what has no answer yet, and when it was first sent."""
@@ -304,6 +382,7 @@ class Generator:
             with short_collections(), scheduling_policy() as scheduling:
                 facts = await self._run()
         finally:
+            self._deadlines.close()
             watch.cancel()
             with suppress(asyncio.CancelledError):
                 await watch
@@ -325,7 +404,7 @@ class Generator:
                     if not self._comes():
                         continue
                     begun += 1
-                    if len(self._under_way) >= SESSIONS_UNDER_WAY_MAX:
+                    if not self._has_room():
                         dropped += 1
                         continue
                     task = group.create_task(self._visit(session))
@@ -339,6 +418,13 @@ class Generator:
             (time.process_time_ns() - cpu_ns) / NS_PER_S,
             (self._clock.now_ns() - wall_ns) / NS_PER_S,
         )
+
+    def _has_room(self) -> bool:
+        """Whether this process can look after one more shopper."""
+        excess_s = time.thread_time() - CORE_SHARE_MAX * time.monotonic()
+        self._least_excess_s = min(self._least_excess_s, excess_s)
+        is_overdrawn = excess_s > self._least_excess_s + CORE_BURST_S
+        return not is_overdrawn and len(self._under_way) < SESSIONS_UNDER_WAY_MAX
 
     async def _visit(self, session: Session) -> None:
         """One customer's visit: each step begins a think time after the last answer."""
@@ -397,7 +483,7 @@ class Generator:
         operation.attempt += 1
         timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
         try:
-            async with asyncio.timeout(min(timeout_s, left_ns / NS_PER_S)):
+            with self._deadlines.within(min(timeout_s, left_ns / NS_PER_S)):
                 return await self._adapter.perform(operation)
         except TimeoutError:
             return Answer(Outcome.UNKNOWN, retryable=True, error="timeout")

@@ -38,6 +38,7 @@ from enum import Enum, StrEnum
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import IO, Any, Union, cast, get_args, get_origin, overload
@@ -267,11 +268,21 @@ class Record:
 
 
 FIELDS = tuple(field.name for field in fields(Record))
+_values_of = attrgetter(*FIELDS)
 
 
 def encode_record(record: Record) -> bytes:
     """One line of JSON. Amounts are strings: JSON readers lose digits beyond 2**53."""
-    data = {name: getattr(record, name) for name in FIELDS}
+    data = dict(zip(FIELDS, _values_of(record), strict=True))
+    data["attempts"] = [  # orjson is slow with dataclasses that have slots
+        {
+            "sent_ns": a.sent_ns,
+            "ended_ns": a.ended_ns,
+            "outcome": a.outcome,
+            "error": a.error,
+        }
+        for a in record.attempts
+    ]
     data["amount"] = None if record.amount is None else str(record.amount)
     return orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE)
 

@@ -27,13 +27,14 @@ from chandlery.bench.clients.contract import (
     read_witnesses,
 )
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Answer, Operation
+from chandlery.bench.clients.interface import Answer, Design, Operation
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Outcome
 from chandlery.bench.sustained import Progress, followed, settled
 from chandlery.bench.workload.scenario import Session, Step
 from chandlery.common.ethereum import rlp
+from chandlery.shop_contract.artifact import encode_call
 from tests.closed_port import CLOSED_PORT
 
 if TYPE_CHECKING:
@@ -417,6 +418,14 @@ async def test_so_is_that_of_a_request_whose_shopper_left_before_the_answer() ->
     with pytest.raises(asyncio.CancelledError):
         await customer.orders(0)
     assert customer.wallets.transaction(customer.plan[1], 0, call_of).nonce == 1
+
+
+def test_an_order_is_encoded_as_the_abi_says() -> None:
+    shop, reference = Shop(SHOP.address), bytes(range(32))
+    shop.designs = [Design(1, 2, 3, 2**70)]
+    step = Step("place_order", 0.0, 0, 4, reference.hex())
+    call = shop.call_of(Session(0, 0.0, 0, "buyer", (step,)), 0)
+    assert call.data == encode_call("place", 1, 2, 3, 4, 2**70, reference, b"")
 
 
 def test_the_short_ways_of_shoppers_agree_with_the_abi() -> None:

@@ -450,6 +450,16 @@ async def test_a_short_line_goes_in_order_and_a_long_one_from_its_end(
         assert {n for n, one in enumerate(waiting) if one.done()} == set(order[:count])
 
 
+async def test_a_write_waits_behind_no_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit, (read,), _ = await in_line(1, monkeypatch)
+    write = asyncio.create_task(limit.acquire(is_write=True))
+    await asyncio.sleep(0)
+    for done in ([True, False], [True, True]):
+        limit.release()
+        await asyncio.sleep(0)
+        assert [write.done(), read.done()] == done
+
+
 async def test_who_leaves_the_line_takes_no_connection_along(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -457,7 +467,7 @@ async def test_who_leaves_the_line_takes_no_connection_along(
     early, just_before, just_after, stays = waiting
     early.cancel()
     await asyncio.sleep(0)
-    assert len(limit._since_s) == 3
+    assert len(limit._reads) == 3
     just_before.cancel()
     limit.release()
     just_after.cancel()

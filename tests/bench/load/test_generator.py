@@ -23,6 +23,7 @@ from chandlery.bench.load.generator import (
     SHORT_SLICE,
     USUAL,
     Clock,
+    Deadlines,
     Generator,
     LoadFacts,
     PreciseTimer,
@@ -294,6 +295,56 @@ async def test_dropped_arrivals_are_counted_and_invalid(
     records, facts = await run(tmp_path, perform, visits(20, 0.001))
     assert (len(records), facts.sessions, facts.dropped) == (5, 5, 15)
     assert "dropped arrivals" in judged(tmp_path, records, facts)
+
+
+@pytest.mark.parametrize(("each_s", "served"), [(0.0, 20), (3_600.0, 1)])
+async def test_a_generator_whose_core_is_used_up_lets_nobody_in(
+    each_s: float, served: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spent_s = (50 + each_s * visit for visit in range(20))
+    monkeypatch.setattr(time, "thread_time", lambda: next(spent_s))
+
+    async def perform(operation: Operation) -> Answer:
+        return OK
+
+    records, facts = await run(tmp_path, perform, visits(20, 0.001))
+    assert (len(records), facts.dropped) == (served, 20 - served)
+
+
+async def test_deadlines_end_who_is_late_and_nobody_else() -> None:
+    deadlines, gate = Deadlines(), asyncio.Event()
+
+    async def wait(timeout_s: float) -> None:
+        with deadlines.within(timeout_s):
+            await gate.wait()
+
+    with deadlines.within(0.0):
+        patient, *late = (asyncio.create_task(wait(s)) for s in (3_600, 0.02, 0.01))
+    for task in late:
+        with pytest.raises(TimeoutError):
+            await task
+        assert not task.cancelling()
+    gate.set()
+    await patient
+    for _ in range(1_000):
+        await wait(3_600)
+    assert len(deadlines._due) == 1
+    deadlines.close()
+
+
+async def test_a_stop_at_the_moment_of_a_deadline_is_a_stop() -> None:
+    deadlines = Deadlines()
+
+    async def wait() -> None:
+        with deadlines.within(0.0):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                task.cancel()
+
+    task = asyncio.create_task(wait())
+    await asyncio.wait([task])
+    assert task.cancelled()
 
 
 async def test_whom_the_end_of_the_run_meets_is_written_down_as_unknown(
