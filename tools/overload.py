@@ -11,23 +11,30 @@ freshly started target, and takes about a minute.
 It fails where a crowd leaves less than KEPT_MIN of the orders a second, where a chain
 shows no block for more than SILENCE_MAX_S, and where an order that was accepted is not
 there afterwards. It fails, too, where the crowd did not come: the generator is one
-process, and shares the cores with the target.
+process, and shares the cores with the target. Where it cannot bring three times what
+the target serves, give the target less: `--cgroup FOLDER` puts its processes into a
+cgroup with a CPU quota, which you have made and may write to.
 """
 
 import argparse
+import os
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
+import psutil
+
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.cli import Terminal
+from chandlery.bench.clients.control import Control
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
 from chandlery.bench.session import run_loop
 from chandlery.bench.sustained import KEPT_MIN
-from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.trial import TrialPlan, give_past, run_trial
 from chandlery.bench.workload.scenario import (
     Scenario,
@@ -41,6 +48,7 @@ SILENCE_MAX_S = 1.0
 LATE_MAX_S = 1.0
 """A shopper whom the generator lets in later than this was no part of the crowd."""
 CAME_MIN = 0.99
+MEMBERS = "cgroup.procs"
 HEAD = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  no block for  lost  "
     "cores: shop, load"
@@ -82,14 +90,33 @@ def loads(
     return {**found, f"{most:g} times, readers": crowd}
 
 
+async def confine(running: Running, cgroup: Path) -> None:
+    """Move the processes of all components; those that they start later follow."""
+    control = Control(str(running.descriptor.control))
+    try:
+        pids = [state.pid for state in await control.components() if state.pid]
+    finally:
+        await control.close()
+    for parent in map(psutil.Process, pids):
+        for process in (parent, *parent.children(recursive=True)):
+            with suppress(ProcessLookupError), (cgroup / MEMBERS).open("a") as members:
+                print(process.pid, file=members)
+
+
 async def measure(
-    target: str, scenario: Scenario, folder: Path, terminal: Terminal
+    target: str,
+    scenario: Scenario,
+    folder: Path,
+    terminal: Terminal,
+    cgroup: Path | None = None,
 ) -> None:
     """One trial, whose samples stay in the folder."""
     launcher = Launcher(target, folder)
     try:
         running = await launcher.start()
         await give_past(running, scenario, terminal)
+        if cgroup is not None:
+            await confine(running, cgroup)
         await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
     finally:
         await launcher.stop()
@@ -153,14 +180,16 @@ def complaints(row: Row, usual: Row) -> Iterator[str]:
         yield f"a check failed: {check}"
 
 
-def main(target: str, planned: dict[str, Scenario], out: Path) -> int:
+def main(
+    target: str, planned: dict[str, Scenario], out: Path, cgroup: Path | None = None
+) -> int:
     """Print a row for each load; 1 if one was not borne."""
     terminal, rows = Terminal(), []
     for number, (name, scenario) in enumerate(planned.items(), 1):
         terminal.prefix = f"{number}/{len(planned)} {name}: "
         folder = out / f"load-{number}"
         folder.mkdir(parents=True)
-        run_loop(measure(target, scenario, folder, terminal))
+        run_loop(measure(target, scenario, folder, terminal, cgroup))
         rows.append(row_of(name, read_trial(folder), scenario))
         terminal.say(f"{rows[-1].orders_per_s:.0f} orders/s")
     found = [f"{row.name}: {why}" for row in rows for why in complaints(row, rows[0])]
@@ -176,11 +205,14 @@ if __name__ == "__main__":
     parser.add_argument("--times", nargs="+", type=float, default=[1.5, 2, 3])
     parser.add_argument("--seconds", type=float, default=30)
     parser.add_argument("--out", type=Path, help="a new folder that keeps the samples")
+    parser.add_argument("--cgroup", type=Path, metavar="FOLDER", help="for the target")
     asked = parser.parse_args()
+    if asked.cgroup is not None and not os.access(asked.cgroup / MEMBERS, os.W_OK):
+        parser.error(f"--cgroup: {asked.cgroup} is no cgroup that you may write to")
     if min(asked.visits, asked.seconds, min(asked.times) - 1) <= 0:
         parser.error("VISITS and --seconds are above 0, --times above 1")
     if asked.out is not None and asked.out.exists():
         parser.error(f"--out: {asked.out} is there already")
     chosen = loads(asked.target, asked.visits, asked.times, asked.seconds)
     with tempfile.TemporaryDirectory(prefix="overload-") as temporary:
-        sys.exit(main(asked.target, chosen, asked.out or Path(temporary)))
+        sys.exit(main(asked.target, chosen, asked.out or Path(temporary), asked.cgroup))

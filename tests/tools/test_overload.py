@@ -1,6 +1,7 @@
 """The loads are those that the tool names, and what is planted in a trial is found."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -44,10 +45,20 @@ def test_what_does_not_hold_is_named(row: Row, words: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def raw(tmp_path_factory: pytest.TempPathFactory) -> RawTrial:
-    folder = tmp_path_factory.mktemp("overload")
-    run_loop(measure("synthetic", SHORT, folder, Terminal()))
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    made = tmp_path_factory.mktemp("overload")
+    run_loop(measure("synthetic", SHORT, made, Terminal(), cgroup=made))
+    return made
+
+
+@pytest.fixture(scope="module")
+def raw(folder: Path) -> RawTrial:
     return read_trial(folder)
+
+
+def test_the_target_alone_is_put_into_the_cgroup(folder: Path, raw: RawTrial) -> None:
+    moved = {int(pid) for pid in (folder / "cgroup.procs").read_text().split()}
+    assert moved == {one["pid"] for one in raw.components[0]["components"]}
 
 
 def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
