@@ -59,9 +59,6 @@ DECIDING_EACH_MS = 20
 MAX_DECIDING_MS = 1_500
 """A block that takes longer, with so much for each transaction, waits for something
 else than this machine."""
-SPARE_MS = 3, 60
-"""Less is not worth a timer; after more, nodes would differ noticeably in their pending
-nonces."""
 COMPARED = 128
 """Blocks of a proposer whose quickest tells what one takes while nothing is busy: its
 way to the others is in all of them."""
@@ -93,8 +90,6 @@ class Spacing:
     def __init__(self) -> None:
         self.next_ms = 0
         """When the next block may begin."""
-        self.apart_ms = 0
-        """How long that is after the beginning of the last."""
         self._took_ms: dict[Address, deque[int]] = {}
         self._included: deque[tuple[int, int]] = deque()
         """(when final, transactions) of the blocks of the last RATE_MS."""
@@ -124,7 +119,6 @@ class Spacing:
         # If another validator began this block early, the next is not later for it.
         due_ms = min(self.next_ms, began_ms)
         self.next_ms = max(due_ms, began_ms - credit_ms) + spacing_ms
-        self.apart_ms = self.next_ms - began_ms
 
     @property
     def _lately(self) -> int:
@@ -174,17 +168,6 @@ class Pacing:
     def is_deciding(self) -> bool:
         """Whether a block has just begun, here or at its proposer, and is not final."""
         return self._context.now_ms < self._deciding_until_ms
-
-    @property
-    def spare_ms(self) -> int:
-        """How long a transaction may wait outside the pool and still be in the next
-        block: half of the time until that is likely to begin."""
-        next_ms = self._spaced_ms
-        if next_ms and self._proposed_ms is not None:
-            next_ms = self._proposed_ms + self._spacing.apart_ms
-        half_ms = (next_ms - self._context.now_ms) // 2
-        least_ms, most_ms = SPARE_MS
-        return min(half_ms, most_ms) if half_ms >= least_ms else 0
 
     def on_proposed(self, height: int, transactions: int = 0) -> None:
         """A block of this height is to be checked."""

@@ -289,7 +289,6 @@ class Driver:
         """The verdict on a block that was executed here already, such as our own."""
         if not isinstance(effect, ValidateBlock):
             return None
-        self._admission.hurry()
         self.pacing.on_proposed(effect.height, len(effect.block.transaction_hashes))
         return self._proposals.verdict_on(effect)
 

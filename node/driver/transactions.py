@@ -145,8 +145,6 @@ MAX_BATCH = 2_048
 FEW, FEW_BYTES = 2, 4_096
 """So many transactions, of so many bytes in all, are checked sooner than a thread is
 woken and wakes the loop again."""
-GATHERED, GATHERED_BYTES = 32, 65_536
-"""So many transactions of peers, or bytes, wait for no more company."""
 LOOKED_AT_WHEN_FULL = 256
 MAX_JUNK = 16
 """Transactions in one batch that nobody could have admitted, before its sender is
@@ -173,9 +171,7 @@ class TransactionIntake:
     """Admits transactions to the pool in batches, recovering their senders in bulk.
 
     What arrives in one turn of the loop is one batch. A larger one is processed on a
-    thread; meanwhile, arriving transactions form the next. Nobody waits for what peers
-    send until a block begins, so that is gathered as long as `Pacing` allows.
-
+    thread; meanwhile, arriving transactions form the next.
     Clients get an answer for each transaction; peers get none. The queue is bounded
     in number and bytes: beyond that, clients are told that the node is busy, and
     peers' batches are dropped (gossip repairs this).
@@ -204,8 +200,6 @@ class TransactionIntake:
         # While the pool is full: the height, and how many were processed since.
         self._looked_at = (-1, 0)
         self._running = False
-        self._offered: dict[Address, list[bytes]] = {}
-        self._alarm = context.alarm(self.hurry)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Answer]:
         """Transactions of a client: one answer each, in order. Admitted ones are in the
@@ -249,24 +243,8 @@ class TransactionIntake:
 
     def offer(self, raws: Sequence[bytes], peer: Address) -> None:
         """New transactions from a peer."""
-        if not raws:
-            return
-        is_first = not self._offered
-        self._offered.setdefault(peer, []).extend(raws)
-        held = [raw for some in self._offered.values() for raw in some]
-        is_enough = len(held) >= GATHERED or sum(map(len, held)) >= GATHERED_BYTES
-        if is_enough or not (wait_ms := self._pacing.spare_ms):
-            self.hurry()
-        elif is_first:
-            self._alarm.set(self._context.now_ms + wait_ms)
-
-    def hurry(self) -> None:
-        """Admit what peers have offered now: a block may name it."""
-        offered, self._offered = self._offered, {}
-        self._alarm.set(None)
-        for peer, raws in offered.items():
-            if self._has_room(raws):
-                self._enqueue(_Waiting(raws, peer, None))
+        if raws and self._has_room(raws):
+            self._enqueue(_Waiting(list(raws), peer, None))
 
     def close(self) -> None:
         """Answer all waiting clients with an error."""

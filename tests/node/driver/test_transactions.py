@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,7 +23,6 @@ from chandlery.node.txpool.queues import PoolLimits, Refusal
 from tests.node.driver.cluster import (
     CUSTOMERS,
     DEADLINE_S,
-    FAST,
     Cluster,
     inline,
     kind_of,
@@ -36,24 +34,6 @@ from tests.node.driver.cluster import (
 def message_of(answer: Hash32 | TxError) -> str:
     assert isinstance(answer, TxError)
     return answer.message
-
-
-@pytest.mark.parametrize("cause", ["a proposal", "GATHERED", "GATHERED_BYTES"])
-async def test_what_a_peer_sent_waits_for_company_no_longer_than_until(
-    cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("chandlery.node.driver.commits.Pacing.spare_ms", 3_600_000)
-    consensus, raws = FAST, [transfer(0, 0), transfer(0, 1)]
-    if cause != "a proposal":
-        consensus = replace(FAST, empty_block_period_ms=5_000 * DEADLINE_S)
-        enough = 2 if cause == "GATHERED" else sum(map(len, raws))
-        monkeypatch.setattr(admission, cause, enough)
-    async with Cluster(tmp_path, 1, consensus) as cluster, asyncio.timeout(DEADLINE_S):
-        driver = cluster.nodes[0].driver
-        admitted = news_of(driver.admitted)
-        for raw in raws:
-            driver.inbox.on_message(Address(bytes(20)), TransactionBatch((raw,)))
-        assert await admitted.get() == tuple(map(keccak256, raws))
 
 
 async def test_every_transaction_gets_its_own_answer_in_order(tmp_path: Path) -> None:

@@ -196,24 +196,6 @@ def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> Non
     assert speed <= 30
 
 
-def test_what_peers_send_between_blocks_is_admitted_together_and_no_later_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    batches, recover = [], PyEvmExecutor.recover
-
-    def counted(executor: PyEvmExecutor, raws: list[bytes]) -> Any:
-        batches.append(len(raws))
-        return recover(executor, raws)
-
-    monkeypatch.setattr(PyEvmExecutor, "recover", counted)
-    waits, _ = waits_at(400, 300, tmp_path / "gathered")
-    gathered = len(batches)
-    monkeypatch.setattr("chandlery.node.driver.transactions.GATHERED", 1)
-    singly, _ = waits_at(400, 300, tmp_path / "singly")
-    assert gathered < 0.85 * (len(batches) - gathered)
-    assert sum(waits) <= 1.05 * sum(singly)
-
-
 def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
