@@ -46,7 +46,10 @@ BESIDE_BLOCKS_PER_S = 500
 BESIDE_BLOCKS_BURST = 10
 """Questions for receipts, and as many other reads, that are served there while a block
 is being decided."""
-LATE_S = 0.2
+EARLY_S = 0.1
+"""For so long. Where blocks take longer they follow each other without a pause, and
+readers have no other time."""
+LATE_S = 0.25
 LATE_PER_S = 25
 """Requests with transactions, and as many other reads, that are served there once a
 block has taken so long."""
@@ -94,8 +97,8 @@ class ClientTurns:
     ) -> None:
         """`is_deciding`: whether validators are at the block after `height` now."""
         self._height = height
-        self._late_from = -1, 0.0
-        """A height, and when the block after it is late."""
+        self._begun = -1, 0.0
+        """A height, and since when clients have met the block after it."""
         self._late_orders = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
         self._late_reads = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
         self._is_deciding = is_deciding
@@ -183,15 +186,18 @@ class ClientTurns:
 
     def _beside_block(self, now_s: float) -> deque[Turn]:
         """The line whose first may be served now, or an empty one."""
-        if (height := self._height()) != self._late_from[0]:
-            self._late_from = height, now_s + LATE_S
-        is_late = self._late_from[1] <= now_s < self._lost_at_s + STILL_FULL_S
+        if (height := self._height()) != self._begun[0]:
+            self._begun = height, now_s
+        age_s = now_s - self._begun[1]
+        is_late = age_s >= LATE_S and now_s < self._lost_at_s + STILL_FULL_S
         if self._orders and (not is_late or self._late_orders.take()):
             return self._orders
-        if self._receipts:
-            return self._receipts if self._few_receipts.take() else deque()
-        ration = self._late_reads if is_late else self._few_reads
-        return self._reads if self._reads and ration.take() else deque()
+        line = self._receipts or self._reads
+        if not line or (age_s >= EARLY_S and not is_late):
+            return line
+        of_reads = self._late_reads if is_late else self._few_reads
+        ration = self._few_receipts if self._receipts else of_reads
+        return line if ration.take() else deque()
 
 
 T = TypeVar("T")

@@ -487,6 +487,27 @@ async def test_beside_a_late_block_only_receipts_are_served_as_before(
         await crowd.until_done(9 * few)
 
 
+async def test_readers_have_their_time_beside_a_block_that_is_slow_but_not_late(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for ration in ("BESIDE_BLOCKS_PER_S", "LATE_PER_S"):
+        monkeypatch.setattr(turns_module, ration, 1e-6)
+    crowd = Crowd(clock)
+    crowd.turns = ClientTurns(lambda: True)
+
+    def held_up() -> None:
+        clock.now_s += 1.1 * turns_module.EARLY_S
+        clock.lost_s += turns_module.EARLY_S
+
+    for _ in range(2):
+        crowd.turns.add(held_up, True)
+    for _ in range(50):
+        crowd.ask("read")
+    async with asyncio.timeout(60):
+        await crowd.until_done(50)
+    assert crowd.done == ["read"] * 50
+
+
 def test_a_request_is_known_by_its_method() -> None:
     sending = b'[{"jsonrpc":"2.0","id":1,"method":"eth_sendRawTransaction","params":['
     asking = (
