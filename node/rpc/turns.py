@@ -53,9 +53,11 @@ LATE_S = 0.25
 LATE_PER_S = 25
 """Requests with transactions, and as many other reads, that are served there once a
 block has taken so long."""
+SLOW_S = 0.45
+"""After a block that took so long, the next is late from EARLY_S on."""
 STILL_FULL_S = 0.25
-"""But only so long after the machine last took time: a block that waits for a far or
-dead validator gains nothing."""
+"""Nobody waits for a late block longer than this after the machine last took time: one
+that waits for a far or dead validator gains nothing."""
 GIVING_WAY_S = 0.005
 """Then the line looks again so often."""
 
@@ -99,6 +101,8 @@ class ClientTurns:
         self._height = height
         self._begun = -1, 0.0
         """A height, and since when clients have met the block after it."""
+        self._age_s, self._late_s = 0.0, LATE_S
+        """Of that block: when they last met it, and when it is late."""
         self._late_orders = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
         self._late_reads = TokenBucket(LATE_PER_S, BESIDE_BLOCKS_BURST)
         self._is_deciding = is_deciding
@@ -188,8 +192,9 @@ class ClientTurns:
         """The line whose first may be served now, or an empty one."""
         if (height := self._height()) != self._begun[0]:
             self._begun = height, now_s
-        age_s = now_s - self._begun[1]
-        is_late = age_s >= LATE_S and now_s < self._lost_at_s + STILL_FULL_S
+            self._late_s = EARLY_S if self._age_s >= SLOW_S else LATE_S
+        age_s = self._age_s = now_s - self._begun[1]
+        is_late = age_s >= self._late_s and now_s < self._lost_at_s + STILL_FULL_S
         if self._orders and (not is_late or self._late_orders.take()):
             return self._orders
         line = self._receipts or self._reads

@@ -487,25 +487,37 @@ async def test_beside_a_late_block_only_receipts_are_served_as_before(
         await crowd.until_done(9 * few)
 
 
-async def test_readers_have_their_time_beside_a_block_that_is_slow_but_not_late(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("follows_slow", [False, True])
+async def test_readers_have_their_time_beside_a_long_block_unless_the_last_was_slow(
+    clock: Clock, follows_slow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for ration in ("BESIDE_BLOCKS_PER_S", "LATE_PER_S"):
         monkeypatch.setattr(turns_module, ration, 1e-6)
-    crowd = Crowd(clock)
-    crowd.turns = ClientTurns(lambda: True)
+    crowd, height = Crowd(clock), 0
+    crowd.turns = ClientTurns(lambda: height < 2, lambda: height)
 
-    def held_up() -> None:
-        clock.now_s += 1.1 * turns_module.EARLY_S
-        clock.lost_s += turns_module.EARLY_S
+    def hold_up(for_s: float, blocks: int = 0) -> None:
+        def turn() -> None:
+            nonlocal height
+            height += blocks
+            clock.now_s += 1.1 * for_s
+            clock.lost_s += for_s
 
-    for _ in range(2):
-        crowd.turns.add(held_up, True)
+        crowd.turns.add(turn, True)
+
+    hold_up(SLICE_S)
+    hold_up(turns_module.SLOW_S if follows_slow else turns_module.LATE_S)
+    hold_up(SLICE_S, blocks=1)
+    hold_up(turns_module.EARLY_S)
     for _ in range(50):
         crowd.ask("read")
+    served = turns_module.BESIDE_BLOCKS_BURST if follows_slow else 50
     async with asyncio.timeout(60):
+        await crowd.until_done(served)
+        await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
+        assert len(crowd.done) == served
+        height += 1
         await crowd.until_done(50)
-    assert crowd.done == ["read"] * 50
 
 
 def test_a_request_is_known_by_its_method() -> None:
