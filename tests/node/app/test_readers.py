@@ -62,8 +62,10 @@ def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 async def test_a_brief_call_at_the_head_needs_no_thread(
-    node: Node, beside: list[object]
+    node: Node, beside: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # However long the machine keeps this process waiting.
+    monkeypatch.setattr("chandlery.node.rpc.dispatch.AT_ONCE_S", 3_600.0)
     answer = await call(node, READ, "latest")
     assert node.driver.head.validators.addresses[0].hex() in answer["result"]
     assert await call(node, {"to": READ["to"], "input": READ["data"]}) == answer
@@ -119,7 +121,9 @@ async def test_on_a_full_machine_readers_wait_while_a_block_is_decided(
 ) -> None:
     monkeypatch.setattr(turns, "LOST_S", -1.0)  # every slice loses time
     monkeypatch.setattr(turns, "FULL_S", 3_600.0)
-    monkeypatch.setattr("chandlery.node.driver.commits.DECIDING_MS", 3_600_000)
+    monkeypatch.setattr(turns, "EARLY_S", 3_600.0)
+    for name in ("DECIDING_MS", "MAX_DECIDING_MS"):
+        monkeypatch.setattr(f"chandlery.node.driver.commits.{name}", 3_600_000)
     assert "result" in await call(node, READ)
 
     node.driver.pacing.on_proposed(1)
