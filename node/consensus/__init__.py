@@ -18,7 +18,8 @@ model). Differences, and why:
    cannot: one validator alone may have waited through forty rounds. Bounded per step,
    at timeouts only. A liar may draw one validator ahead that way, and then attend the
    others' rounds without voting: so after two turns of everybody in vain they move up
-   to the foremost. With capped timers they would never catch up otherwise.
+   to the foremost. With capped timers they would never catch up otherwise. For that
+   reason such a round has three quarters of the cap at most, also with a PROPOSAL.
 5. A block is identified by its hash alone, which holds neither round nor seals: a
    proposal of a later round keeps block and coinbase. The coinbase rule stands for the
    model's check of the proposer in the block.

@@ -358,10 +358,15 @@ class Rounds:
         if rounds.count(state.round) >= quorum:
             if not state.is_live:
                 self._on_quorum()
-        elif sum(r >= state.round for r in rounds) >= quorum and not state.accepted:
-            # Not at once: a liar above would outrun those whose messages take long.
+        elif sum(r >= state.round for r in rounds) >= quorum:
             full_ms = self._config.timeout_ms(state.patience + state.doublings)
-            self._out.hasten(TimerKind.ROUND, full_ms // HASTE, state)
+            if not state.accepted:
+                # Not at once: a liar above would outrun those whose messages take long.
+                self._out.hasten(TimerKind.ROUND, full_ms // HASTE, state)
+            elif full_ms == self._config.timeout_cap_ms:
+                # Timers grow no more: one that is a whole timer ahead would leave each
+                # round as the others come. Any block is executed in half of the cap.
+                self._out.hasten(TimerKind.ROUND, full_ms - full_ms // HASTE, state)
 
     def _on_quorum(self) -> None:
         """The round can succeed: as long as the failures before it suggest.
