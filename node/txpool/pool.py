@@ -108,8 +108,8 @@ class TxPool:
 
         `accounts` gives (nonce, balance) at the head for every sender of the entries; a
         missing one counts as an empty account. `is_local` marks transactions of this
-        node's own clients, which cannot use the pool's reserve, and are evicted only
-        for a higher price.
+        node's own clients, which have less room (`PoolLimits.room`) and are harder to
+        evict (`worse_than`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self.expire(at_ms)

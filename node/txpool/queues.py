@@ -156,7 +156,7 @@ class PoolLimits:
     reserved_share: float = 1 / 8
     """Part of `transactions` and `bytes` that this node's own clients cannot use: it is
     for what other validators have admitted. Half of it is open to a client who has
-    nothing waiting, so that no flood keeps newcomers out."""
+    nothing waiting, so that a flood of a few senders keeps no newcomer out."""
     evict_share: float = 1 / 256
     """Part of a full pool that one search for worse transactions frees at most."""
 
