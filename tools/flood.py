@@ -11,6 +11,7 @@ where none of the flooders has proven who it is), an unanswered transfer, or whe
 connection that floods is not cut.
 """
 
+import argparse
 import asyncio
 import gc
 import json
@@ -276,8 +277,14 @@ def main(words: list[str]) -> int:
     """1 when something did not hold."""
     # Ended from outside it takes its nodes along, as with Ctrl-C.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    seconds = float(words[0]) if words else 12.0
-    kinds = [k for k in FLOODS if not words[1:] or any(w in k for w in words[1:])]
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("seconds", type=float, nargs="?", default=12.0)
+    parser.add_argument("words", nargs="*", default=[""], help="in the names of floods")
+    asked = parser.parse_args(words)
+    seconds = asked.seconds
+    kinds = [kind for kind in FLOODS if any(word in kind for word in asked.words)]
+    if not kinds:
+        parser.error(f"no flood has such a name: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
         rows = asyncio.run(run(Path(folder) / "net", seconds, kinds))
     complaints = [complaint for row in rows for complaint in row.complaints()]
