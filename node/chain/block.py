@@ -7,6 +7,7 @@ for speed.
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
+from typing import Any
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.primitives.keccak import keccak256
@@ -72,7 +73,8 @@ class Header:
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
         raw = rlp.to_list(rlp.decode(data), len(NAMES))
-        header = object.__new__(cls)
+        kind: Any = cls  # mypyc cannot call the `__new__` of a class that it knows
+        header: Header = kind.__new__(cls)
         for name, item, size in zip(NAMES, raw, SIZES, strict=True):
             is_right = type(item) is bytes and len(item) == size  # most are hashes
             value = item if is_right else _from_rlp(item, size)

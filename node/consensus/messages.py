@@ -17,7 +17,7 @@ justification; a ROUND_CHANGE with the PREPAREs of its prepared round.
 """
 
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, TypeVar
+from typing import ClassVar, Generic, TypeAlias, TypeVar
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.validators import MessageCode
@@ -31,7 +31,7 @@ class Proposal:
     height: int
     round: int
     digest: Hash32
-    code = MessageCode.PROPOSAL
+    code: ClassVar[MessageCode] = MessageCode.PROPOSAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Prepare:
     height: int
     round: int
     digest: Hash32
-    code = MessageCode.PREPARE
+    code: ClassVar[MessageCode] = MessageCode.PREPARE
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Commit:
     height: int
     round: int
     digest: Hash32
-    code = MessageCode.COMMIT
+    code: ClassVar[MessageCode] = MessageCode.COMMIT
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class RoundChange:
     round: int
     prepared_round: int | None = None
     prepared_digest: Hash32 | None = None
-    code = MessageCode.ROUND_CHANGE
+    code: ClassVar[MessageCode] = MessageCode.ROUND_CHANGE
 
 
 Payload: TypeAlias = Proposal | Prepare | Commit | RoundChange

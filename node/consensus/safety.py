@@ -99,7 +99,7 @@ class SigningGuard:
         self.prepared = safety.prepared
         newest = [r for r in safety.records if r.height == self.height]
         self.round = max((record.round for record in newest), default=0)
-        self._signed = {
+        self._payloads = {
             record.code: _payload_of(record)
             for record in newest
             if record.round == self.round
@@ -132,10 +132,10 @@ class SigningGuard:
             return Permit.NEW
         if payload.round < self.round:
             return Permit.NEVER
-        if payload.code in self._signed:
-            same = self._signed[payload.code] == payload
+        if payload.code in self._payloads:
+            same = self._payloads[payload.code] == payload
             return Permit.AGAIN if same else Permit.NEVER
-        newest = max((ORDER.index(code) for code in self._signed), default=-1)
+        newest = max((ORDER.index(code) for code in self._payloads), default=-1)
         later = ORDER.index(payload.code) > newest
         return Permit.NEW if later and self._is_consistent(payload) else Permit.NEVER
 
@@ -146,9 +146,9 @@ class SigningGuard:
         if payload.height > self.height:
             self.prepared = None
         if (payload.height, payload.round) > (self.height, self.round):
-            self._signed = {}
+            self._payloads = {}
         self.height, self.round = payload.height, payload.round
-        self._signed[payload.code] = payload
+        self._payloads[payload.code] = payload
         if prepared and (not self.prepared or prepared.round >= self.prepared.round):
             self.prepared = prepared
         digest = (
@@ -162,7 +162,7 @@ class SigningGuard:
 
     def has_signed_at(self, height: int) -> bool:
         """Whether the log holds anything of this height."""
-        return self.height == height and bool(self._signed)
+        return self.height == height and bool(self._payloads)
 
     def may_propose(self, height: int, round_: int) -> bool:
         """Whether a PROPOSAL of a block yet unknown could be signed."""
@@ -170,7 +170,7 @@ class SigningGuard:
             return False
         if height > self.height or round_ > self.round:
             return True
-        blocking = [c for c in self._signed if c is not MessageCode.ROUND_CHANGE]
+        blocking = [c for c in self._payloads if c is not MessageCode.ROUND_CHANGE]
         return round_ == self.round and not blocking
 
     def lacks(self, payload: Payload) -> bool:
@@ -180,7 +180,7 @@ class SigningGuard:
         mine, theirs = (self.height, self.round), (payload.height, payload.round)
         if mine != theirs:
             return theirs > mine
-        return self._signed.get(payload.code) != payload
+        return self._payloads.get(payload.code) != payload
 
     def drafts(self) -> Iterator[Draft]:
         """What was signed in the newest round, to be signed and sent again.
@@ -189,7 +189,7 @@ class SigningGuard:
         whose PREPAREs a newer certificate has replaced.
         """
         for code in ORDER:
-            payload = self._signed.get(code)
+            payload = self._payloads.get(code)
             if isinstance(payload, RoundChange):
                 if payload.prepared_round is None:
                     yield RoundChangeDraft(payload)
@@ -204,7 +204,7 @@ class SigningGuard:
         """One block a round: what is proposed, prepared and committed is the same."""
         if isinstance(payload, RoundChange):
             return True
-        others = [p for p in self._signed.values() if not isinstance(p, RoundChange)]
+        others = [p for p in self._payloads.values() if not isinstance(p, RoundChange)]
         return all(other.digest == payload.digest for other in others)
 
 

@@ -155,7 +155,7 @@ class Turns:
         """Nothing seen."""
         self._took_ms: dict[Address, int] = {}
         """From the beginning of a round 0 to its PROPOSAL, by proposer."""
-        self._signed: dict[Address, int] = {}
+        self._signed_at: dict[Address, int] = {}
         """The newest height that each validator signed something for."""
         self._passed: dict[Address, int] = {}
         """The newest turn that each let pass."""
@@ -164,7 +164,7 @@ class Turns:
 
     def on_signed(self, author: Address, height: int) -> None:
         """A validator is there, perhaps too late to be counted."""
-        self._signed[author] = max(height, self._signed.get(author, 0))
+        self._signed_at[author] = max(height, self._signed_at.get(author, 0))
 
     def on_taken(self, proposer: Address, took_ms: int | None) -> None:
         """Its block of round 0 is final; the PROPOSAL came so long after the round
@@ -178,12 +178,12 @@ class Turns:
         """Another's block became final in its turn."""
         self._passed[proposer] = height
         self._took_ms[proposer] = self._took_ms.get(proposer, 0) // 2
-        if self._signed.get(proposer, 0) >= height:
+        if self._signed_at.get(proposer, 0) >= height:
             self._ignored[proposer] = self._ignored.get(proposer, 0) + 1
 
     def keep(self, validators: ValidatorSet) -> None:
         """Forget all others."""
-        for known in (self._took_ms, self._signed, self._passed, self._ignored):
+        for known in (self._took_ms, self._signed_at, self._passed, self._ignored):
             for address in [a for a in known if a not in validators.members]:
                 del known[address]
 
@@ -196,7 +196,7 @@ class Turns:
         prompt_ms = min(full_ms, 3 * longest_ms // 2 + PROMPT_MARGIN_MS)
         if not missed:
             return full_ms
-        if self._signed.get(proposer, 0) > self._passed.get(proposer, 0):
+        if self._signed_at.get(proposer, 0) > self._passed.get(proposer, 0):
             missed = self._ignored.get(proposer, 0)
         elif longest_ms:
             return prompt_ms

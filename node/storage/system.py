@@ -65,8 +65,8 @@ class ThreadOffload:
         (counted by the thread)."""
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
+        self._worker = threading.Thread(target=self._run, name=name, daemon=True)
+        self._worker.start()
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
         """Run the work on the thread; await its result."""
@@ -85,7 +85,7 @@ class ThreadOffload:
         """Wait for the work that was started."""
         self._is_closed = True
         self._calls.put(None)
-        self._thread.join()
+        self._worker.join()
 
     def _run(self) -> None:
         name_thread(self._name)
@@ -135,7 +135,8 @@ def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
         for thread in threads:
             thread.close()
 
-    return Lanes(*threads, small_at_once=True), close
+    executor, disk, admission, background = threads
+    return Lanes(executor, disk, admission, background, small_at_once=True), close
 
 
 class Files(Protocol):

@@ -34,8 +34,9 @@ from chandlery.node.transport.handshake import (
     prove,
     wire_version_of,
 )
-from chandlery.node.transport.peer import OutboundSocket, Peer
+from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import DialTarget, MeshSettings
+from chandlery.node.transport.sockets import OutboundSocket
 
 
 class DialGate(Protocol):

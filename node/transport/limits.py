@@ -57,7 +57,7 @@ MAX_QUEUE_FRAMES = 16_384
 FRAMES_PER_S = 1_000
 FRAMES_BURST = 1_000
 """Rate limit for a peer's frames; beyond it, reading pauses."""
-PEAK_PER_S = 1_500
+PEAK_PER_S = 1_500.0
 PEAK_BURST = 32
 """No block waits for a follower that dialled this node, so its burst is spread out:
 read at once, it would hold up several. Above FRAMES_PER_S, so that a flood is still

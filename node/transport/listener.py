@@ -44,8 +44,9 @@ from chandlery.node.transport.handshake import (
     decode_proof,
     wire_version_of,
 )
-from chandlery.node.transport.peer import InboundSocket, Peer
+from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import MeshError, MeshSettings
+from chandlery.node.transport.sockets import InboundSocket
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):

@@ -552,7 +552,7 @@ class Mesh:
             log.warning("banned for %d s", limits.BAN_MS // 1000, extra={"peer": who})
             peer = self._peers.get(address)
             if peer is not None:
-                peer.farewell_s = 0
+                peer.farewell_s = 0.0
                 self._remove(peer, f"banned: {reason}")
 
 

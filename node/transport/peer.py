@@ -22,14 +22,13 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import cached_property
 from importlib.metadata import version
 from io import BytesIO
 from itertools import count
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import aiohttp
-from aiohttp import WSMsgType, web
+from aiohttp import WSMsgType
 from aiohttp._websocket.helpers import websocket_mask
 
 from chandlery.common.connections import drop_frames
@@ -38,6 +37,9 @@ from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameError, FramePriority
+
+if TYPE_CHECKING:
+    from chandlery.node.transport.sockets import InboundSocket, OutboundSocket
 
 Socket: TypeAlias = "InboundSocket | OutboundSocket"
 
@@ -52,6 +54,10 @@ EARLIER = "earlier"
 
 class Peer:
     """A peer from registration until the end of `run`."""
+
+    __deletable__ = ("_on_data", "_fault")  # also when it is compiled
+    _on_data: Callable[[bytes], Iterator[int]]
+    _fault: asyncio.Future[None]
 
     def __init__(
         self,
@@ -105,11 +111,14 @@ class Peer:
         self._peak = TokenBucket(limits.PEAK_PER_S, limits.PEAK_BURST)
         self._bytes = TokenBucket(limits.BYTES_PER_S, limits.BYTES_BURST)
         self._too_fast_since_s: float | None = None
+        self._stream: asyncio.Transport | None = None
 
-    @cached_property
+    @property
     def _transport(self) -> asyncio.Transport:
         """What is below the WebSocket. Raises ConnectionError if it has ended."""
-        return self._socket.stream
+        if self._stream is None:
+            self._stream = self._socket.stream
+        return self._stream
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
         """Queue a frame; a peer that cannot keep up is disconnected. False: not
@@ -161,7 +170,7 @@ class Peer:
         FrameError ends the connection and is raised.
         """
         self._on_data = on_data
-        self._fault: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._fault = asyncio.get_running_loop().create_future()
         tasks: list[asyncio.Future[Any]] = [
             self._fault,
             asyncio.ensure_future(self._read_controls()),
@@ -182,10 +191,10 @@ class Peer:
         except (ConnectionError, aiohttp.ClientError) as error:
             return self.ended_by or f"connection lost: {error or type(error).__name__}"
         except FrameError:
-            self.farewell_s = 0
+            self.farewell_s = 0.0
             raise
         finally:
-            self._socket.deliver_to(_ignore)
+            self._socket.deliver_to(ignore)
             self._received.clear()
             for handle in (self._writing, self._resuming):
                 if handle is not None:
@@ -220,7 +229,7 @@ class Peer:
         try:
             wait_s = self._process_until_pause()
         except Exception as error:  # ends this connection, and no other
-            self._socket.deliver_to(_ignore)
+            self._socket.deliver_to(ignore)
             self._received.clear()
             self._fault.set_exception(error)
             self._read_on(not isinstance(error, FrameError))  # megabytes may wait
@@ -306,7 +315,7 @@ class Peer:
         if message.type is WSMsgType.PING:
             await self._socket.pong(message.data)
         elif message.type is WSMsgType.PONG:
-            self._on_introduction(message.data)
+            self._on_introduction(bytes(message.data))  # may be a bytearray
         else:
             raise _fault(message)
         return iter((limits.PING_COST,))
@@ -404,7 +413,7 @@ def _fault(message: aiohttp.WSMessage) -> Exception:
     return ConnectionError("no answer to pings")
 
 
-def _ignore(_: object) -> None:
+def ignore(_: object) -> None:
     """The connection is ending."""
 
 
@@ -591,10 +600,10 @@ class Guard:
         self._early: list[bytes] = []
         """Messages from before `deliver_to`."""
         self._deliver: Callable[[bytes], None] = self._early.append
-        self._on_read: Callable[[int], None] = _ignore
+        self._on_read: Callable[[int], None] = ignore
 
     def deliver_to(
-        self, deliver: Callable[[bytes], None], on_read: Callable[[int], None] = _ignore
+        self, deliver: Callable[[bytes], None], on_read: Callable[[int], None] = ignore
     ) -> None:
         """Call the first with each binary message, as soon as it is read; the second
         with the size of each chunk."""
@@ -661,62 +670,3 @@ class Guard:
     def _refuse(self, reason: str) -> None:
         code = aiohttp.WSCloseCode.PROTOCOL_ERROR
         self._queue.set_exception(aiohttp.WebSocketError(code, reason))
-
-
-class _Guarded:
-    """Inserts a `Guard` before the parser that aiohttp assigns to a socket."""
-
-    _guard: Guard | None = None
-    _reader: Any
-
-    @property
-    def _parser(self) -> Any:
-        return self._guard
-
-    @_parser.setter
-    def _parser(self, parser: Any) -> None:
-        if self._guard is not None:
-            self._guard.close()
-        self._guard = None if parser is None else Guard(parser, self._reader)
-
-    @property
-    def chunks(self) -> int:
-        """How often anything was received."""
-        return self._guard.chunks if self._guard is not None else 0
-
-    def deliver_to(
-        self, deliver: Callable[[bytes], None], on_read: Callable[[int], None] = _ignore
-    ) -> None:
-        """As `Guard.deliver_to`."""
-        if self._guard is not None:
-            self._guard.deliver_to(deliver, on_read)
-
-
-class InboundSocket(_Guarded, web.WebSocketResponse):
-    """The WebSocket of the listening side."""
-
-    @property
-    def stream(self) -> asyncio.Transport:
-        """Below it. Raises ConnectionError."""
-        return _open(self._req.transport if self._req else None)
-
-
-class OutboundSocket(_Guarded, aiohttp.ClientWebSocketResponse):
-    """The WebSocket of the dialling side."""
-
-    @property
-    def server(self) -> str:
-        """What the other side calls itself in its answer to the upgrade."""
-        return self._response.headers.get("Server", "")
-
-    @property
-    def stream(self) -> asyncio.Transport:
-        """Below it. Raises ConnectionError."""
-        connection = self._response.connection
-        return _open(connection.transport if connection else None)
-
-
-def _open(transport: asyncio.Transport | None) -> asyncio.Transport:
-    if transport is None:
-        raise ConnectionError("it has ended already")
-    return transport

@@ -20,7 +20,7 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.links import CORRECTION_MS, PeerExchange, Routes
-from chandlery.node.driver.ports import PeerInfo, WireMessage
+from chandlery.node.driver.ports import Lanes, PeerInfo, WireMessage
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
@@ -317,7 +317,7 @@ class Neighbourhood:
         unused: Any = None
         ports = DriverPorts(
             self,
-            unused,
+            Lanes(unused, unused, unused, unused),
             unused,
             unused,
             unused,

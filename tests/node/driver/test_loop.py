@@ -213,13 +213,11 @@ async def test_own_messages_are_stepped_before_what_came_earlier() -> None:
     script: dict[type, list[list[Effect]]] = {TransactionsPending: [[prepare(0)]]}
     world = World(script)
     world.loop.post(pending())
-    real = world.loop._sign
 
-    def sign(draft: Any) -> MessageReceived:
-        world.loop.post(PeerConnected(0, PEER))  # arrives while we sign
-        return real(draft)
+    def broadcast(_: Any) -> None:
+        world.loop.post(PeerConnected(0, PEER))  # arrives while we sign and send
 
-    world.loop._sign = sign  # type: ignore[method-assign]
+    world.broadcast = broadcast  # type: ignore[method-assign]
     await world.run(until=3)
     kinds = [type(event) for event in world.engine.seen]
     assert kinds == [TransactionsPending, MessageReceived, PeerConnected]
