@@ -113,15 +113,17 @@ $(VENV)/.tools: requirements-dev.lock | $(VENV)/.installed
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --no-compile -r $<
 	@touch $@
 
-# The native executor is optional, and whatever is wrong with Rust stops nothing.
+# The native executor and the compiled node are optional: whatever is wrong with a
+# compiler stops nothing.
 .provided: $(VENV)/.installed
 	@$(NATIVE)
+	@$(BIN)/chandlery compile --quiet || test $$? = 2
 
 LOCK = uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
   --no-header --no-emit-index-url pyproject.toml
 
 lock: ## renew both locks from pyproject.toml (needs uv): for running, and for tests
-	$(LOCK) --extra central --extra bench --extra bench-dask --group build -o requirements.lock
+	$(LOCK) --extra central --extra bench --extra bench-dask --extra compile --group build -o requirements.lock
 	$(LOCK) --extra dev -c requirements.lock -o requirements-dev.lock \
 	  $$(sed -n 's/^\([a-z0-9-]*\)==.*/--no-emit-package \1/p' requirements.lock)
 

@@ -20,7 +20,7 @@ PREFIX = "CHANDLERY_"
 # Variables that are not node settings, but are read by other commands.
 OTHER_VARIABLES = (
     *("CGROUP", "CLOCKS", "COMPONENT", "DEBUG", "DISTANCES", "EDGE_UPSTREAMS"),
-    *("ENDPOINT", "ETCD_HOSTS", "PASSWORD", "RELEASE"),
+    *("ENDPOINT", "ETCD_HOSTS", "INTERPRETED", "PASSWORD", "RELEASE"),
     *("HAPROXY_BIN", "NGINX_BIN", "POSTGRES_BIN", "VALKEY_BIN"),
 )
 _OF_A_SERVICE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*")

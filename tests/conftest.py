@@ -63,6 +63,7 @@ SHARING = (
 `database`), those that take longest first."""
 LONG = (
     *(part for shared in SHARING for part in shared),
+    "tests/node/compiled/",
     CENTRAL + "test_",
     "tests/node/testing/",
     "tests/clients/",

@@ -74,6 +74,7 @@ KINDS = (
     (PROGRAMS, "with other makes' clients", PROGRAMS),
     ("strace|network namespaces", "of faults", PROGRAMS),
     ("chandlery_native|native executor", "of the native executor", "make native"),
+    ("not compiled", "of the compiled node", "chandlery compile"),
     ("vectors", "of public vectors, which lie beside some checkouts", ""),
     ("", "that this machine cannot run", ""),
 )

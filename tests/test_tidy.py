@@ -21,6 +21,7 @@ MAX_FUNCTION_LINES = 60
 # A module may import rooms of a smaller number, and its own room.
 NODE_ROOMS = {
     "primitives": 0,
+    "compiled": 0,
     "chain": 1,
     "consensus": 2,
     "execution": 2,

@@ -9,6 +9,9 @@ main thread's time is told apart by the job that it was found at (`Sampler`). Th
 is what the protocol needs of any implementation: its signatures, hashes, fsyncs and
 messages, each at the price that it has here in the same minute, and the EVM's time. An
 order comes alone, in a block of its own; what idle nodes use is taken off.
+
+Compiled code has no frames to be found at, so these nodes are interpreted. What
+compiling saves is measured last, with two nodes of each kind in one network.
 """
 
 import argparse
@@ -25,6 +28,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -36,6 +40,7 @@ from chandlery.bench.sustained import price_at, sign_order, threads_of
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
+from chandlery.node.compiled.loading import SWITCH
 from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover
@@ -69,6 +74,8 @@ JOBS = {
 }
 FILES = {"secp256k1": "signatures", "system": "handing work to threads"}
 REST = "sockets, TLS, HTTP, event loop"
+
+Start = Callable[[NodePlace], "subprocess.Popen[bytes]"]
 
 
 # --- inside a node ---
@@ -137,13 +144,16 @@ class Reading:
 
 
 class Network:
-    """Four sampled nodes."""
+    """Four nodes."""
 
-    def __init__(self, directory: Path, consensus: ConsensusConfig) -> None:
+    def __init__(
+        self, directory: Path, consensus: ConsensusConfig, start: Start | None = None
+    ) -> None:
+        """Unless `start` says otherwise, they are sampled."""
         plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=5, consensus=consensus)
         self.directory = directory
         self.places = create_network(directory, plan)
-        self.processes = [_start(place) for place in self.places]
+        self.processes = [(start or _start)(place) for place in self.places]
         wait_until(self._is_up, "every node answers", START_S)
 
     def read(self) -> Reading:
@@ -206,9 +216,11 @@ def _ask(place: NodePlace, process: "subprocess.Popen[bytes]") -> dict[str, floa
 
 
 @contextmanager
-def running(directory: Path, consensus: ConsensusConfig) -> Iterator[Network]:
+def running(
+    directory: Path, consensus: ConsensusConfig, start: Start | None = None
+) -> Iterator[Network]:
     """A new network, and its end."""
-    network = Network(directory, consensus)
+    network = Network(directory, consensus, start)
     try:
         yield network
     finally:
@@ -267,11 +279,7 @@ def empty_block(directory: Path, seconds: float) -> Parts:
 def one_order(directory: Path, seconds: float) -> Parts:
     """What an order costs in a network where they come one by one."""
     with running(directory, ConsensusConfig()) as network:
-        url = network.places[0].rpc_url
-        keys = str(directory / "accounts.json")
-        told = chandlery("shop", "deploy", "--rpc", url, "--demo-key", keys, *STOCK)
-        shop = str(json.loads(told.stdout)["address"])
-        asyncio.run(order(network, shop, WARM_BLOCKS))
+        shop = warm_shop(network)
         rested = network.read()
         time.sleep(seconds / 2)
         before = network.read()
@@ -280,6 +288,39 @@ def one_order(directory: Path, seconds: float) -> Parts:
         asyncio.run(order(network, shop, count))
         after = network.read()
     return between(before, after, count, idle)
+
+
+def compiled_share(directory: Path, seconds: float) -> float | None:
+    """The CPU of compiled nodes over that of interpreted ones beside them, for orders
+    that come one by one; None where the node is not compiled."""
+    switches = cycle(("", "1"))
+
+    def start(place: NodePlace) -> "subprocess.Popen[bytes]":
+        command = [sys.executable, "-m", "chandlery", "start", str(place.directory)]
+        environment, silent = os.environ | {SWITCH: next(switches)}, subprocess.DEVNULL
+        return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
+
+    def used_s(first: int) -> float:
+        threads = [threads_of(process.pid) for process in network.processes[first::2]]
+        return sum(spent.cpu_s for own in threads for spent in own.values())
+
+    with running(directory, ConsensusConfig(), start) as network:
+        told = [call(place.rpc_url, "qbft_status") for place in network.places]
+        if [status["compiled"] for status in told] != [True, False, True, False]:
+            return None
+        shop = warm_shop(network)
+        compiled_s, interpreted_s = used_s(0), used_s(1)
+        asyncio.run(order(network, shop, int(seconds / ORDER_EVERY_S)))
+        return (used_s(0) - compiled_s) / (used_s(1) - interpreted_s)
+
+
+def warm_shop(network: Network) -> str:
+    """The address of a new shop that has had its first orders."""
+    url, keys = network.places[0].rpc_url, str(network.directory / "accounts.json")
+    told = chandlery("shop", "deploy", "--rpc", url, "--demo-key", keys, *STOCK)
+    shop = str(json.loads(told.stdout)["address"])
+    asyncio.run(order(network, shop, WARM_BLOCKS))
+    return shop
 
 
 async def order(network: Network, shop: str, count: int) -> None:
@@ -409,7 +450,7 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
 
 
 def main(seconds: float) -> None:
-    """Measure and print both."""
+    """Measure and print all."""
     with tempfile.TemporaryDirectory(prefix="parts-") as folder:
         directory = Path(folder)
         for title, measure, orders in (
@@ -419,6 +460,8 @@ def main(seconds: float) -> None:
             parts = measure(directory / str(orders), seconds)
             needs = floor(directory, parts.evm, orders)
             print(table(title, parts, needs), flush=True)
+        if share := compiled_share(directory / "compiled", seconds):
+            print(f"compiled nodes take {share:.2f} of that, beside interpreted ones")
 
 
 if __name__ == "__main__":

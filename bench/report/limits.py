@@ -429,6 +429,13 @@ def conditions_of_table(result: RunResult) -> str:
     own = [named(t) for t in result.measured if {*executors(t)} & {*EXECUTORS.values()}]
     if own:
         lines.append(f"Chandlery's own QBFT nodes ran {listed(own)}.")
+    told = [t.descriptor.software for t in result.measured if t.descriptor]
+    if forms := {software["node"] for software in told if "node" in software}:
+        lines.append(
+            "Their consensus was compiled from Python."
+            if forms == {"compiled"}
+            else "They take less CPU after `chandlery compile`."
+        )
     return " ".join(lines)
 
 

@@ -453,10 +453,11 @@ def open_storefront(running: Running) -> Storefront:
 
 
 async def with_client_versions(descriptor: Descriptor) -> Descriptor:
-    """The descriptor with its nodes' client versions."""
+    """The descriptor with its nodes' client versions, and whether they are compiled."""
     nodes = Nodes([endpoint.url for endpoint in descriptor.endpoints])
     await nodes.open()
     versions: dict[str, None] = {}
+    forms: set[str] = set()
     try:
         for node in range(len(nodes.urls)):
             try:
@@ -464,9 +465,15 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
             except (RequestFailed, RpcRefusal) as error:
                 told = f"not told: {error}"
             versions[str(told)] = None
+            if str(told).startswith("chandlery/"):
+                with suppress(RequestFailed, RpcRefusal, KeyError, TypeError):
+                    status = await nodes.call(node, "qbft_status")
+                    forms.add("compiled" if status["compiled"] else "interpreted")
     finally:
         await nodes.close()
     software = {**descriptor.software, "client": ", ".join(versions)}
+    if forms:
+        software["node"] = " or ".join(sorted(forms))
     timer_s = round_timer_s(descriptor)
     if timer_s is not None:
         software[DETECTION] = f"round timer {timer_s:g} s"

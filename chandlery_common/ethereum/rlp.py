@@ -65,7 +65,8 @@ def decode(data: bytes) -> Decoded:
 
 def payload_of_list(data: bytes) -> bytes:
     """All items of one list, joined as they are encoded. Raises RlpError."""
-    return data[_start_of_list(data) :]
+    start = _start_of_list(data)
+    return data[start:]
 
 
 def split_list(data: bytes, most: int | None = None) -> list[bytes]:

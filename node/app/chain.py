@@ -14,6 +14,7 @@ from chandlery.node.chain.changes import Schedule, read_changes
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import ForkAt
 from chandlery.node.chain.validators import successors
+from chandlery.node.compiled.loading import is_compiled
 from chandlery.node.consensus.codec import encode_evidence
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
@@ -241,6 +242,7 @@ class NodeChain(Chain):
             "endpoint": found.location if found else "",
             "certificate_days_left": self.certificate_days_left(),
             "why_not_public": self.why_not_public,
+            "compiled": is_compiled(),
         }
         return {**status, **told, "executor_cpu_s": cpu_s(), "disk": disk}
 

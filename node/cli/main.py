@@ -33,12 +33,14 @@ GROUPS = {
     "a chain of your own": ("network", "dev", "shop", "fault", "init", "start"),
     "a chain with others": (
         *("node", "genesis", "join", "peers", "validators", "changes"),
-        *("keys", "recover", "gateway"),
+        *("keys", "recover", "gateway", "compile"),
     ),
     "what goes on": ("status", "doctor", "trace", "verify"),
     "both worlds": ("compare", "arena", "story", "lab", "bench", "central"),
     "in virtual time": ("simulate", "replay"),
 }
+COMPILED = ("start", "simulate")
+"""Commands that run the compiled node, where the process is theirs alone."""
 OTHERS = "of other packages"
 
 Run = Callable[[argparse.Namespace], int]
@@ -48,6 +50,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code; no traceback reaches the user."""
     words = list(sys.argv[1:] if argv is None else argv)
     try:
+        if argv is None and words and words[0] in COMPILED:
+            from chandlery.node.compiled.loading import use_compiled
+
+            use_compiled()
         return _dispatch(words)
     except BrokenPipeError:
         # The reader of the output has exited (`| head`), which is not an error.

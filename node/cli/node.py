@@ -1,14 +1,16 @@
-"""`chandlery node new|line|manifests`, `start` and `peers`: one node of a network of
-several people."""
+"""`chandlery node new|line|manifests`, `start`, `peers` and `compile`: one node of a
+network of several people."""
 
 import argparse
 import os
 import sys
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Any
 
 from chandlery.common.commands import CommandError, add_json_flag, print_json
+from chandlery.node.compiled import loading
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -182,3 +184,30 @@ def run_invited(arguments: argparse.Namespace) -> int:
 def _check_is_node(directory: Path) -> None:
     if not (directory / "node.toml").exists():
         raise CommandError(f"{directory} is no node's folder: it has no node.toml")
+
+
+def configure_compile(parser: argparse.ArgumentParser) -> None:
+    """Arguments of `chandlery compile`."""
+    parser.description = "compile the node for this machine: blocks take less CPU"
+    parser.add_argument(
+        "--quiet", action="store_true", help="say nothing if it is compiled already"
+    )
+    parser.set_defaults(run=run_compile)
+
+
+def run_compile(arguments: argparse.Namespace) -> int:
+    """Nodes that are started afterwards run it."""
+    from chandlery.node.compiled.building import NotCompiled, build
+
+    files = loading.sources()
+    place = loading.place_of(files)
+    try:
+        was_there = build(files, place, partial(print, flush=True))
+    except (NotCompiled, OSError) as error:
+        raise CommandError(
+            f"the node is not compiled: {error}. Python runs its sources: more CPU, "
+            "same results"
+        ) from error
+    if not (was_there and arguments.quiet):
+        print(f"the node is compiled, in {place}")
+    return 0

@@ -137,6 +137,7 @@ def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
         ("role", status.get("role", "-")),
         ("signing", consensus["signing"]),
         ("executor", status["executor"]),
+        ("node", "compiled" if status.get("compiled") else "interpreted"),
         ("hard fork", status.get("settings", {}).get("fork", "-")),
         ("pool", f"{status['pool']['executable']} executable"),
         ("peers", str(len(status["peers"]))),

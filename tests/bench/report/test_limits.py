@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.limits import limits_of, remarks, size_caveat
+from chandlery.bench.report.limits import (
+    conditions_of_table,
+    limits_of,
+    remarks,
+    size_caveat,
+)
 from chandlery.bench.report.page import figures_of, summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, make_run, make_series
@@ -25,10 +30,10 @@ def told(run: RunFolder) -> str:
     return " ".join(remarks(analyse_run(run)))
 
 
-def executed_by(run: RunFolder, client: str) -> None:
+def executed_by(run: RunFolder, client: str, **more: str) -> None:
     path = run.path / CHAIN / "target.json"
     facts = read_json(path)
-    facts["descriptor"]["software"]["client"] = client
+    facts["descriptor"]["software"] |= {"client": client, **more}
     write_json(path, facts)
 
 
@@ -70,6 +75,15 @@ def test_a_chain_is_named_with_what_executed_its_blocks(
     assert f"- validators-4 ({executor}) finished 10 orders/s" in lines
     assert "- single finished" in lines
     assert " and ".join(figures_of(result)["targets"][1]["executors"]) == executor
+
+
+@pytest.mark.parametrize("form", ["compiled", "interpreted", "compiled or interpreted"])
+def test_a_report_tells_whether_nodes_were_compiled(form: str, run: RunFolder) -> None:
+    assert "compile" not in conditions_of_table(analyse_run(run))
+    executed_by(run, "chandlery/v0.1.0/native", node=form)
+    said = conditions_of_table(analyse_run(run))
+    assert ("was compiled" in said) == (form == "compiled")
+    assert ("`chandlery compile`" in said) == (form != "compiled")
 
 
 def test_of_a_quiet_machine_nothing_is_remarked(run: RunFolder) -> None:

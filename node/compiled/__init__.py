@@ -1,0 +1,2 @@
+"""The node's own Python, compiled to machine code: an option, as the native executor
+is."""

@@ -1,0 +1,136 @@
+"""Prepares a copy of a module for mypyc, so that it means what its source means. Pure.
+
+- Coroutines stay interpreted, and compiled code calls them. Those of mypyc 2.4 share
+  the exception that is being handled: after an `await` in a `finally`, one loses its
+  own or raises another's.
+- Dataclasses always become C structs; otherwise `==` would compare their identities.
+  Plain ones get their `__init__` spelt out, which would be left to the interpreter, and
+  are not frozen at run time: mypy has seen in the source that nobody assigns to them.
+- Other classes with a base (errors, enums, protocols) stay Python's own.
+- The bounds of a slice may call nothing that has an effect: some are evaluated twice,
+  and `rest[os.write(file, rest) :]` would write twice.
+
+No line moves: tracebacks name those of the source.
+"""
+
+import ast
+
+IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
+PYTHONS = "@mypyc_attr(native_class=False)"
+OPEN = "@mypyc_attr(allow_interpreted_subclasses=True)"
+SUBCLASSED = "BlockAndReceipts", "HeaderRules"
+"""By modules that are not compiled."""
+WITH_OWN_INIT = {
+    "dataclass(frozen=True, slots=True)": "dataclass(init=False, unsafe_hash=True)",
+    "dataclass(slots=True)": "dataclass(init=False)",
+}
+NOT_PLAIN = "field(", "__post_init__", "InitVar", "KW_ONLY"
+WITHOUT_EFFECT = "len", "max", "min"
+
+
+def prepared(source: str, path: str) -> str:
+    """The text that is compiled. Raises ValueError for what cannot be, and if an empty
+    line is missing that `ruff format` puts around classes and after a docstring."""
+    tree, copy = ast.parse(source), _Copy(source)
+    copy.fill(_after(tree.body[0]), IMPORTS)
+    for item in tree.body:
+        if isinstance(item, ast.AsyncFunctionDef):
+            copy.leave_interpreted(item, "")
+        elif isinstance(item, ast.ClassDef):
+            copy.prepare_class(item)
+    _validate(ast.parse("\n".join(copy.lines[1:])))
+    interpreted = "\n".join(copy.interpreted[1:])
+    running = f"exec(compile({interpreted!r}, {path!r}, 'exec'), globals())"
+    return "\n".join([*copy.lines[1:], running, ""])
+
+
+class _Copy:
+    """The lines that are compiled and those that are not, each by its number."""
+
+    def __init__(self, source: str) -> None:
+        self.lines = ["", *source.split("\n")]
+        self.interpreted = [""] * len(self.lines)
+        self.interpreted[1] = "from __future__ import annotations"
+
+    def fill(self, number: int, text: str) -> None:
+        if number >= len(self.lines) or self.lines[number].strip():
+            raise ValueError(f"line {number} is not empty")
+        self.lines[number] = text
+
+    def prepare_class(self, item: ast.ClassDef) -> None:
+        decorator = " ".join(map(ast.unparse, item.decorator_list))
+        bases = {ast.unparse(base).partition("[")[0] for base in item.bases}
+        if decorator and not decorator.startswith("dataclass"):
+            raise ValueError(f"the class {item.name} has another decorator")
+        if item.name in SUBCLASSED:
+            self.fill(item.lineno - 1 - len(item.decorator_list), OPEN)
+            slots = tuple(_annotated(item, is_shared=False))  # or a subclass hides them
+            self.lines.append(f"setattr({item.name}, '__slots__', {slots})")
+        elif bases - {"Generic"}:
+            if not decorator:
+                self.fill(item.lineno - 1, PYTHONS)
+        elif decorator in WITH_OWN_INIT and _is_plain(item):
+            self._spell_init(item, WITH_OWN_INIT[decorator])
+        for part in item.body:
+            if isinstance(part, ast.AsyncFunctionDef):
+                self.interpreted[item.lineno] = "if True:"
+                self.leave_interpreted(part, item.name)
+
+    def _spell_init(self, item: ast.ClassDef, decorator: str) -> None:
+        fields, name = _annotated(item, is_shared=False), item.name
+        parameters = ", ".join(["self", *fields.values()])
+        body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
+        self.fill(_after(item), f"    def __init__({parameters}) -> None: {body}")
+        self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
+        if item.bases:  # mypyc's own way to make a dataclass fails with Generic
+            names = dict.fromkeys(fields)
+            self.lines.append(f"setattr({name}, '__annotations__', {names})")
+            self.lines.append(f"{decorator}({name})")
+        for shared in _annotated(item, is_shared=True):  # it takes these for fields
+            self.lines.append(f"del vars({name})['__dataclass_fields__'][{shared!r}]")
+
+    def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
+        name, taken = f"_{owner}_{item.name}", item.args
+        if item.decorator_list or taken.vararg or taken.kwarg or not item.returns:
+            raise ValueError(f"the coroutine {item.name} is no plain, typed one")
+        first, end = item.lineno, _after(item)
+        self.interpreted[first:end] = self.lines[first:end]
+        header = self.lines[first].replace(f"def {item.name}(", f"def {name}(")
+        self.interpreted[first] = header
+        given = [each.arg for each in (*taken.posonlyargs, *taken.args)]
+        given += [f"{each.arg}={each.arg}" for each in taken.kwonlyargs]
+        kind = f"typing.Coroutine[typing.Any, typing.Any, {ast.unparse(item.returns)}]"
+        self.lines[first:end] = [""] * (end - first)
+        self.lines[first] = (
+            f"{' ' * item.col_offset}def {item.name}({ast.unparse(taken)}) -> {kind}: "
+            f"return globals()[{name!r}]({', '.join(given)})"
+        )
+
+
+def _validate(compiled: ast.Module) -> None:
+    for item in ast.walk(compiled):
+        if isinstance(item, ast.Await | ast.AsyncFor | ast.AsyncWith):
+            raise ValueError(f"line {item.lineno} waits in an inner function")
+        if isinstance(item, ast.Slice):
+            calls = [part for part in ast.walk(item) if isinstance(part, ast.Call)]
+            if any(ast.unparse(call.func) not in WITHOUT_EFFECT for call in calls):
+                raise ValueError(f"line {item.lineno} has a call in a slice")
+
+
+def _after(item: ast.stmt) -> int:
+    return (item.end_lineno or item.lineno) + 1
+
+
+def _is_plain(item: ast.ClassDef) -> bool:
+    text = ast.unparse(item)
+    return not any(word in text for word in NOT_PLAIN)
+
+
+def _annotated(item: ast.ClassDef, is_shared: bool) -> dict[str, str]:
+    """The statements of its fields, or of its class variables, by name."""
+    return {
+        ast.unparse(part.target): ast.unparse(part)
+        for part in item.body
+        if isinstance(part, ast.AnnAssign)
+        and ast.unparse(part.annotation).startswith("ClassVar") == is_shared
+    }

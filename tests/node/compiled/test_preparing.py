@@ -1,0 +1,105 @@
+"""The copy that is compiled means what its source means; here Python runs it."""
+
+import ast
+import dataclasses
+import inspect
+import traceback
+from importlib import import_module
+from typing import Any
+
+import pytest
+
+from chandlery.node.compiled.loading import MODULES, sources
+from chandlery.node.compiled.preparing import SUBCLASSED, prepared
+
+SOURCE = '''"""A module."""
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Box(Generic[T]):
+    content: T
+    count: int = 1
+
+
+class Teller:
+    async def share(
+        self, amount: int, /, among: int = 2, *, fee: int = 0
+    ) -> int:
+        return await divided(amount - fee, among)
+
+
+async def divided(amount: int, by: int) -> int:
+    return amount // by
+'''
+
+
+def module() -> dict[str, Any]:
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(prepared(SOURCE, "teller.py"), names)
+    return names
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_mypyc_meets_no_coroutine(name: str) -> None:
+    source = inspect.getsource(import_module(name))
+    kinds = {type(item) for item in ast.walk(ast.parse(prepared(source, "")))}
+    assert not kinds & {ast.AsyncFunctionDef, ast.Await}
+
+
+async def test_coroutines_get_their_arguments_and_defaults() -> None:
+    teller = module()["Teller"]()
+    sharing = teller.share(10)
+    assert inspect.iscoroutine(sharing)
+    assert await sharing == 5
+    assert await teller.share(10, among=3, fee=4) == 2
+
+
+async def test_tracebacks_name_the_lines_of_the_source() -> None:
+    with pytest.raises(ZeroDivisionError) as raised:
+        await module()["Teller"]().share(1, 0)
+    frames = [f for f in traceback.extract_tb(raised.tb) if f.filename == "teller.py"]
+    assert [SOURCE.splitlines()[f.lineno - 1].strip() for f in frames] == [
+        "return await divided(amount - fee, among)",
+        "return amount // by",
+    ]
+
+
+def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
+    """One would fail only when it is first made."""
+    structs, bases = set(), set()
+    for name, text in sources().items():
+        classes = [c for c in ast.walk(ast.parse(text)) if isinstance(c, ast.ClassDef)]
+        for item in classes:
+            own = {ast.unparse(base).partition("[")[0] for base in item.bases}
+            if f"chandlery.{name[:-3].replace('/', '.')}" not in MODULES:
+                bases |= own - {other.name for other in classes}
+            elif item.decorator_list or own <= {"Generic"}:
+                structs.add(item.name)
+    assert structs & bases == set(SUBCLASSED)
+
+
+def test_a_dataclass_stays_a_value() -> None:
+    box = module()["Box"]
+    assert len({box("wax"), box(content="wax", count=1), box("wax", 2)}) == 2
+    assert dataclasses.replace(box("wax"), count=2) == box("wax", 2)
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("def f():\n    async def g():\n        await f()", "line 5 waits in an inner"),
+        ("async def f(*many) -> None: ...", "f is no plain, typed one"),
+        ("@cache\nasync def f() -> None: ...", "f is no plain, typed one"),
+        ("@total_ordering\nclass A: ...", "A has another decorator"),
+        ("rest = rest[write(rest) :]", "line 3 has a call in a slice"),
+        ("x = 1\nclass A(Exception): ...", "line 3 is not empty"),
+    ],
+)
+def test_what_would_change_its_meaning_is_refused(text: str, why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        prepared(f'"""A module."""\n\n{text}\n', "")

@@ -1,0 +1,73 @@
+"""The compiled node does what its sources do. All tests of running networks try it too,
+where it is there."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from chandlery.node.compiled import loading
+
+pytestmark = pytest.mark.usefixtures("place")
+ROOT = Path(__file__).parents[3]
+FIELDS = """
+import dataclasses, importlib
+from chandlery.node.compiled import loading
+loading.use_compiled()
+for module in map(importlib.import_module, loading.MODULES):
+    for name, kind in sorted(vars(module).items()):
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+            fields = [(f.name, f.init, f.compare) for f in dataclasses.fields(kind)]
+            print(name, fields, kind.__hash__ is None, kind.__eq__ is object.__eq__)
+"""
+PATCHING = ("a_search_in_vain_is_not_made_again", "on_macos_the_drive_itself")
+"""Tests that replace a function or the platform, to which compiled code is bound."""
+
+
+def both(*arguments: str) -> list[str]:
+    """What Python prints, compiled and interpreted."""
+    command = [sys.executable, "-P", *arguments]
+    environments = [os.environ | {loading.SWITCH: value} for value in ("", "1")]
+    return [subprocess.check_output(command, env=e, text=True) for e in environments]
+
+
+@pytest.mark.parametrize("count", [8, pytest.param(100, marks=pytest.mark.long)])
+def test_seeds_give_the_same_logs(count: int) -> None:
+    words = f"-m chandlery simulate --seed 100001 --count {count} --json".split()
+    compiled, interpreted = (
+        [outcome | {"cpu_s": 0} for outcome in json.loads(told)]
+        for told in both(*words)
+    )
+    assert len({outcome["log_digest"] for outcome in compiled}) == count
+    assert compiled == interpreted
+
+
+def test_dataclasses_have_the_same_fields() -> None:
+    compiled, interpreted = both("-c", FIELDS)
+    assert "Signed [('payload', True, True)" in compiled
+    assert compiled.splitlines() == interpreted.splitlines()
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "parts",
+    [
+        "chain consensus gossip primitives storage txpool",
+        "driver",
+        "transport",
+        *(pytest.param(p, marks=pytest.mark.long) for p in ("app", "execution", "rpc")),
+    ],
+)
+def test_the_tests_of_its_modules_pass(parts: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.node.compiled.suite", "-q"]
+    command += ["-p", "no:cacheprovider", f"--basetemp={tmp_path}/inner"]
+    command += ["-k", f"not ({' or '.join(PATCHING)})"]
+    command += [f"tests/node/{part}" for part in parts.split()]
+    checked = os.environ | {"PYTHONMALLOC": "debug"}  # shows use of what was freed
+    ended = subprocess.run(
+        command, env=checked, cwd=ROOT, capture_output=True, text=True
+    )
+    assert ended.returncode == 0, ended.stdout[-4_000:] + ended.stderr[-1_000:]
