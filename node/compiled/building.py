@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from importlib.metadata import requires, version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -95,6 +96,11 @@ def _compiler() -> list[str]:
     """Its command, if all else is there too."""
     if not all(map(find_spec, ("mypyc", "setuptools"))):
         raise NotCompiled("mypyc is needed: pip install 'chandlery[compile]'")
+    mypy = f"mypy=={version('mypy')}"
+    if mypy not in [line.split(";")[0].strip() for line in requires("chandlery") or ()]:
+        raise NotCompiled(
+            f"what {mypy} makes of it is not tested: pip install 'chandlery[compile]'"
+        )
     words = shlex.split(os.environ.get("CC", "")) or ["cc"]
     if not shutil.which(words[0]):
         raise NotCompiled(

@@ -130,6 +130,7 @@ def load(place: Path) -> None:
     finder = CompiledModules(place)
     if not is_whole(place):
         raise ImportError(f"{place} is missing or damaged")
+    import_module("mypy_extensions")  # as they do; it may have left with the compiler
     sys.meta_path.insert(0, finder)
     try:
         import_module(LIBRARY)

@@ -53,6 +53,10 @@ def test_compiled_modules_never_join_interpreted_ones(place):
     assert not is_compiled_after("import chandlery.common.timing")
 
 
+def test_the_sources_run_where_the_compiler_was_removed(place):
+    assert not is_compiled_after("import sys; sys.modules['mypy_extensions'] = None")
+
+
 def test_a_program_that_calls_a_command_keeps_the_sources(place):
     call = 'from chandlery.node.cli.main import main; main(["simulate", "--seed", "7"])'
     told = subprocess.check_output([sys.executable, "-P", "-c", ASK.format(call)])
@@ -92,6 +96,7 @@ def test_what_is_compiled_is_not_compiled_again(place, monkeypatch, capsys):
         (lambda m: m.setenv("CC", "no-compiler"), "here is no no-compiler"),
         (lambda m: m.setattr(sysconfig, "get_path", str), "python3-dev"),
         (lambda m: m.setattr(building, "find_spec", {}.get), "chandlery[compile]"),
+        (lambda m: m.setattr(building, "version", lambda _: "1.18"), "not tested"),
     ],
 )
 def test_what_is_missing_is_named(tmp_path: Path, monkeypatch, capsys, lack, why):
