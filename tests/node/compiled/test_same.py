@@ -29,9 +29,19 @@ PATCHING = ("a_search_in_vain_is_not_made_again", "on_macos_the_drive_itself")
 
 def both(*arguments: str) -> list[str]:
     """What Python prints, compiled and interpreted."""
-    command = [sys.executable, "-P", *arguments]
-    environments = [os.environ | {loading.SWITCH: value} for value in ("", "1")]
-    return [subprocess.check_output(command, env=e, text=True) for e in environments]
+    told = []
+    for switch in ("", "1"):
+        ended = subprocess.run(
+            [sys.executable, "-P", "-v", *arguments],
+            env=os.environ | {loading.SWITCH: switch},
+            capture_output=True,
+            text=True,
+            check=True,
+        )
+        is_compiled = f"import {loading.LIBRARY!r}" in ended.stderr
+        assert is_compiled == (not switch)
+        told.append(ended.stdout)
+    return told
 
 
 @pytest.mark.parametrize("count", [8, pytest.param(100, marks=pytest.mark.long)])
@@ -56,6 +66,7 @@ def test_dataclasses_have_the_same_fields() -> None:
     "parts",
     [
         "chain consensus gossip primitives storage txpool",
+        "../common/ethereum ../common/test_timing.py",
         "driver",
         "transport",
         *(pytest.param(p, marks=pytest.mark.long) for p in ("app", "execution", "rpc")),
