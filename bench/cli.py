@@ -269,7 +269,12 @@ def configure_sustained(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--shop", required=True, help="the contract's address")
     parser.add_argument("--rate", type=float, default=80.0, help="orders/s offered")
     parser.add_argument("--seconds", type=float, default=30.0)
-    parser.add_argument("--batch", type=int, default=1, help="orders a request")
+    parser.add_argument(
+        "--batch",
+        type=int,
+        default=1,
+        help="orders a request; above 1,000, several requests",
+    )
     what = parser.add_mutually_exclusive_group()
     what.add_argument(
         "--profile",

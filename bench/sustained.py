@@ -38,7 +38,7 @@ from chandlery.bench.clients.chain import nonces_of, read_fees, read_funders
 from chandlery.bench.clients.contract import TRANSFER_GAS, Account, Call, Fees, Signed
 from chandlery.bench.clients.control import Control, sample
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import SEND, Batch, Nodes, RpcRefusal
 from chandlery.bench.errors import BenchError, Exit, shown
 from chandlery.common.ethereum.secp256k1 import recover, sign
 from chandlery.common.showing import shown_error
@@ -49,6 +49,7 @@ ENVELOPE = bytes([1]) * 192
 POLL_S = 0.02
 FINAL_TIMEOUT_S = 120.0
 CUSTOMERS_MAX = 1_000
+REQUEST_ORDERS_MAX = 1_000  # what a node takes unless it is told otherwise
 PURSE_WEI = 10**20
 KEPT_MIN = 0.8
 WARM_UP = 0.2
@@ -390,6 +391,11 @@ def sign_order(
     )
 
 
+def request_of(orders: Iterable[Signed]) -> Batch:
+    """Hands them in together."""
+    return Batch([(SEND, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX)
+
+
 # One rate
 
 
@@ -402,8 +408,8 @@ async def measure(plan: Plan) -> dict[str, Any]:
         async def send(node: int, planned: float) -> None:
             part = list(islice(orders[node], plan.batch))
             progress.sent.update((order.digest, planned) for order in part)
-            calls = [("eth_sendRawTransaction", (order.raw,)) for order in part]
-            for order, answer in zip(part, await nodes.batch(node, calls), strict=True):
+            answers = await nodes.batch(node, request_of(part))
+            for order, answer in zip(part, answers, strict=True):
                 progress.note(order, answer)
 
         recoveries_us = [recovery_us()]
@@ -577,7 +583,7 @@ class Crowd:
             at = number % len(funders)
             call = Call(account.address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
             signed = funders[at].sign(fees, nonces[at], call)
-            calls.append(("eth_sendRawTransaction", (signed.raw,)))
+            calls.append((SEND, (signed.raw,)))
             nonces[at] += 1
         for answer in await nodes.batch(0, calls):
             if isinstance(answer, RpcRefusal):
@@ -641,7 +647,7 @@ async def _attempt(
 ) -> None:
     """Send the next order of each customer."""
     load.attempts += len(some)
-    calls = [("eth_sendRawTransaction", (c.orders[0].raw,)) for c in some]
+    calls = request_of(customer.orders[0] for customer in some)
     for order in (customer.orders[0] for customer in some):
         load.progress.sent.setdefault(order.digest, planned)
     try:

@@ -63,11 +63,14 @@ class Batch(list[tuple[str, tuple[Any, ...]]]):
     """Calls with their requests, which are made once however many ask; not to be
     changed."""
 
-    def __init__(self, calls: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
+    def __init__(
+        self, calls: Sequence[tuple[str, tuple[Any, ...]]], most: int = BATCH_MAX
+    ) -> None:
+        """`most` in one request."""
         super().__init__(calls)
         self.bodies = [
-            [_request(n, *call) for n, call in enumerate(self[at : at + BATCH_MAX])]
-            for at in range(0, len(self), BATCH_MAX)
+            [_request(n, *call) for n, call in enumerate(self[at : at + most])]
+            for at in range(0, len(self), most)
         ]
 
 

@@ -30,6 +30,7 @@ from chandlery.bench.sustained import (
     compare,
     measure,
     profile_of,
+    request_of,
     shop_address,
     sign_order,
     threads_of,
@@ -106,6 +107,12 @@ def test_a_customer_whose_orders_run_out_signs_the_next():
     assert len(load.accepted) == load.attempts > 4
     assert len(set(pool.offered)) == load.attempts
     assert sum(customer.nonce for customer in crowd.customers) == load.attempts
+
+
+@pytest.mark.parametrize(("count", "sizes"), [(50, [50]), (1_001, [1_000, 1])])
+def test_a_batch_is_one_request_as_far_as_nodes_take_it(count, sizes):
+    order = sign_order(Account(bytes([1]) * 32), Fees(7, 10, 1), 0, SHOP, 5)
+    assert [len(body) for body in request_of([order] * count).bodies] == sizes
 
 
 def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load:
