@@ -146,6 +146,14 @@ CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
 ) WITHOUT ROWID;
 """
+INDEX_BLOCK = """
+WITH RECURSIVE places (at) AS (
+    VALUES (0) UNION ALL SELECT at + 1 FROM places LIMIT length(:hashes) / 32
+)
+INSERT OR IGNORE INTO transactions
+SELECT substr(:hashes, 32 * at + 1, 32), :height, at FROM places
+"""
+"""One statement a block: after each, its thread waits for the interpreter's lock."""
 
 
 class TransactionIndex:
@@ -201,14 +209,8 @@ class TransactionIndex:
                 "(SELECT height FROM blooms WHERE height < ? LIMIT ?)",
                 (height, REMOVED_AT_ONCE),
             )
-            self._writer.executemany(
-                "INSERT OR IGNORE INTO transactions VALUES (?, ?, ?)",
-                (
-                    (transaction_hash, height, position)
-                    for height, hashes in staged
-                    for position, transaction_hash in enumerate(hashes)
-                ),
-            )
+            blocks = [{"height": at, "hashes": b"".join(h)} for at, h in staged if h]
+            self._writer.executemany(INDEX_BLOCK, blocks)
         self.height = height
         with self._lock:
             for height, hashes in staged:
@@ -317,6 +319,12 @@ CREATE TABLE bodies (digest BLOB PRIMARY KEY, height INTEGER, block BLOB NOT NUL
 CREATE TABLE validator_sets (digest BLOB PRIMARY KEY, addresses BLOB NOT NULL);
 CREATE TABLE evidence (digest BLOB PRIMARY KEY, content BLOB NOT NULL);
 """
+APPEND = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
+DROP_BODIES = """
+CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
+BEGIN DELETE FROM bodies WHERE height <= new.height; END
+"""
+"""Of the writer's connection, not of the file. Most blocks are then one statement."""
 STORED = "SELECT height, digest, header, block, certificate FROM blocks"
 
 
@@ -349,6 +357,10 @@ class SqliteBlockStore:
             """Heights of the prepared blocks that are held, by digest."""
             self.signers = self._read_signers()
             """All who were validators after some block."""
+            self._named: ValidatorSet | None = None
+            """The set that was stored last."""
+            with translated(self._path):
+                self._writer.execute(DROP_BODIES)
             self._opened = opened.pop_all()
 
     @classmethod
@@ -397,16 +409,23 @@ class SqliteBlockStore:
         digest = final.header.digest
         header, block = pack(final.header.encoded, final.encoded, self._first)
         row = (height, digest, header, final.certificate, receipts, block)
-        named = (final.validators.digest, b"".join(final.validators.addresses))
-        with transaction(self._writer, self._path):
-            run = self._writer.execute
-            run("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)", row)
-            run("INSERT OR IGNORE INTO validator_sets VALUES (?, ?)", named)
-            run("DELETE FROM bodies WHERE height <= ?", (height,))
+        if final.validators is self._named:
+            with translated(self._path):
+                self._writer.execute(APPEND, row)
+        else:
+            self._append_with(final.validators, row)
         self._bodies = {d: at for d, at in self._bodies.items() if at > height}
-        self.signers |= final.validators.members
         self._first = self._first or final.header.encoded
         self._head = StoredBlock(height, digest, final.encoded, final.certificate)
+
+    def _append_with(self, validators: ValidatorSet, row: tuple[object, ...]) -> None:
+        named = (validators.digest, b"".join(validators.addresses))
+        with transaction(self._writer, self._path):
+            run = self._writer.execute
+            run(APPEND, row)
+            run("INSERT OR IGNORE INTO validator_sets VALUES (?, ?)", named)
+        self._named = validators
+        self.signers |= validators.members
 
     def at(self, height: int) -> StoredBlock | None:
         if self._head and self._head.height == height:

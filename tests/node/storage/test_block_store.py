@@ -183,6 +183,31 @@ def test_bodies_of_final_heights_are_dropped(store: BlockStore) -> None:
     assert store.body(second.header.digest) == second.encoded
 
 
+def test_each_block_leaves_its_validators_and_no_body_in_the_file(folder: Path) -> None:
+    fewer = ValidatorSet.of(VALIDATORS.addresses[1:])
+    *usual, third, fourth, prepared = made = finals(5)
+    with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
+        for final in made:
+            store.put_body(final.header.number, final.header.digest, final.encoded)
+        for final in (*usual, *(replace(f, validators=fewer) for f in (third, fourth))):
+            store.append(final)
+    with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
+        assert store.validators_of(fewer.digest) == fewer
+        bodies = [store.body(final.header.digest) for final in made]
+        assert bodies == [None] * 4 + [prepared.encoded]
+
+
+@pytest.mark.parametrize("count", [0, 1, 3_000])
+def test_the_index_has_a_row_for_each_transaction(folder: Path, count: int) -> None:
+    hashes = tuple(Hash32(at.to_bytes(32, "big")) for at in range(count))
+    with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
+        store.stage(replace(finals(1)[0], hashes=hashes))
+        store.flush()
+    with closing(sqlite3.connect(folder / LOOKUPS_FILE)) as index:
+        rows = index.execute("SELECT * FROM transactions ORDER BY hash").fetchall()
+    assert rows == [(digest, 1, at) for at, digest in enumerate(hashes)]
+
+
 def evidence_of(height: int) -> Evidence:
     signed = [
         Signed(
