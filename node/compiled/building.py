@@ -46,7 +46,16 @@ from chandlery.node.compiled.loading import MODULES, load
 load(pathlib.Path(sys.argv[1]))
 for name in MODULES: __import__(name)
 """
-COMPILING = ("-c", "-O1", "-w", "-DNDEBUG", "-fwrapv", "-fPIC", "-fvisibility=hidden")
+COMPILING = (
+    "-c",
+    "-O1",
+    "-fno-plt",
+    "-w",
+    "-DNDEBUG",
+    "-fwrapv",
+    "-fPIC",
+    "-fvisibility=hidden",
+)
 LINKING = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
 MAX_COMPILERS = 8
 """At a time; each takes some hundred megabytes."""

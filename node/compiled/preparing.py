@@ -6,6 +6,8 @@
 - Dataclasses always become C structs; otherwise `==` would compare their identities.
   Plain ones get their `__init__` spelt out, which would be left to the interpreter, and
   are not frozen at run time: mypy has seen in the source that nobody assigns to them.
+- Names in capitals are `Final`, so that compiled code does not look them up; but
+  not decimal numbers, the limits that tests lower.
 - Other classes with a base (errors, enums, protocols) stay Python's own.
 - The bounds of a slice may call nothing that has an effect: some are evaluated twice,
   and `rest[os.write(file, rest) :]` would write twice.
@@ -14,6 +16,7 @@ No line moves: tracebacks name those of the source.
 """
 
 import ast
+import re
 
 IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
 PYTHONS = "@mypyc_attr(native_class=False)"
@@ -24,6 +27,7 @@ WITH_OWN_INIT = {
     "dataclass(frozen=True, slots=True)": "dataclass(init=False, unsafe_hash=True)",
     "dataclass(slots=True)": "dataclass(init=False)",
 }
+CONSTANT = re.compile(r"^(_?[A-Z][A-Z_0-9]+) = (?![\d._]+$)")
 NOT_PLAIN = "field(", "__post_init__", "InitVar", "KW_ONLY"
 WITHOUT_EFFECT = "len", "max", "min"
 
@@ -38,6 +42,8 @@ def prepared(source: str, path: str) -> str:
             copy.leave_interpreted(item, "")
         elif isinstance(item, ast.ClassDef):
             copy.prepare_class(item)
+        elif isinstance(item, ast.Assign):
+            copy.fix_constant(item)
     _validate(ast.parse("\n".join(copy.lines[1:])))
     interpreted = "\n".join(copy.interpreted[1:])
     running = f"exec(compile({interpreted!r}, {path!r}, 'exec'), globals())"
@@ -56,6 +62,10 @@ class _Copy:
         if number >= len(self.lines) or self.lines[number].strip():
             raise ValueError(f"line {number} is not empty")
         self.lines[number] = text
+
+    def fix_constant(self, item: ast.Assign) -> None:
+        line = self.lines[item.lineno]
+        self.lines[item.lineno] = CONSTANT.sub(r"\1: typing.Final = ", line)
 
     def prepare_class(self, item: ast.ClassDef) -> None:
         decorator = " ".join(map(ast.unparse, item.decorator_list))

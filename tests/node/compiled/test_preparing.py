@@ -83,6 +83,14 @@ def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
     assert structs & bases == set(SUBCLASSED)
 
 
+def test_tables_are_final_and_limits_are_not() -> None:
+    text = 'KINDS = (1, 2)\nMOST = 1_000\nT = TypeVar("T")'
+    assert prepared(f'"""A module."""\n\n{text}\n', "").splitlines()[2:5] == [
+        "KINDS: typing.Final = (1, 2)",
+        *text.splitlines()[1:],
+    ]
+
+
 def test_a_dataclass_stays_a_value() -> None:
     box = module()["Box"]
     assert len({box("wax"), box(content="wax", count=1), box("wax", 2)}) == 2
