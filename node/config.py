@@ -54,6 +54,9 @@ class P2pConfig:
     max_peers: int = 64
     max_followers: int = 16
     """Nodes that nobody invited, on a network that is open to them."""
+    standby_ms: int = 25
+    """Among near validators, one whose votes a block should not need waits so long for
+    the others to decide it; 0: it always votes at once."""
 
 
 @dataclass(frozen=True, slots=True)

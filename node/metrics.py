@@ -53,6 +53,7 @@ LABELS = {
     "peer_refusals": ("reason", "peers and messages refused, by reason"),
     "commit_rounds": ("round", "blocks committed, by round"),
     "late_messages": ("kind", "consensus messages of heights that were final already"),
+    "standby": ("outcome", "blocks for which this validator stood by"),
     "evidence": ("kind", "double signatures noticed since the start"),
     "pool_refused": ("reason", "transactions not admitted, by reason"),
     "pool_dropped": ("reason", "transactions dropped from the pool, by reason"),

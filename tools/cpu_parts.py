@@ -11,12 +11,14 @@ messages, each at the price that it has here in the same minute, and the EVM's t
 order comes alone, in a block of its own; what idle nodes use is taken off.
 
 Compiled code has no frames to be found at, so these nodes are interpreted. What
-compiling saves is measured last, with two nodes of each kind in one network.
+compiling saves is measured with two nodes of each kind in one network; what standing by
+saves, with two networks that get orders in turn.
 """
 
 import argparse
 import asyncio
 import json
+import math
 import os
 import signal
 import socket
@@ -25,7 +27,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import cycle
@@ -41,6 +43,7 @@ from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.compiled.loading import SWITCH
+from chandlery.node.config import P2pConfig
 from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover
@@ -75,6 +78,7 @@ JOBS = {
 FILES = {"secp256k1": "signatures", "system": "handing work to threads"}
 REST = "sockets, TLS, HTTP, event loop"
 
+Processes = list["subprocess.Popen[bytes]"]
 Start = Callable[[NodePlace], "subprocess.Popen[bytes]"]
 
 
@@ -293,25 +297,57 @@ def one_order(directory: Path, seconds: float) -> Parts:
 def compiled_share(directory: Path, seconds: float) -> float | None:
     """The CPU of compiled nodes over that of interpreted ones beside them, for orders
     that come one by one; None where the node is not compiled."""
-    switches = cycle(("", "1"))
-
-    def start(place: NodePlace) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", "chandlery", "start", str(place.directory)]
-        environment, silent = os.environ | {SWITCH: next(switches)}, subprocess.DEVNULL
-        return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
-
-    def used_s(first: int) -> float:
-        threads = [threads_of(process.pid) for process in network.processes[first::2]]
-        return sum(spent.cpu_s for own in threads for spent in own.values())
-
-    with running(directory, ConsensusConfig(), start) as network:
+    with running(directory, ConsensusConfig(), _with(SWITCH, "", "1")) as network:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
             return None
         shop = warm_shop(network)
-        compiled_s, interpreted_s = used_s(0), used_s(1)
-        asyncio.run(order(network, shop, int(seconds / ORDER_EVERY_S)))
-        return (used_s(0) - compiled_s) / (used_s(1) - interpreted_s)
+        ordering = order(network, shop, int(seconds / ORDER_EVERY_S))
+        return _share(network.processes[::2], network.processes[1::2], ordering)
+
+
+def standby_share(directory: Path, seconds: float) -> float:
+    """The CPU of a network over that of one where all vote on every block."""
+    name, consensus = "CHANDLERY_P2P_STANDBY_MS", ConsensusConfig()
+    standing_by = _with(name, str(P2pConfig().standby_ms))
+    with (
+        running(directory / "usual", consensus, standing_by) as usual,
+        running(directory / "voting", consensus, _with(name, "0")) as voting,
+    ):
+        shops = [(network, warm_shop(network)) for network in (usual, voting)]
+
+        async def in_turn() -> None:
+            for _ in range(math.ceil(seconds / ORDER_EVERY_S / VALIDATORS)):
+                for network, shop in shops:
+                    await order(network, shop, VALIDATORS)
+
+        return _share(usual.processes, voting.processes, in_turn())
+
+
+def _with(variable: str, *values: str) -> Start:
+    """Starts nodes that are not sampled, each with the next of the values."""
+    turns = cycle(values)
+
+    def start(place: NodePlace) -> "subprocess.Popen[bytes]":
+        command = [sys.executable, "-m", "chandlery", "start", str(place.directory)]
+        environment, silent = os.environ | {variable: next(turns)}, subprocess.DEVNULL
+        return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
+
+    return start
+
+
+def _share(
+    some: Processes, others: Processes, work: Coroutine[Any, Any, None]
+) -> float:
+    """The CPU that some take during the work, over that of the others."""
+
+    def used_s(processes: Processes) -> float:
+        threads = [threads_of(process.pid) for process in processes]
+        return sum(spent.cpu_s for own in threads for spent in own.values())
+
+    some_s, others_s = used_s(some), used_s(others)
+    asyncio.run(work)
+    return (used_s(some) - some_s) / (used_s(others) - others_s)
 
 
 def warm_shop(network: Network) -> str:
@@ -366,12 +402,14 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
     """What a block with so many orders needs, over all nodes."""
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
-    votes = 2 * VALIDATORS
+    votes = 2 * QUORUM
     others = VALIDATORS - 1
-    # Its PROPOSAL for all others; then, twice, what a quorum says beside oneself.
-    recovered = others + votes * (QUORUM - 1) + orders * VALIDATORS
+    # Its PROPOSAL for all others; then, twice, what a quorum says beside oneself; its
+    # COMMITs for the rest.
+    heard = others + votes * (QUORUM - 1) + QUORUM * (VALIDATORS - QUORUM)
+    recovered = heard + orders * VALIDATORS
     made = 1 + votes
-    messages = others + votes * others + orders * (others + 2)
+    messages = heard + orders * (others + 2)
     with fsynced(directory) as flush, sent() as send:
         return [
             Need("signatures made", made, cost_us(lambda: key.sign(digest))),
@@ -380,7 +418,7 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
             ),
             Need("hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))),
             # The record of each vote, the body before a COMMIT, the final block.
-            Need("fsyncs", votes + 2 * VALIDATORS, cost_us(flush)),
+            Need("fsyncs", votes + QUORUM + VALIDATORS, cost_us(flush)),
             Need("messages sent and received", messages, cost_us(send)),
             Need("EVM and state", 1, evm_us),
         ]
@@ -462,6 +500,8 @@ def main(seconds: float) -> None:
             print(table(title, parts, needs), flush=True)
         if share := compiled_share(directory / "compiled", seconds):
             print(f"compiled nodes take {share:.2f} of that, beside interpreted ones")
+        share = standby_share(directory, seconds)
+        print(f"a network takes {share:.2f} of one where no validator stands by")
 
 
 if __name__ == "__main__":

@@ -425,8 +425,12 @@ def _settings(config: NodeConfig) -> DriverSettings:
     if not is_location(RecordKind.PEERS, endpoint):
         log.warning("[p2p] address is no HOST:PORT, and is not told to others")
         endpoint = ""
-    finder = endpoint_finder(config.p2p)
-    return DriverSettings(endpoint=endpoint, endpoint_at=finder, public_url=url)
+    return DriverSettings(
+        endpoint=endpoint,
+        endpoint_at=endpoint_finder(config.p2p),
+        public_url=url,
+        standby_ms=config.p2p.standby_ms,
+    )
 
 
 def _is_free(genesis: Genesis) -> bool:

@@ -37,7 +37,7 @@ ROOMS = {
     "node.consensus": "codec effects engine events height messages round_state safety "
     "timers",
     "node.driver": "commits context driver heads loop measures peers ports proposals "
-    "signatures transactions",
+    "signatures standby transactions",
     "node.gossip": "catch_up gossip messages",
     "node.primitives": "secp256k1",
     "node.storage": "system",

@@ -14,6 +14,7 @@ from chandlery.node.chain.block import Block, HeaderRules
 from chandlery.node.chain.changes import ReleaseTooOld, Schedule, read_changes
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
+from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.events import RECENT_COINBASES, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
@@ -347,6 +348,8 @@ class DriverSettings:
     """Without an endpoint: HOST:PORT at an IP address that peers see, or empty."""
     public_url: str = ""
     """Where everybody may ask its JSON-RPC port; published if it is set."""
+    standby_ms: int = P2pConfig().standby_ms
+    """How long votes that a block should not need are kept back."""
 
 
 def _unheard(*_: object) -> None:

@@ -293,6 +293,7 @@ class Driver:
         return self._proposals.verdict_on(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:
+        self._proposals.standby.on_head()
         self.inbox.catching_up.resume()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if has_new_validators or bloom & CONTRACT_BITS == CONTRACT_BITS:

@@ -52,7 +52,8 @@ class Histogram:
 
     def observe(self, seconds: float) -> None:
         """Add a duration."""
-        self.buckets[bisect_left(BOUNDS_S, seconds)] += 1
+        is_least = seconds <= BOUNDS_S[0]  # as most are
+        self.buckets[0 if is_least else bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
 
     @property
@@ -73,6 +74,8 @@ class Measures:
         """Transactions that were not admitted, by reason."""
         self.evidence: Counter[str] = Counter()
         """Double signatures noticed since the start, by kind of message."""
+        self.standby: Counter[str] = Counter()
+        """Blocks for which this validator stood by, by whether it stepped in."""
         self.round_s = Histogram()
         self.write_s = Histogram()
         """Durable writes: waiting for the disk's turn, writing, fsync."""
@@ -106,6 +109,7 @@ class Measures:
             "late_messages": dict(self.late_messages),
             "pool_refused": dict(self.pool_refused),
             "evidence": dict(self.evidence),
+            "standby": dict(self.standby),
         }
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:

@@ -275,6 +275,8 @@ class PeerInfo:
     height: int
     wire_version: int = 0
     """The newest that it understands."""
+    round_trip_ms: int | None = None
+    """To it and back; None if unknown."""
 
 
 class Network(Protocol):

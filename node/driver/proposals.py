@@ -12,6 +12,7 @@ from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBl
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.context import Body, Context, Requests, reference_of
+from chandlery.node.driver.standby import Standby
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -234,6 +235,7 @@ class Proposals:
         self._context = context
         self._fetching = fetching
         self._checking: dict[Hash32, ValidateBlock] = {}
+        self.standby = Standby(context)
 
     def on_build(self, effect: BuildBlock) -> None:
         """-> BlockBuilt"""
@@ -432,7 +434,7 @@ class Proposals:
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> None:
         if effect.height == self._context.height + 1:
-            self._context.post(self._verdict(effect, reason, depends_on_clock))
+            self.standby.tell(effect, self._verdict(effect, reason, depends_on_clock))
 
     def _verdict(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False

@@ -46,6 +46,9 @@ MOVING = 0.12
 
 FAR, FARTHEST_MS = 0.2, 150
 """In so many plans hosts stand at places that are up to so far from each other."""
+NEAR, NEAR_FROM_SEED = 0.3, 1_000
+"""In so many of the others they stand so near that some validators stand by. Lower
+seeds are known by what happens in them, to tests and lessons."""
 
 
 class Kind(StrEnum):
@@ -81,6 +84,7 @@ class Kind(StrEnum):
     CHANGE = "settings change"
     MOVE = "moves to another address"
     FAR = "far from each other"
+    NEAR = "all near each other"
 
 
 class Lie(StrEnum):
@@ -233,7 +237,7 @@ def plan_of(seed: int, size: int | None = None) -> Plan:
         clients=random.randrange(1, 4),
         faults=(
             *(*faults, *unlinked, *_changes(Random(f"{seed}/settings"))),
-            *(*moves, *_distances(Random(f"{seed}/places"), names)),
+            *(*moves, *_distances(seed, names)),
         ),
         founded_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
     )
@@ -286,9 +290,12 @@ def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
         yield Fault(at_s, at_s, Kind.MOVE, (name,))
 
 
-def _distances(random: Random, names: list[str]) -> Iterator[Fault]:
+def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
     """In some plans hosts are spread over a long coast, some at the same place."""
+    random = Random(f"{seed}/places")
     if random.random() >= FAR:
+        if seed >= NEAR_FROM_SEED and random.random() < NEAR:
+            yield Fault(0.0, HEAL_S, Kind.NEAR)
         return
     places_ms = [0, FARTHEST_MS, random.randrange(FARTHEST_MS)]
     stands_ms = {name: random.choice(places_ms) for name in names}
@@ -417,4 +424,5 @@ _BUDGETED = (
     Kind.CHANGE,
     Kind.MOVE,
     Kind.FAR,
+    Kind.NEAR,
 )

@@ -40,7 +40,7 @@ TICK_S = 1.0
 LOG_COPIES = 4
 LASTING = (
     *(Kind.JOIN, Kind.LEAVE, Kind.BURST, Kind.CLONE, Kind.UNLINKED),
-    *(Kind.CHANGE, Kind.MOVE, Kind.FAR),
+    *(Kind.CHANGE, Kind.MOVE, Kind.FAR, Kind.NEAR),
 )
 """What does not end."""
 
@@ -239,6 +239,8 @@ class World:
             case Kind.FAR:
                 one, other = fault.hosts
                 self.wire.part(one, other, fault.value / 1000)
+            case Kind.NEAR:
+                self.wire.bring_near()
             case Kind.MOVE:
                 self.wire.move(fault.hosts[0])
             case Kind.BURST:

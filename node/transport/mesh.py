@@ -271,6 +271,7 @@ class Mesh:
                 peer.inbound,
                 peer.height,
                 peer.wire_version,
+                peer.round_trip_ms,
             )
             for peer in self._peers.values()
         ]

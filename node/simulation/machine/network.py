@@ -30,6 +30,8 @@ from chandlery.node.simulation.machine.keys import (
 from chandlery.node.simulation.machine.virtual_time import VirtualLoop
 
 MIN_DELAY_S, SPREAD_S = 0.002, 0.028
+NEAR_SPREAD_S = 0.008
+"""With it validators that stand by are mostly spared, and sometimes step in."""
 REMEMBERED = 256
 """Messages whose bytes, and bytes whose message, are known: many are sent again."""
 
@@ -78,6 +80,8 @@ class Wire:
         self.slow_s = 0.0
         self.spread_s = SPREAD_S
         """How much the time of a message varies."""
+        self.round_trip_ms: int | None = None
+        """What hosts know of their links."""
         self.ways_s: dict[tuple[str, str], float] = {}
         """What a message takes in addition on directed links between far hosts."""
         self.vanishing: dict[tuple[str, str], int] = {}
@@ -169,6 +173,10 @@ class Wire:
     def part(self, one: str, other: str, way_s: float) -> None:
         """Two hosts stand so far from each other."""
         self.ways_s[one, other] = self.ways_s[other, one] = way_s
+
+    def bring_near(self) -> None:
+        """All hosts stand at one place, and know it."""
+        self.spread_s, self.round_trip_ms = NEAR_SPREAD_S, round(2_000 * MIN_DELAY_S)
 
     def mute(self, code: int, loss: float, begins: bool) -> None:
         """Start or stop losing messages of one kind."""
@@ -326,7 +334,8 @@ class Port:
             info, links = self._wire.addresses.info, self.links.values()
             return list({port.address: info(self, port) for port in links}.values())
         addresses = dict.fromkeys(port.address for port in self.links.values())
-        return [PeerInfo(address, "", False, 0) for address in addresses]
+        trip_ms = self._wire.round_trip_ms
+        return [PeerInfo(address, "", False, 0, 0, trip_ms) for address in addresses]
 
     def report(self, peer: Address, reason: str) -> None:
         """Recorded, but nobody is banned in simulations."""

@@ -121,6 +121,8 @@ class Hub:
         self.meshes: dict[Address, Mesh] = {}
         self.cut: set[tuple[Address, Address]] = set()
         self.drop: Callable[[Address, Address, WireMessage], bool] = _keep
+        self.round_trips_ms: dict[Address, int] = {}
+        """To each node, as far as it is known."""
 
     def join(self, mesh: "Mesh") -> None:
         """Connect to all that are there."""
@@ -199,7 +201,8 @@ class Mesh:
 
     def peers(self) -> list[PeerInfo]:
         """In the order of connecting."""
-        return [PeerInfo(peer, "memory", False, 0) for peer in self.connected]
+        trip_ms = self.hub.round_trips_ms.get
+        return [PeerInfo(p, "memory", False, 0, 0, trip_ms(p)) for p in self.connected]
 
     def report(self, peer: Address, reason: str) -> None:
         """Remember it."""

@@ -18,7 +18,7 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.context import Alarm, DriverPorts
+from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import Lanes
@@ -84,14 +84,19 @@ class LoopClock:
 
 
 def runs(
-    path: Path, scenario: Callable[[list[Driver]], Any]
+    path: Path,
+    scenario: Callable[[list[Driver]], Any],
+    prepare: Callable[[Hub], None] = lambda _: None,
+    size: int = 4,
+    settings: DriverSettings | None = None,
 ) -> tuple[Mapping[int, list[str]], float]:
-    """Run four drivers through the scenario: (event log of each, virtual seconds)."""
+    """Run drivers through the scenario: (event log of each, virtual seconds)."""
     loop = VirtualLoop()
-    logs: dict[int, list[str]] = {n: [] for n in range(4)}
+    logs: dict[int, list[str]] = {n: [] for n in range(size)}
     # The executor measures its time to build on the real clock.
-    genesis = genesis_of(4, ConsensusConfig(build_time_ms=60_000))
+    genesis = genesis_of(size, ConsensusConfig(build_time_ms=60_000))
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
+    prepare(hub)
     lanes = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
 
     def driver_of(number: int) -> tuple[Driver, Mesh]:
@@ -108,10 +113,10 @@ def runs(
             Secp256k1Verifier(),
             lambda entry: logs[number].append(json.dumps(entry)),
         )
-        return Driver(genesis, ports, pool, Gossip(pool)), mesh
+        return Driver(genesis, ports, pool, Gossip(pool), settings), mesh
 
     async def main() -> None:
-        pairs = [driver_of(number) for number in range(4)]
+        pairs = [driver_of(number) for number in range(size)]
         tasks = []
         for driver, mesh in pairs:
             await driver.start()

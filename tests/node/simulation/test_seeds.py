@@ -1,13 +1,16 @@
 """Seeds of every size of network are clean; those that once failed stay clean."""
 
 import gc
+from collections import Counter
+from itertools import count, islice
 from pathlib import Path
 from weakref import ref
 
 import pytest
 
-from chandlery.node.simulation.plan import Plan, plan_of
+from chandlery.node.simulation.plan import NEAR_FROM_SEED, Kind, Plan, plan_of
 from chandlery.node.simulation.run import Outcome, simulate, simulate_with
+from chandlery.node.simulation.world import World
 
 CHUNK = 10
 CHUNKS = 200
@@ -50,6 +53,26 @@ def assert_clean(chunk: int) -> None:
 @pytest.mark.parametrize("seed", NOTICING)
 def test_seeds_that_notice_rare_errors_are_clean(seed: int) -> None:
     assert not complaint(simulate(plan_of(seed)))
+
+
+def test_seeds_in_which_validators_stand_by_are_clean() -> None:
+    outcomes: Counter[str] = Counter()
+
+    def watch(world: World) -> None:
+        faults = world.before_healing
+
+        async def note() -> None:
+            await faults()
+            for host in world.hosts.values():
+                outcomes.update(host.driver.measures.standby if host.driver else {})
+
+        world.before_healing = note
+
+    plans = map(plan_of, count(NEAR_FROM_SEED))
+    near = (plan for plan in plans if any(f.kind is Kind.NEAR for f in plan.faults))
+    for plan in islice(near, CHUNK):
+        assert not complaint(simulate_with(plan, watch))
+    assert outcomes["spared"] > outcomes["stepped_in"] > 0
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 6, 7, 10])
