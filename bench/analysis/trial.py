@@ -302,6 +302,8 @@ class Busy:
     other_cores: float | None
     late: tuple[Gate, ...]
     generator_cores: float | None = None
+    full_after_fault_s: int = 0
+    """For so long from the first fault on, a generator exceeded the default CPU."""
 
     @property
     def has_others(self) -> bool:
@@ -320,9 +322,15 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
     """The machine load of one trial; `measured` are the operations of its baseline."""
     missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
     late = tuple(gate for gate in missed if not gate.words)  # not an interruption
+    full = {
+        line["second"]
+        for line in raw.lag
+        if phases.fault_at_s <= line["second"] < phases.load_s
+        if line["generator_cpu_ms"] > 1000 * USUAL.generator_cpu_share
+    }
     edges = baseline_edges(raw)
     if edges is None or any("machine" not in edge for edge in edges):
-        return Busy(None, None, None, late)
+        return Busy(None, None, None, late, None, len(full))
     first, last = edges
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     target_s = sum(usage.cpu_s for usage in used(first, last).values())
@@ -339,6 +347,7 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
         max(0.0, all_s - target_s - generator_s) / seconds,
         late,
         generator_s / seconds,
+        len(full),
     )
 
 

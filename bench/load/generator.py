@@ -300,7 +300,9 @@ SESSIONS_UNDER_WAY_MAX = 20_000
 CORE_SHARE_MAX = 0.85
 CORE_BURST_S = 0.05
 """A generator that needs more, by so many seconds, lets nobody in. With a full core it
-would read answers only after their timeouts, and any target would seem to collapse."""
+would read answers only after their timeouts, and any target would seem to collapse.
+Not after a fault: shoppers who try a dead server again and again fill any core, and all
+who come belong to what its death costs."""
 TICK_MS = 10.0  # between two looks at its own lag
 CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
 
@@ -404,7 +406,7 @@ class Generator:
                     if not self._comes():
                         continue
                     begun += 1
-                    if not self._has_room():
+                    if not self._has_room(session.start_s):
                         dropped += 1
                         continue
                     task = group.create_task(self._visit(session))
@@ -419,11 +421,13 @@ class Generator:
             (self._clock.now_ns() - wall_ns) / NS_PER_S,
         )
 
-    def _has_room(self) -> bool:
+    def _has_room(self, at_s: float) -> bool:
         """Whether this process can look after one more shopper."""
         excess_s = time.thread_time() - CORE_SHARE_MAX * time.monotonic()
         self._least_excess_s = min(self._least_excess_s, excess_s)
         is_overdrawn = excess_s > self._least_excess_s + CORE_BURST_S
+        if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
+            is_overdrawn = False
         return not is_overdrawn and len(self._under_way) < SESSIONS_UNDER_WAY_MAX
 
     async def _visit(self, session: Session) -> None:

@@ -48,6 +48,7 @@ def limits_of(result: RunResult) -> list[str]:
     ]
     lines += _releases(result)
     lines += _invalid(result)
+    lines += _full_after_faults(result)
     lines += remarks(result)
     lines += _trials(result)
     lines += _machines(result)
@@ -243,6 +244,17 @@ def _invalid(result: RunResult) -> list[str]:
         for trial in target.trials
         for gate in trial.gates
         if not gate.holds
+    ]
+
+
+def _full_after_faults(result: RunResult) -> list[str]:
+    return [
+        f"{target.name}, trial {trial.number}: after the first fault the load "
+        f"generator was at its limit for {seconds} s. Timeouts and waits of that time "
+        "may be its own."
+        for target in result.measured
+        for trial in target.trials
+        if (seconds := trial.busy.full_after_fault_s)
     ]
 
 

@@ -311,6 +311,23 @@ async def test_a_generator_whose_core_is_used_up_lets_nobody_in(
     assert (len(records), facts.dropped) == (served, 20 - served)
 
 
+@pytest.mark.parametrize(("has_fault", "dropped"), [(True, 9), (False, 19)])
+async def test_from_a_fault_on_all_come_however_busy_the_generator_is(
+    has_fault: bool, dropped: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spent_s = (3_600.0 * visit for visit in range(20))
+    monkeypatch.setattr(time, "thread_time", lambda: next(spent_s))
+
+    async def perform(operation: Operation) -> Answer:
+        return OK
+
+    planned = visits(20, 0.001)
+    phases = Phases(0, planned[10].start_s, 0, 1)
+    faults = scenario().faults if has_fault else ()
+    _, facts = await run(tmp_path, perform, planned, phases=phases, faults=faults)
+    assert facts.dropped == dropped
+
+
 async def test_deadlines_end_who_is_late_and_nobody_else() -> None:
     deadlines, gate = Deadlines(), asyncio.Event()
 

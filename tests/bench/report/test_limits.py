@@ -15,7 +15,7 @@ from chandlery.bench.report.limits import (
 )
 from chandlery.bench.report.page import figures_of, summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
-from tests.bench.made_run import QUICK, make_run, make_series
+from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
 from tests.bench.report.test_page import line_of_single
 
 CHAIN = "targets/validators-4"
@@ -105,6 +105,20 @@ def test_other_programs_on_the_machine_are_remarked_with_what_they_took(
     assert said in summary_lines(analyse_run(run))
     machine = figures_of(analyse_run(run))["targets"][0]["trials"][0]["machine"]
     assert machine["other_cores"] == pytest.approx(0.9)
+
+
+def test_a_generator_at_its_limit_after_a_fault_is_a_limit(run: RunFolder) -> None:
+    before = limits_of(analyse_run(run))
+    path = run.path / "targets/single/trial-1/lag.jsonl"
+    lines = [json.loads(line) for line in path.read_text().splitlines()]
+    at = int(SCENARIO.phases.fault_at_s)
+    for line in lines[at - 1 : at + 3]:
+        line["generator_cpu_ms"] = 950
+    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    assert [line for line in limits_of(analyse_run(run)) if line not in before] == [
+        "single, trial 1: after the first fault the load generator was at its limit "
+        "for 3 s. Timeouts and waits of that time may be its own."
+    ]
 
 
 def test_a_slow_chain_on_py_evm_says_why(run: RunFolder) -> None:
