@@ -11,7 +11,8 @@ In this order, and whatever the order of the arguments:
    Among these, one whose shoppers verify what nodes say comes first.
 3. Death. Who serves on when a part dies for good comes before who turns shoppers away,
    and that before who stays closed. A chain comes before a centralized shop only where
-   that stays closed: nobody needs a chain for a quicker failover.
+   that stays closed: nobody needs a chain for a quicker failover. Nobody wins by a
+   death that only invalid trials show: the answer is then open.
 4. Waiting: the median wait for an order.
 5. Cost: the CPU for an order.
 
@@ -71,6 +72,8 @@ class Standing:
     death: Death | None = None
     waits_ms: tuple[float, ...] = ()
     cpu_ms: tuple[float, ...] = ()
+    is_death_invalid: bool = False
+    """Parts of it died, but in no valid trial."""
 
 
 class Case(Enum):
@@ -116,10 +119,11 @@ class Advice:
 def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
     """Decide; `margin` is the ratio within which two figures are equivalent."""
     fit = [one for one in standings if one.unfit is None]
-    untold = _untold(standings)
     trusting = _choose(fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST))
     shared = _choose([one for one in fit if one.survives_a_liar], margin, [*Criterion])
-    if untold:
+    unproven = {one.name for one in fit if one.is_death_invalid}
+    unproven &= {*trusting.names, *shared.names}
+    if untold := (*_untold(standings), *sorted(unproven)):
         return Advice(Case.UNTOLD, trusting, shared, untold)
     if not fit:
         all_missed = all(one.unfit is Unfit.MISSED for one in standings)
@@ -204,6 +208,7 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
     """What the run showed of one target."""
     descriptor = target.descriptor
     trials = target.at(result.load_names[0])
+    hit = [t for t in target.with_faults if any(f.not_run is None for f in t.faults)]
     return Standing(
         name=target.name,
         is_chain=is_chain(result, target),
@@ -213,6 +218,7 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
         death=death_of(result, target),
         waits_ms=tuple(values_of(trials, BY_NAME["order_latency_ms_p50"])),
         cpu_ms=tuple(values_of(trials, BY_NAME["cpu_ms_per_order"])),
+        is_death_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
     )
 
 

@@ -825,7 +825,11 @@ class _Words:
 
     def _untold(self) -> list[str]:
         found = self._unfit()
-        if self._advice.shared.names:
+        unproven = [n for n in self._advice.untold if not self._standings[n].unfit]
+        if unproven:
+            names = listed([*map(self._plain, unproven)])
+            found.append(f"no valid trial shows what a part's death does to {names}")
+        elif self._advice.shared.names:
             safe = self._named(self._advice.shared)
             found.append(f"if no one operator may keep the books, {safe} held up")
         elif self._advice.trusting.names:

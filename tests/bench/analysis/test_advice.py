@@ -1,6 +1,9 @@
 """The rule for the answer, for any figures: whom it never names, and that no order of
 its arguments counts."""
 
+from pathlib import Path
+
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,6 +15,10 @@ from chandlery.bench.analysis.advice import (
     Unfit,
     advise,
 )
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.report.answer import answer
+from chandlery.bench.results.folder import WHOLE, read_json, write_json
+from tests.bench.made_run import add_target, descriptor, make_run
 
 FIGURES = st.lists(st.floats(1, 1000), min_size=1, max_size=8).map(tuple)
 WORLDS = st.sampled_from([(False, False), (True, False), (True, True)])
@@ -69,3 +76,28 @@ def test_only_who_is_fit_is_named_and_somebody_is_where_one_is(
         assert {one.unfit for one in run} == {Unfit.MISSED}
     if advice.case in (Case.NO_CHAIN, Case.BY_TRUST):
         assert not {*advice.trusting.names} & safe
+
+
+@pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
+def test_nobody_wins_by_a_death_that_was_not_measured(
+    wait_ms: float, untold: tuple[str, ...]
+) -> None:
+    server = Standing("server", False, waits_ms=(wait_ms,), is_death_invalid=True)
+    copies = Standing("copies", False, death=Death.TURNS_AWAY, waits_ms=(10.0,))
+    advice = advise([server, copies])
+    assert (advice.untold, advice.case is Case.UNTOLD) == (untold, bool(untold))
+
+
+def test_a_death_in_an_invalid_trial_leaves_the_answer_open(tmp_path: Path) -> None:
+    run = make_run(tmp_path)
+    first = run.path / "targets/single/trial-1"
+    calm = {"repetition": 2, "with_fault": False}
+    add_target(run, descriptor("central", "single", ["server"]), 10.0, 0.0, 2, calm)
+    (run.trial("single", 2) / "events.jsonl").unlink()
+    assert answer(analyse_run(run))[0].startswith("Take ")
+    facts = read_json(first / WHOLE)
+    facts["load"]["dropped"] = 10_000
+    write_json(first / WHOLE, facts)
+    headline, reason = answer(analyse_run(run))
+    assert headline == "Which to take cannot be told from this run."
+    assert "No valid trial shows what a part's death does to one server." in reason
