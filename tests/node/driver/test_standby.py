@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.node.app.main import _settings
+from chandlery.node.config import load_config
 from chandlery.node.consensus.messages import CommitMessage, PrepareMessage
 from chandlery.node.driver.context import DriverSettings
 from chandlery.node.driver.driver import Driver
@@ -100,6 +102,11 @@ def test_a_missing_vote_costs_the_wait_and_no_round(
     shop.sell(4, tmp_path)
     assert list(shop.late_ms.values()) == pytest.approx([wait_ms] * 3, abs=1)
     assert [each.standby["stepped_in"] for each in shop.measures] == [1, 1, 1, 0]
+
+
+def test_an_operator_turns_it_off_in_the_settings(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text("[p2p]\nstandby_ms = 0\n")
+    assert _settings(load_config(tmp_path, environment={})).standby_ms == 0
 
 
 def turns_of(heights: dict[int, int]) -> list[int]:

@@ -169,6 +169,7 @@ async def test_peers_tell_each_other_what_they_run_and_their_clock(
         await eventually(lambda: known(b, a).clock_ahead_s is not None)
         await eventually(lambda: known(a, b).round_trip_ms is not None)
         await eventually(lambda: known(b, a).round_trip_ms is not None)
+        assert [p.round_trip_ms for p in a.mesh.peers()] == [known(a, b).round_trip_ms]
         for found in (known(a, b), known(b, a)):
             assert found.version == version("chandlery")
             assert abs(found.clock_ahead_s or 0) < 5
