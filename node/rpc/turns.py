@@ -13,10 +13,11 @@ took time: a process that sleeps is woken at once. And while a block is being
 decided on such a machine, few reads are served: that takes milliseconds where every
 validator has the processor when its message comes, and many times as long if not.
 Beside a block that is late, new transactions wait too: else each block would take
-longer than the last, and leave more for the next.
+longer than the last, and leave more for the next. Beside one that is overdue, only
+questions for receipts are served.
 
-Whoever would wait longer than MAX_WAIT_S is refused at once, which costs little, and
-may ask again.
+Whoever would wait longer than MAX_WAIT_S gets a refusal in their turn, which costs
+little, and may ask again.
 """
 
 import asyncio
@@ -55,6 +56,9 @@ LATE_PER_S = 25
 block has taken so long."""
 SLOW_S = 0.45
 """After a block that took so long, the next is late from EARLY_S on."""
+OVERDUE_S = 0.25
+"""Once a block has been late for so long, not even LATE_PER_S are served: they may be
+all that a small machine can do."""
 STILL_FULL_S = 0.25
 """Nobody waits for a late block longer than this after the machine last took time: one
 that waits for a far or dead validator gains nothing."""
@@ -195,6 +199,9 @@ class ClientTurns:
             self._late_s = EARLY_S if self._age_s >= SLOW_S else LATE_S
         age_s = self._age_s = now_s - self._begun[1]
         is_late = age_s >= self._late_s and now_s < self._lost_at_s + STILL_FULL_S
+        if is_late and age_s >= self._late_s + OVERDUE_S:
+            may_ask = self._receipts and self._few_receipts.take()
+            return self._receipts if may_ask else deque()
         if self._orders and (not is_late or self._late_orders.take()):
             return self._orders
         line = self._receipts or self._reads

@@ -459,16 +459,19 @@ async def test_transactions_are_served_first_then_receipts_and_then_other_reads(
 
 
 @pytest.mark.parametrize("until", ["the next block", "the machine has time"])
+@pytest.mark.parametrize("is_overdue", [False, True], ids=["late", "overdue"])
 async def test_beside_a_late_block_only_receipts_are_served_as_before(
-    clock: Clock, until: str, monkeypatch: pytest.MonkeyPatch
+    clock: Clock, until: str, is_overdue: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns_module, "LATE_PER_S", 1e-6)
     crowd, height, few = Crowd(clock), 7, turns_module.BESIDE_BLOCKS_BURST
     crowd.turns = ClientTurns(lambda: True, lambda: height)
+    age_s = turns_module.LATE_S + is_overdue * turns_module.OVERDUE_S
+    others = 0 if is_overdue else few
 
     def held_up() -> None:
-        clock.now_s += turns_module.LATE_S
-        clock.lost_s += turns_module.LATE_S
+        clock.now_s += age_s
+        clock.lost_s += age_s
 
     for _ in range(2):  # the machine is found full, and then the block late
         crowd.turns.add(held_up, True)
@@ -476,9 +479,9 @@ async def test_beside_a_late_block_only_receipts_are_served_as_before(
         crowd.ask("order", is_order=True)
         crowd.ask("receipt", is_receipt=True)
         crowd.ask("read")
-    await crowd.until_done(5 * few)
+    await crowd.until_done(3 * few + 2 * others)
     await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
-    assert crowd.done == ["order"] * few + ["receipt"] * 3 * few + ["read"] * few
+    assert crowd.done == ["order"] * others + ["receipt"] * 3 * few + ["read"] * others
     if until == "the next block":
         height += 1
     else:
