@@ -33,6 +33,9 @@ further ones wait for their turn before anything is read."""
 STRANGERS_PEAK_PER_S = 16
 STRANGERS_PEAK_BURST = 8
 """That burst is spread out: its TLS handshakes at once would hold up blocks."""
+CUT_SHORT_TURNS = 4
+"""For a peer that ends within CUT_SHORT_S: its two connections, and as much again for
+signatures, greetings and what the node asks of every new peer."""
 TURN_S = 2.0
 """One that would wait longer is closed."""
 HALF_OPEN_REPEATS = 1

@@ -384,7 +384,7 @@ class Listener:
             await self._run_peer(peer)
         finally:
             if time.monotonic() - began_s < limits.CUT_SHORT_S:
-                self._spend(connection.address, 2)  # it came for the handshake
+                self._spend(connection.address, limits.CUT_SHORT_TURNS)
             connection.cut(
                 ""
             )  # closed on both sides; TLS would keep reading for its own close message

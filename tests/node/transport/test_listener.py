@@ -1120,10 +1120,11 @@ async def test_a_stranger_gets_eight_handshakes_at_once(
         assert [await shakes_hands(node) for _ in range(9)] == [True] * 8 + [False]
 
 
+@pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])
 async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 2)
+    monkeypatch.setattr(limits, "STRANGERS_BURST", turns)
     monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
     monkeypatch.setattr(limits, "CUT_SHORT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -1133,7 +1134,7 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
             await eventually(
                 lambda: not node.mesh._listener._turns["127.0.0.1"].is_rested
             )
-        assert not await shakes_hands(node)
+        assert sum([await shakes_hands(node) for _ in range(2)]) == left
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
