@@ -1,6 +1,6 @@
 """Where the CPU of one empty block and of one order goes, beside what nobody can save.
 
-    python -m tools.cpu_parts [--seconds 20]
+    python -m tools.cpu_parts [--seconds 20] [--python PROGRAM]
     make bench-parts
 
 Four validators run on this machine. CPU time is counted, not waiting, so that a busy
@@ -12,7 +12,8 @@ order comes alone, in a block of its own; what idle nodes use is taken off.
 
 Compiled code has no frames to be found at, so these nodes are interpreted. What
 compiling saves is measured with two nodes of each kind in one network; what standing by
-saves, with two networks that get orders in turn.
+saves, with two networks that get orders in turn. `--python` measures one thing instead:
+nodes of another environment (another build of Python, another commit) beside these.
 """
 
 import argparse
@@ -301,9 +302,29 @@ def compiled_share(directory: Path, seconds: float) -> float | None:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
             return None
-        shop = warm_shop(network)
-        ordering = order(network, shop, int(seconds / ORDER_EVERY_S))
-        return _share(network.processes[::2], network.processes[1::2], ordering)
+        return _every_other_share(network, seconds)
+
+
+def beside(directory: Path, seconds: float, python: str) -> str:
+    """The same for nodes that another Python runs, in words."""
+    pythons = cycle((python, sys.executable))
+    with running(
+        directory, ConsensusConfig(), lambda place: _plain(place, next(pythons), {})
+    ) as network:
+        theirs, ours = (_kind_of(place) for place in network.places[:2])
+        share = _every_other_share(network, seconds)
+    return f"its nodes ({theirs}) take {share:.2f} of the CPU of these ({ours})"
+
+
+def _kind_of(place: NodePlace) -> str:
+    status = call(place.rpc_url, "qbft_status")
+    form = "compiled" if status.get("compiled") else "interpreted"
+    return f"{form}, {status['executor']}"
+
+
+def _every_other_share(network: Network, seconds: float) -> float:
+    ordering = order(network, warm_shop(network), int(seconds / ORDER_EVERY_S))
+    return _share(network.processes[::2], network.processes[1::2], ordering)
 
 
 def standby_share(directory: Path, seconds: float) -> float:
@@ -327,13 +348,15 @@ def standby_share(directory: Path, seconds: float) -> float:
 def _with(variable: str, *values: str) -> Start:
     """Starts nodes that are not sampled, each with the next of the values."""
     turns = cycle(values)
+    return lambda place: _plain(place, sys.executable, {variable: next(turns)})
 
-    def start(place: NodePlace) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", "chandlery", "start", str(place.directory)]
-        environment, silent = os.environ | {variable: next(turns)}, subprocess.DEVNULL
-        return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
 
-    return start
+def _plain(
+    place: NodePlace, python: str, variables: dict[str, str]
+) -> "subprocess.Popen[bytes]":
+    command = [python, "-P", "-m", "chandlery", "start", str(place.directory)]
+    environment, silent = os.environ | variables, subprocess.DEVNULL
+    return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
 
 
 def _share(
@@ -487,10 +510,13 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
     return sorted(parts.items(), key=lambda row: -row[1])
 
 
-def main(seconds: float) -> None:
-    """Measure and print all."""
+def main(seconds: float, python: str | None = None) -> None:
+    """Measure and print all, or what another Python's nodes take."""
     with tempfile.TemporaryDirectory(prefix="parts-") as folder:
         directory = Path(folder)
+        if python is not None:
+            print(beside(directory, seconds, python))
+            return
         for title, measure, orders in (
             ("one empty block", empty_block, 0),
             ("one order, alone in its block", one_order, 1),
@@ -504,11 +530,22 @@ def main(seconds: float) -> None:
         print(f"a network takes {share:.2f} of one where no validator stands by")
 
 
+def _with_chandlery(python: str) -> str:
+    asking = [python, "-P", "-c", "import chandlery"]
+    try:
+        subprocess.run(asking, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        why = f"{python} is no Python in which chandlery is installed"
+        raise argparse.ArgumentTypeError(why) from None
+    return python
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--seconds", type=float, default=20.0, help="for each (20)")
+    parser.add_argument("--python", type=_with_chandlery, metavar="PROGRAM")
     parser.add_argument("--node", nargs=2, help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.node:
         sys.exit(run_node(*chosen.node))
-    main(chosen.seconds)
+    main(chosen.seconds, chosen.python)

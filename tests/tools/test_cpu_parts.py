@@ -1,5 +1,7 @@
 """Parts of a block: jobs are told apart, idle time is taken off, the rest is left."""
 
+import re
+import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
@@ -7,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.primitives import secp256k1
+from tools import cpu_parts
 from tools.cpu_parts import REST, Need, Parts, Reading, between, floor, job_of, table
 
 
@@ -58,3 +61,26 @@ def test_an_order_needs_more_than_an_empty_block(tmp_path: Path) -> None:
     for less, more in zip(empty, one, strict=True):
         assert less.count <= more.count
     assert all(need.each_us > 0 for need in empty if need.what != "EVM and state")
+
+
+def test_the_nodes_of_another_python_run_beside_these(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cpu_parts, "WARM_BLOCKS", 1)
+    other, started = tmp_path / "python", tmp_path / "started"
+    other.write_text(
+        f'#!/bin/sh\necho "$@" >>"{started}"\nexec "{sys.executable}" "$@"'
+    )
+    other.chmod(0o700)
+    told = cpu_parts.beside(tmp_path / "net", 1, str(other))
+    assert re.fullmatch(r"its nodes \(.+\) take \d+\.\d\d of the CPU of these .+", told)
+    assert sorted(re.findall(r"(node\d)\n", started.read_text())) == ["node1", "node3"]
+
+
+@pytest.mark.parametrize("program", ["false", "no-such-python"])
+def test_a_python_without_chandlery_is_refused_at_once(program: str) -> None:
+    command = [sys.executable, "-m", "tools.cpu_parts", "--python", program]
+    root = Path(cpu_parts.__file__).parents[1]
+    ended = subprocess.run(command, cwd=root, capture_output=True, text=True)
+    assert ended.returncode == 2
+    assert f"{program} is no Python in which chandlery is installed" in ended.stderr
