@@ -12,11 +12,13 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, repeat
 from pathlib import Path
 from shlex import quote
 from threading import Lock
 from typing import Any
+
+from isal import isal_zlib
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
@@ -146,14 +148,17 @@ CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
 ) WITHOUT ROWID;
 """
-INDEX_BLOCK = """
-WITH RECURSIVE places (at) AS (
-    VALUES (0) UNION ALL SELECT at + 1 FROM places LIMIT length(:hashes) / 32
+INDEX_BLOCKS = """
+WITH RECURSIVE blocks (height, before, count) AS (VALUES {}),
+places (height, before, count, at) AS (
+    SELECT *, 0 FROM blocks UNION ALL
+    SELECT height, before, count, at + 1 FROM places WHERE at + 1 < count
 )
 INSERT OR IGNORE INTO transactions
-SELECT substr(:hashes, 32 * at + 1, 32), :height, at FROM places
+SELECT substr(?, 32 * (before + at) + 1, 32), height, at FROM places ORDER BY 1, 2, 3
 """
-"""One statement a block: after each, its thread waits for the interpreter's lock."""
+"""Takes the hashes of all blocks, joined. One statement, since after each its thread
+waits for the interpreter's lock; sorted, so that no page is written twice."""
 
 
 class TransactionIndex:
@@ -190,7 +195,7 @@ class TransactionIndex:
                     "not keep up"
                 )
             self._staged[height] = hashes
-            places = ((height, position) for position in range(len(hashes)))
+            places = zip(repeat(height), range(len(hashes)))
             self._locations.update(zip(hashes, places, strict=True))
 
     def flush(self) -> None:
@@ -209,8 +214,7 @@ class TransactionIndex:
                 "(SELECT height FROM blooms WHERE height < ? LIMIT ?)",
                 (height, REMOVED_AT_ONCE),
             )
-            blocks = [{"height": at, "hashes": b"".join(h)} for at, h in staged if h]
-            self._writer.executemany(INDEX_BLOCK, blocks)
+            self._insert([(at, hashes) for at, hashes in staged if hashes])
         self.height = height
         with self._lock:
             for height, hashes in staged:
@@ -237,10 +241,22 @@ class TransactionIndex:
         """Close the file."""
         self._opened.close()
 
+    def _insert(self, blocks: list[tuple[int, tuple[Hash32, ...]]]) -> None:
+        if not blocks:
+            return
+        values: list[int | bytes] = []
+        joined: list[Hash32] = []
+        for height, hashes in blocks:
+            values += height, len(joined), len(hashes)
+            joined += hashes
+        statement = INDEX_BLOCKS.format(", ".join(["(?, ?, ?)"] * len(blocks)))
+        self._writer.execute(statement, (*values, b"".join(joined)))
+
     def _open(self) -> None:
         with translated(self._path), ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
             check_length(self._writer, self._path)
+            self._writer.execute("PRAGMA temp_store = MEMORY")  # to sort in
             if self._writer.execute("PRAGMA user_version").fetchone()[0] == 0:
                 self._writer.executescript(INDEX_SCHEMA)
                 self._writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
@@ -302,7 +318,8 @@ IDENTITY_BYTES = 16
 MAX_EVIDENCE = 1_000
 CACHED_RECEIPTS = 16
 """Blocks whose receipts are kept decoded."""
-# Receipts are mostly zero bytes (blooms): the fastest level shrinks them about tenfold.
+# Receipts are mostly zero bytes (blooms): a fast level shrinks them about tenfold.
+# ISA-L writes zlib's format, in a fifth of zlib's time.
 RECEIPTS_COMPRESSION = 1
 
 SCHEMA = """
@@ -405,7 +422,8 @@ class SqliteBlockStore:
             raise ValueError(f"block {height} does not follow {expected - 1}")
         receipts = b""
         if final.receipts:
-            receipts = zlib.compress(rlp.encode(final.receipts), RECEIPTS_COMPRESSION)
+            plain = rlp.encode(final.receipts)
+            receipts = isal_zlib.compress(plain, RECEIPTS_COMPRESSION)
         digest = final.header.digest
         header, block = pack(final.header.encoded, final.encoded, self._first)
         row = (height, digest, header, final.certificate, receipts, block)

@@ -24,6 +24,7 @@ from chandlery.node.primitives.types import Hash32, Signature
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     LOOKUPS_FILE,
+    MAX_STAGED_BLOCKS,
     SqliteBlockStore,
     pack,
     unpack,
@@ -35,6 +36,7 @@ from tests.node.storage.samples import (
     GENESIS_HASH,
     VALIDATORS,
     child_of,
+    final_after,
     finals,
 )
 
@@ -129,6 +131,21 @@ def test_ranges_stop_at_the_byte_limit_but_give_one_block(store: BlockStore) -> 
     assert [b.height for b in store.blocks(2, 10, 2 * size)] == [2, 3]
     assert [b.height for b in store.blocks(2, 10, 1)] == [2]
     assert store.blocks(5, 10, 1_000_000) == []
+
+
+def test_as_many_blocks_as_may_wait_are_indexed_at_once(store: BlockStore) -> None:
+    made, parent = [], GENESIS
+    for height in range(1, MAX_STAGED_BLOCKS + 1):
+        raws = tuple(b"\x02%d/%d" % (height, at) for at in range(height * 7 % 131))
+        made.append(final_after(parent, raws))
+        parent = made[-1].header
+        store.append(made[-1])
+        store.stage(made[-1])
+    store.flush()
+    assert store.staged_blocks() == 0
+    for final in made:
+        places = [(final.header.number, at) for at in range(len(final.hashes))]
+        assert list(map(store.location, final.hashes)) == places
 
 
 def test_staged_transactions_are_found_before_and_after_the_flush(
