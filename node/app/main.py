@@ -12,6 +12,7 @@ import ctypes
 import gc
 import logging
 import os
+import platform
 import resource
 import shutil
 import signal
@@ -92,6 +93,12 @@ from chandlery.node.txpool.queues import PoolLimits
 
 COLLECTOR_THRESHOLDS = 50_000, 20, 20
 GIVE_BACK_S = 60.0
+M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
+MALLOC_OPTIONS = {
+    M_TRIM_THRESHOLD: 32 << 20,
+    M_TOP_PAD: 1 << 20,
+    M_MMAP_THRESHOLD: 16 << 20,
+}
 
 
 def quieten_collector() -> None:
@@ -104,6 +111,17 @@ def quieten_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
+
+
+def keep_freed_memory() -> None:
+    """Let glibc keep what was freed, until `give_back`.
+
+    By itself it returns the megabytes of each large block and answer at once, and has
+    them mapped and cleared again for the next. Source: mallopt(3).
+    """
+    if platform.libc_ver()[0] == "glibc":
+        for option, size in MALLOC_OPTIONS.items():
+            ctypes.CDLL(None).mallopt(option, size)
 
 
 async def give_back() -> None:
@@ -172,6 +190,7 @@ def run_node(config: NodeConfig) -> int:
     configure_logging(config.log)
     reopen_on_hangup()
     _take_descriptors()
+    keep_freed_memory()
     try:
         check_access(config.directory)
         check_not_halted(config.directory)

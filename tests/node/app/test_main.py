@@ -1,7 +1,10 @@
 """A state that the block log does not lead to is made anew, and only such a one."""
 
 import os
+import platform
 import shutil
+import subprocess
+import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -70,3 +73,25 @@ def test_a_copied_node_is_told_that_it_leaves_cores_unused(
     assert said.startswith("blocks are executed on 4 of 8 cores: remove `threads`")
     (copy / "node.toml").write_text("")
     assert _unused_cores(load_config(copy, environment={})) == ""
+
+
+FAULTS = """
+import resource, sys
+from chandlery.node.app.main import keep_freed_memory
+if sys.argv[1:]:
+    keep_freed_memory()
+for _ in range(5):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    answer = [b"x" * (2 << 20) for _ in range(4)]
+    del answer
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
+def test_the_memory_of_a_large_answer_serves_the_next() -> None:
+    plain, kept = (
+        int(subprocess.check_output([sys.executable, "-c", FAULTS, *words]))
+        for words in ((), ("keep",))
+    )
+    assert kept <= plain / 10
