@@ -104,8 +104,8 @@ class NativeExecutor:
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         found = self._native.recover(raws)
-        make = TxInfo._make
-        return [make(item) if len(item) > 3 else _error(item) for item in found]
+        make = tuple.__new__  # as `TxInfo._make` does, in a third of its time
+        return [make(TxInfo, item) if len(item) > 3 else _error(item) for item in found]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits

@@ -13,6 +13,7 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block
 from chandlery.node.execution.executor import (
     CALL_TIME_MS,
+    AccountOverride,
     BlockInvalid,
     BuildLimits,
     Call,
@@ -25,6 +26,7 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
+from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import SignatureError, recover
 from chandlery.node.primitives.types import Address, Hash32
@@ -223,6 +225,24 @@ def test_a_call_under_a_clock_ends(chain, time_ms):
     call = Call(address_of("alice"), at, gas=10**12, time_ms=time_ms)
     result = chain.view().call(call, chain.env(), {})
     assert result.error.startswith("execution timeout")
+
+
+@pytest.mark.parametrize("offset", [0, 1, 32, 33, 96, 97, 2**64, 2**256 - 1])
+def test_a_hash_of_two_words_is_that_of_the_reference(chain, genesis, tmp_path, offset):
+    """Within memory, across its end and beyond; the same words twice, then others."""
+    hashing = b"\x60\x40\x7f" + offset.to_bytes(32, "big") + b"\x20"
+    filling, changing = bytes.fromhex("365f5f37"), bytes.fromhex("60ff604053")
+    giving = bytes.fromhex("5f5260205260405260605ff3")
+    code = filling + hashing + hashing + changing + hashing + giving
+    at, reference = address_of("bob"), PyEvmExecutor(tmp_path, genesis)
+    asked = Call(address_of("alice"), at, bytes(range(96)), gas=100_000), chain.env()
+    ours, theirs = (
+        view.call(*asked, {at: AccountOverride(code=code)})
+        for view in (chain.view(), reference.view(genesis.digest))
+    )
+    reference.close()
+    assert (ours.output, ours.gas_used) == (theirs.output, theirs.gas_used)
+    assert len(ours.output) == (96 if offset < 100 else 0)
 
 
 def test_an_unknown_tracer_is_named(chain):

@@ -3,15 +3,16 @@
 //! revm takes an address for free when it has neither nonce nor code. No transaction can
 //! leave storage behind there, but a genesis or a test can put it there, and then clients
 //! that follow the EIP find the address taken. `Machine` passes everything on to revm's own
-//! EVM except for the beginning of a creation, and for precompiles that the state
-//! overrides of a call have moved.
+//! EVM except for the beginning of a creation, for precompiles that the state overrides
+//! of a call have moved, and for hashes that were just computed.
 //!
 //! There is one type of machine, whatever state lies below and whoever looks on: the
 //! compiler makes revm's code once for each, which took a fifth of the build.
 
 use std::ops::{Deref, DerefMut};
 
-use alloy_primitives::{Address, Bytes};
+use alloy_primitives::{Address, Bytes, U256};
+use revm::bytecode::opcode::KECCAK256;
 use revm::context::{BlockEnv, ContextSetters, ContextTr, Evm, FrameStack, TxEnv};
 use revm::context_interface::JournalTr;
 use revm::context_interface::result::{
@@ -24,9 +25,12 @@ use revm::handler::{
     ItemOrResult, MainnetHandler, PrecompileProvider, SystemCallTx,
 };
 use revm::inspector::{InspectEvm, InspectorEvmTr, InspectorHandler};
+use revm::interpreter::instructions::system;
 use revm::interpreter::interpreter::EthInterpreter;
 use revm::interpreter::{
-    CallInputs, FrameInput, InterpreterResult, interpreter_action::FrameInit,
+    CallInputs, FrameInput, Host, Instruction, InstructionContext,
+    InstructionExecResult, InterpreterResult, gas, interpreter_action::FrameInit,
+    popn_top,
 };
 use revm::primitives::AddressSet;
 use revm::primitives::constants::CALL_STACK_LIMIT;
@@ -36,6 +40,7 @@ use revm::{Database, ExecuteEvm, MainBuilder, SystemCallEvm};
 
 use crate::database::{Context, StateSource};
 use crate::error::Fault;
+use crate::keccak::hash_of_pair;
 use crate::watch::Watch;
 
 type Instructions<'a> = EthInstructions<EthInterpreter, Context<'a>>;
@@ -72,13 +77,37 @@ impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
     }
 }
 
+/// KECCAK256. revm's own, except for two words in memory that is there already.
+fn hash_memory(
+    context: InstructionContext<'_, Context<'_>, EthInterpreter>,
+) -> InstructionExecResult {
+    let interpreter = &mut *context.interpreter;
+    let pair = match interpreter.stack.data().last_chunk() {
+        Some([length, offset]) if *length == U256::from(64) => {
+            let memory = interpreter.memory.context_memory();
+            let rest = memory.get(offset.saturating_to::<usize>()..);
+            rest.and_then(|rest| rest.first_chunk().copied())
+        }
+        _ => None,
+    };
+    let Some(pair) = pair else {
+        return system::keccak256(context);
+    };
+    popn_top!([_offset], top, interpreter);
+    gas!(interpreter, context.host.gas_params().keccak256_cost(pair.len()));
+    *top = hash_of_pair(&pair).into();
+    Ok(())
+}
+
 /// An EVM over a state.
 pub struct Machine<'a>(Inner<'a>);
 
 impl<'a> Machine<'a> {
     /// Its watch looks on only in runs that are inspected.
     pub fn new(context: Context<'a>, watch: Watch) -> Self {
-        let machine = context.build_mainnet_with_inspector(watch);
+        let mut machine = context.build_mainnet_with_inspector(watch);
+        machine.instruction.instruction_table_mut()[usize::from(KECCAK256)] =
+            Instruction::new(hash_memory);
         let precompiles = Precompiles(machine.precompiles.clone());
         Self(machine.with_precompiles(precompiles))
     }

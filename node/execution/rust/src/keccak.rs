@@ -6,6 +6,8 @@
 //! instructions for the same vectors, which spare a third.
 //! Source: FIPS 202, with the padding that Keccak had before it.
 
+use std::cell::RefCell;
+
 use alloy_primitives::{B256, keccak256};
 
 /// Bytes that one permutation takes in.
@@ -17,6 +19,31 @@ pub fn takes_four() -> bool {
     return std::is_x86_feature_detected!("avx2");
     #[cfg(not(target_arch = "x86_64"))]
     false
+}
+
+/// Pairs of words that a thread remembers, 12 KB with their hashes.
+const REMEMBERED: usize = 128;
+
+/// The hash of two words, which is where a mapping keeps a value. Contracts compute it anew
+/// for each read and write, so the latest are remembered.
+pub fn hash_of_pair(pair: &[u8; 64]) -> B256 {
+    thread_local! {
+        // On the heap: glibc loads no library whose threads need kilobytes of their own.
+        static LATEST: RefCell<Vec<Option<([u8; 64], B256)>>> =
+            RefCell::new(vec![None; REMEMBERED]);
+    }
+    let mix = |sum: u64, word: &[u8; 8]| {
+        (sum.rotate_left(29) ^ u64::from_be_bytes(*word))
+            .wrapping_mul(0x9e3779b97f4a7c15)
+    };
+    let mixed = pair.as_chunks().0.iter().fold(0, mix);
+    LATEST.with_borrow_mut(|latest| {
+        let place = &mut latest[(mixed >> (64 - REMEMBERED.ilog2())) as usize];
+        match place {
+            Some((known, hash)) if known == pair => *hash,
+            _ => place.insert((*pair, keccak256(pair))).1,
+        }
+    })
 }
 
 /// The hash of each item.
@@ -252,6 +279,20 @@ mod tests {
     fn four_strings_of_any_length_hash_as_one_does() {
         for len in (0..=2 * RATE + 2).chain(5 * RATE - 2..5 * RATE + 3) {
             check(&[0, 1, 2, 3].map(|seed| text(len, seed)));
+        }
+    }
+
+    #[test]
+    fn pairs_that_differ_in_one_byte_and_share_places_keep_their_own_hashes() {
+        for at in (0..64).chain(0..64) {
+            for byte in 0..=255 {
+                let mut pair = [0; 64];
+                pair[at] = byte;
+                assert_eq!(
+                    [hash_of_pair(&pair), hash_of_pair(&pair)],
+                    [keccak256(pair); 2]
+                );
+            }
         }
     }
 

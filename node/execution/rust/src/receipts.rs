@@ -29,7 +29,8 @@ pub fn json(
     if raws.len() != receipts.len() || raws.len() != senders.len() {
         return Err("as many receipts and senders as transactions".into());
     }
-    let mut out = Vec::with_capacity(raws.len() * 2_048);
+    let room = |receipt: &&[u8]| 1_024 + 4 * receipt.len();
+    let mut out = Vec::with_capacity(receipts.iter().map(room).sum());
     let (mut gas, mut logs) = (0, 0);
     let hashes = hash_all(raws);
     out.push(b'[');
