@@ -10,12 +10,13 @@ block log.
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from statistics import median_low
 
-from chandlery.node.chain.block import Block, bits_of
+from chandlery.node.chain.block import ELASTICITY, Block, Header, bits_of
 from chandlery.node.chain.changes import CHANGES_CONTRACT
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import CommitCertificate, ValidatorSet, successors
@@ -67,6 +68,16 @@ RATE_MS = 200
 COMPANY = 1.5, 2.5
 """So many of them are not worth waiting for, and so many the whole time. One customer
 who orders again and again, as soon as the last order is final, waits 20 ms."""
+TARGET_SHARE = 0.75
+"""Of a block's gas target; the rest is for what is admitted at the last moment."""
+
+
+def worth_waiting_for(header: Header, included: int) -> float:
+    """How many transactions like this block's the next may gather. Above its gas target
+    each block raises the base fee (EIP-1559), by up to an eighth."""
+    if not header.gas_used or not header.base_fee_per_gas:
+        return math.inf
+    return TARGET_SHARE * header.gas_limit / ELASTICITY * included / header.gas_used
 
 
 def hold_ms(waiting: int, included: int) -> int:
@@ -141,7 +152,8 @@ class Pacing:
     once. What keeps coming is given time between blocks: more where they lately took
     longer than the quickest, since then processors or disks are busy. With many pending
     transactions the next block waits to fill, but no longer than until as many are
-    pending as the previous block contained.
+    pending as the previous block contained. No block waits so long that it raises the
+    base fee.
 
     Every validator decides by its own pool and clock, and its round timer starts with
     its engine, so that waiting causes no round changes; an earlier proposal is accepted
@@ -161,6 +173,7 @@ class Pacing:
         self._proposed_ms: int | None = None
         self._is_told = False
         self._included = 0
+        self._enough = math.inf
         self._filled_ms = self._spaced_ms = 0
         self._deciding_until_ms = 0
 
@@ -184,6 +197,7 @@ class Pacing:
             self._spacing.add(self._proposed_ms, final_ms, included, coinbase)
             self._proposed_ms = None
         self._included = included
+        self._enough = worth_waiting_for(context.head.header, included)
         self._filled_ms = self._spaced_ms = self._deciding_until_ms = 0
         if not self._is_proposer_expected_late():
             wait_ms = hold_ms(self._waiting, included)
@@ -207,6 +221,8 @@ class Pacing:
         if self._context.has_executable:
             is_full = self._waiting >= self._included
             due_ms = max(self._spaced_ms, 0 if is_full else self._filled_ms)
+            if self._waiting >= self._enough:
+                due_ms = 0
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._alarm.set(None if is_due else due_ms)
         if is_due:
@@ -242,8 +258,10 @@ START_POLL_S = 0.25
 """How often the clock is read before the genesis time: it may be corrected."""
 MAX_UNWRITTEN = 64
 """Blocks whose look-ups wait to be written; then commits wait for the disk."""
-WRITE_AFTER_S = 0.5
-"""Look-ups of a block are written with those that follow within this time."""
+WRITE_AFTER_S = 10.0
+WRITTEN_TOGETHER = MAX_UNWRITTEN // 2
+"""Look-ups of a block are written with those that follow within this time, or as soon
+as so many blocks wait: each write touches pages all over the index."""
 CHANGES_BITS = bits_of(CHANGES_CONTRACT)
 """Set in the bloom filter of every block that votes about settings."""
 
@@ -264,7 +282,8 @@ class Commits:
         self._pacing = pacing
         self._on_head = on_head
         self._lock = asyncio.Lock()
-        self._flushing = False
+        self._flush_alarm = context.alarm(self._begin_flush)
+        self._is_flush_planned = self._is_flushing = False
         self._is_waiting = False
         self.begun = False
 
@@ -416,15 +435,27 @@ class Commits:
         if self.begun:
             context.post(self._new_height(len(final.hashes)))
         context.heads.publish_soon(final)
-        if not self._flushing:
-            self._flushing = True
-            context.tasks.spawn(self._flush_all())
+        self._plan_flush()
 
-    async def _flush_all(self) -> None:
-        await asyncio.sleep(WRITE_AFTER_S)
-        while self._context.ports.store.staged_blocks():
-            await self._flush()
-        self._flushing = False
+    def _plan_flush(self) -> None:
+        staged = self._context.ports.store.staged_blocks()
+        if self._is_flushing or not staged:
+            return
+        if staged >= WRITTEN_TOGETHER:
+            self._begin_flush()
+        elif not self._is_flush_planned:
+            self._is_flush_planned = True
+            self._flush_alarm.set(self._context.now_ms + int(WRITE_AFTER_S * 1000))
+
+    def _begin_flush(self) -> None:
+        self._flush_alarm.set(None)
+        self._is_flush_planned, self._is_flushing = False, True
+        self._context.tasks.spawn(self._flush_and_plan())
+
+    async def _flush_and_plan(self) -> None:
+        await self._flush()
+        self._is_flushing = False
+        self._plan_flush()
 
     async def _flush(self) -> None:
         """Write the transaction index; if the disk is full, retry later."""

@@ -356,6 +356,10 @@ def _unheard(*_: object) -> None:
     """Nobody listens."""
 
 
+def _none_wait() -> int:
+    return 0
+
+
 @dataclass(frozen=True, slots=True)
 class DriverPorts:
     """The driver's external dependencies.
@@ -411,8 +415,9 @@ class Context:
     measures: Measures = field(default_factory=Measures)
     head_since_ms: int = 0
     disk_full: bool = False
-    is_admitting: bool = False
-    """Transactions have arrived that the pool does not have yet."""
+    admit_now: Callable[[], int] = _none_wait
+    """Begins to admit the transactions that have arrived, and tells how many they are;
+    set once there is an intake."""
     foreign_signature_ms: int | None = None
     """When peers last held a signature of this validator that its log lacks."""
     executor_lane: ExecutorLane = field(init=False)

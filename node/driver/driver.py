@@ -168,6 +168,7 @@ class Driver:
         """What the mesh calls (`node.driver.ports.Inbox`)."""
         self._loop = self._make_loop()
         context.post = self._loop.post
+        context.admit_now = admission.admit_now
         self.submit = admission.submit
         self.heads, self.admitted = context.heads, context.admitted
         self.dropped = context.dropped

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Sequence
 from functools import partial
 
@@ -29,8 +30,10 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import Selection
 
-ADMISSION_S = 0.005
-"""What has just arrived is in the pool by then, and need not be asked for."""
+ADMISSION_S, ADMITTED_MEANWHILE = 0.005, 16
+"""So many that have just arrived are in the pool by then, also on a busy machine, and
+need not be asked for."""
+MAX_ADMISSION_WAITS = 20
 ROUNDS_BEFORE_WHOLE = 2
 """Request timeouts to wait for single transactions before the block is asked for."""
 
@@ -80,9 +83,13 @@ class Fetching:
             return reference_of(stashed), stashed.transactions
         hashes = reference.transaction_hashes
         found, missing = self._held(hashes)
-        if missing and self._context.is_admitting:
+        arrived = self._context.admit_now() if missing else 0
+        waits = min(math.ceil(arrived / ADMITTED_MEANWHILE), MAX_ADMISSION_WAITS)
+        while missing and waits:
             await asyncio.sleep(ADMISSION_S)
-            found, missing = self._held(hashes)
+            admitted, missing = self._held(missing)
+            found |= admitted
+            waits -= 1
         if missing:
             fetched = await self._fetch(reference, missing, proposer)
             if isinstance(fetched, Block):

@@ -312,6 +312,28 @@ def test_nothing_is_held_back_once_the_next_block_is_as_full(play: Play) -> None
     assert play(scenario) == [0, 50]
 
 
+@pytest.mark.parametrize(("base_fee", "begins_ms"), [(7, 50), (0, 150)])
+def test_no_block_waits_until_it_raises_the_base_fee(
+    play: Play, base_fee: int, begins_ms: int
+) -> None:
+    """A thousand filled the last block, so 500 are its target."""
+
+    async def scenario(ground: Ground) -> None:
+        context, head = ground.context, ground.context.head
+        full = replace(
+            head.header, gas_used=head.header.gas_limit, base_fee_per_gas=base_fee
+        )
+        context.head = replace(head, block=Block(full, ()))
+        ground.admit(1, 300)
+        assert not ground.pacing.on_head(1_000)
+        for sender, count in ((2, 74), (3, 1)):
+            await asyncio.sleep(0.025)
+            ground.admit(sender, count)
+        await asyncio.sleep(1)
+
+    assert play(scenario) == [0, begins_ms]
+
+
 def test_a_deep_pool_does_not_wait(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         for sender in range(1, 6):

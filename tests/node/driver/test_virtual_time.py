@@ -18,15 +18,24 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
+from chandlery.node.driver import transactions
+from chandlery.node.driver.commits import WRITE_AFTER_S, WRITTEN_TOGETHER
 from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.driver.ports import Lanes
-from chandlery.node.driver.transactions import AFTER_COMMIT_MS, NEWS_EVERY_MS
+from chandlery.node.driver.ports import Lanes, WireMessage
+from chandlery.node.driver.proposals import ADMISSION_S
+from chandlery.node.driver.transactions import (
+    AFTER_COMMIT_MS,
+    CROWD_MS,
+    GATHERING_MS,
+    NEWS_EVERY_MS,
+)
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import Gossip
-from chandlery.node.gossip.messages import Status
+from chandlery.node.gossip.messages import GetTransactions, Status, TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
 from chandlery.node.storage.safety_log import Binding
 from chandlery.node.txpool.pool import TxPool
@@ -199,6 +208,127 @@ def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> Non
     waits, speed = waits_at(100, 400, tmp_path / "many")
     assert median(waits) <= 40
     assert speed <= 30
+
+
+def test_the_index_is_written_for_many_blocks_or_after_a_while(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written: list[tuple[float, int]] = []
+    staged: list[object] = []
+
+    def flush() -> None:
+        written.append((asyncio.get_running_loop().time(), len(staged)))
+        staged.clear()
+
+    async def scenario(drivers: list[Driver]) -> None:
+        monkeypatch.setattr(drivers[0].store, "stage", staged.append)
+        monkeypatch.setattr(drivers[0].store, "staged_blocks", staged.__len__)
+        monkeypatch.setattr(drivers[0].store, "flush", flush)
+        for nonce in range(WRITTEN_TOGETHER + 1):
+            await drivers[0].submit([transfer(0, nonce)])
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(WRITE_AFTER_S + 1)
+
+    runs(tmp_path, scenario, size=1)
+    (first_s, first), (second_s, second) = written
+    assert first == WRITTEN_TOGETHER > second
+    assert second_s - first_s == pytest.approx(0.1 + WRITE_AFTER_S, abs=0.01)
+
+
+CROWD = 40
+PEER = Address(b"p" * 20)
+
+
+def after_a_crowd(
+    path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    then: Callable[[list[Driver]], Any],
+    prepare: Callable[[Hub], None] = lambda _: None,
+) -> list[tuple[int, int]]:
+    """What the last node admits after a large block: (milliseconds since, how many)."""
+    monkeypatch.setattr(transactions, "CROWD", CROWD)
+    admitted: list[tuple[int, int]] = []
+
+    async def scenario(drivers: list[Driver]) -> None:
+        now_s, heads = asyncio.get_running_loop().time, news_of(drivers[3].heads)
+        await drivers[3].submit([transfer(0, nonce) for nonce in range(CROWD)])
+        assert len((await heads.get()).block.transactions) == CROWD
+        began_s = now_s()
+
+        def note(new: tuple[Hash32, ...]) -> None:
+            admitted.append((round(100 * (now_s() - began_s)) * 10, len(new)))
+
+        drivers[3].admitted.subscribe(note)
+        await then(drivers)
+        await asyncio.sleep(1)
+
+    runs(path, scenario, prepare)
+    return admitted
+
+
+def offer(driver: Driver, nonces: range) -> None:
+    """A peer sends transactions that wait behind a gap, and begin no block."""
+    raws = tuple(transfer(1, 1 + nonce) for nonce in nonces)
+    driver.inbox.on_message(PEER, TransactionBatch(raws))
+
+
+@pytest.mark.parametrize(
+    ("after_ms", "each", "client", "admitted"),
+    [
+        (0, 1, False, [(GATHERING_MS, 1), (GATHERING_MS, 1)]),
+        (0, 1, True, [(30, 1), (30, 1), (30, 1)]),
+        (0, CROWD // 2, False, [(30, CROWD // 2), (30, CROWD // 2)]),
+        (CROWD_MS + 10, 1, False, [(CROWD_MS + 10, 1), (CROWD_MS + 40, 1)]),
+    ],
+    ids=["for a while", "until a client comes", "until many", "not when it is over"],
+)
+def test_what_peers_send_between_large_blocks_waits_for_company(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    after_ms: int,
+    each: int,
+    client: bool,
+    admitted: list[tuple[int, int]],
+) -> None:
+    async def then(drivers: list[Driver]) -> None:
+        await asyncio.sleep(after_ms / 1000)
+        offer(drivers[3], range(each))
+        await asyncio.sleep(0.03)
+        offer(drivers[3], range(each, 2 * each))
+        if client:
+            await drivers[3].submit([transfer(2, 1)])
+
+    assert after_a_crowd(tmp_path, monkeypatch, then) == admitted
+
+
+def test_what_waits_for_company_is_not_asked_for_when_a_proposal_names_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Admitting takes longer than one wait of a proposal."""
+    sent: list[type] = []
+
+    def note(_: Address, __: Address, message: WireMessage) -> bool:
+        sent.append(type(message))
+        return False
+
+    async def slowly(work: Callable[[], object]) -> object:
+        await asyncio.sleep(2.5 * ADMISSION_S)
+        return work()
+
+    async def then(drivers: list[Driver]) -> None:
+        head = drivers[3].head
+        address = head.validators.proposer(head.header.coinbase, 0)
+        [proposer] = [d for d in drivers if d._context.ports.signer.address == address]
+        object.__setattr__(proposer._context.ports.lanes, "admission", slowly)
+        monkeypatch.setattr(transactions, "GATHERING_MS", 900)
+        sent.clear()
+        await proposer.submit([transfer(1, nonce) for nonce in range(CROWD - 1)])
+        await asyncio.sleep(0.3)
+        assert {len(driver.head.hashes) for driver in drivers} == {CROWD - 1}
+
+    after_a_crowd(tmp_path, monkeypatch, then, lambda hub: setattr(hub, "drop", note))
+    assert TransactionBatch in sent
+    assert GetTransactions not in sent
 
 
 def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
