@@ -4,7 +4,8 @@ Orders are signed in advance and submitted in batches over all nodes; an order i
 when a block contains it and its receipt reports success. Latency counts from the
 planned submission. Reported are orders/s, finality latency and CPU per order and
 component, also in key recoveries on the same core in the same minute, and on request a
-profile by thread and phase.
+profile by thread and phase. A rate at which the base fee keeps rising is not sustained:
+it will pass what the orders offer.
 
 With `--overload FACTOR` two loads run one after the other: the given rate, which should
 be about the highest that the network sustains, and FACTOR times as much. Each customer
@@ -40,6 +41,8 @@ from chandlery.bench.clients.control import Control, sample
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import SEND, Batch, Nodes, RpcRefusal
 from chandlery.bench.errors import BenchError, Exit, shown
+from chandlery.bench.load.generator import short_collections
+from chandlery.bench.session import run_loop
 from chandlery.common.ethereum.secp256k1 import recover, sign
 from chandlery.common.showing import shown_error
 from chandlery.shop_contract.artifact import decode_result, encode_call
@@ -73,9 +76,9 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.profile,
     )
     if arguments.overload is None:
-        print(json.dumps(asyncio.run(measure(plan)), indent=1))
+        print(json.dumps(run_loop(measure(plan)), indent=1))
         return Exit.OK
-    found = asyncio.run(compare(plan, arguments.overload))
+    found = run_loop(compare(plan, arguments.overload))
     print(json.dumps(found, indent=1))
     return Exit.OK if found["holds"] else Exit.CHECK_FAILED
 
@@ -173,6 +176,8 @@ class Reading:
     """By component and thread."""
     phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """By component and phase."""
+    base_fee: int = 0
+    """Of the newest block, in wei."""
 
 
 def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
@@ -265,15 +270,17 @@ class Target:
     async def read(self, has_profile: bool) -> Reading:
         """Read all counters. Raises BenchError."""
         found = await sample(self.control)
+        newest = await self.nodes.anywhere("eth_getBlockByNumber", "latest", False)
+        base_fee = int(newest["baseFeePerGas"], 16)
         if not has_profile:
-            return Reading(found)
+            return Reading(found, base_fee=base_fee)
         rows = found["components"]
         threads = {row["name"]: threads_of(row["pid"]) for row in rows if row["pid"]}
         phases_s = {}
         for at, name in enumerate(self.names):
             status = await self.nodes.call(at, "qbft_status")
             phases_s[name] = dict(status.get("executor_cpu_s", {}))
-        return Reading(found, threads, phases_s)
+        return Reading(found, threads, phases_s, base_fee)
 
 
 @asynccontextmanager
@@ -324,7 +331,8 @@ async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
     height = int(await nodes.anywhere("eth_blockNumber"), 16)  # before any is sent
     watcher = asyncio.create_task(_follow(nodes, progress, height))
     try:
-        yield
+        with short_collections():
+            yield
     finally:
         watcher.cancel()
         with suppress(asyncio.CancelledError):
@@ -469,6 +477,7 @@ def _figures(
         "not_final_behind_a_refusal": progress.behind_a_refusal,
         **_latencies(final[digest] - sent[digest] for digest in final),
         "blocks": progress.blocks,
+        "base_fee_wei_before_and_after": [before.base_fee, after.base_fee],
         "cpu_us_per_order": {
             name: round(usage.cpu_per_order(good, 10**6))
             for name, usage in spent.items()

@@ -298,6 +298,8 @@ def test_what_is_offered_becomes_final_and_its_cost_is_told(network: Figures):
     found, _ = network
     assert (found["orders"], found["refused"], found["not_final"]) == (40, 0, 0)
     assert found["cpu_us_per_order_all"] > 0
+    before, after = found["base_fee_wei_before_and_after"]
+    assert before > after > 0
     threads = found["threads_per_order"]["node1"]
     assert threads["loop"]["us"] > 0
     assert threads["executor"]["us"] > 0
