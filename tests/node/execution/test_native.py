@@ -5,6 +5,7 @@ vectors.
 """
 
 import threading
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -228,21 +229,23 @@ def test_a_call_under_a_clock_ends(chain, time_ms):
 
 
 @pytest.mark.parametrize("offset", [0, 1, 32, 33, 96, 97, 2**64, 2**256 - 1])
-def test_a_hash_of_two_words_is_that_of_the_reference(chain, genesis, tmp_path, offset):
-    """Within memory, across its end and beyond; the same words twice, then others."""
-    hashing = b"\x60\x40\x7f" + offset.to_bytes(32, "big") + b"\x20"
+def test_a_hash_of_memory_is_that_of_the_reference(chain, genesis, tmp_path, offset):
+    """Within memory, across its end and beyond; the same bytes twice, then others."""
     filling, changing = bytes.fromhex("365f5f37"), bytes.fromhex("60ff604053")
     giving = bytes.fromhex("5f5260205260405260605ff3")
-    code = filling + hashing + hashing + changing + hashing + giving
     at, reference = address_of("bob"), PyEvmExecutor(tmp_path, genesis)
-    asked = Call(address_of("alice"), at, bytes(range(96)), gas=100_000), chain.env()
-    ours, theirs = (
-        view.call(*asked, {at: AccountOverride(code=code)})
-        for view in (chain.view(), reference.view(genesis.digest))
-    )
-    reference.close()
-    assert (ours.output, ours.gas_used) == (theirs.output, theirs.gas_used)
-    assert len(ours.output) == (96 if offset < 100 else 0)
+    asked = Call(address_of("alice"), at, bytes(range(160)), gas=100_000), chain.env()
+    with closing(reference):
+        for length in (0, 1, 63, 64, 65, 135, 136, 160, 161, 2**64, 2**256 - 1):
+            hashing = b"\x7f%b\x7f%b\x20" % (length.to_bytes(32), offset.to_bytes(32))
+            code = filling + hashing + hashing + changing + hashing + giving
+            ours, theirs = (
+                view.call(*asked, {at: AccountOverride(code=code)})
+                for view in (chain.view(), reference.view(genesis.digest))
+            )
+            assert (ours.output, ours.gas_used) == (theirs.output, theirs.gas_used)
+            is_affordable = not length or offset + length < 1_000
+            assert len(ours.output) == (96 if is_affordable else 0)
 
 
 def test_an_unknown_tracer_is_named(chain):

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use alloy_primitives::{Address, B256, U256, keccak256};
+use alloy_primitives::{Address, B256, U256};
 use foldhash::fast::RandomState;
 use revm::Database;
 use revm::bytecode::Bytecode;
@@ -10,7 +10,7 @@ use revm::handler::MainnetContext;
 use revm::state::{AccountInfo, EvmState};
 
 use crate::error::Fault;
-use crate::keccak::{hash_all, takes_four};
+use crate::keccak::{self, hash_all, takes_four};
 use crate::remote::has_words;
 use crate::state::{Account, AccountChange, Slot, State, slot_of, sort};
 use crate::store::{Position, Store};
@@ -133,7 +133,7 @@ impl<'a> StateDb<'a> {
         if let Some(found) = self.read_ahead(address, slot) {
             return Ok((found.hash, found.word));
         }
-        let hash = keccak256(slot.to_be_bytes::<32>());
+        let hash = keccak::hash(&slot.to_be_bytes::<32>());
         let account = self.load(address)?.account.as_ref();
         let Some(account) = account else {
             return Ok((hash, U256::ZERO));
@@ -175,7 +175,7 @@ impl<'a> StateDb<'a> {
         match self.accounts.entry(address) {
             Entry::Occupied(found) => Ok(found.into_mut()),
             Entry::Vacant(place) => {
-                let key = keccak256(address);
+                let key = keccak::hash(address.as_slice());
                 let mut account = self.state.account_at(&key)?;
                 let mut is_storage_only =
                     account.as_ref().is_some_and(Account::is_storage_only);
@@ -218,7 +218,7 @@ impl<'a> StateDb<'a> {
                 for (slot, word) in account.storage {
                     let (hash, was) = match known.get(&slot) {
                         Some((hash, was)) if !is_wiped => (*hash, *was),
-                        _ => (keccak256(slot.to_be_bytes::<32>()), U256::ZERO),
+                        _ => (keccak::hash(&slot.to_be_bytes::<32>()), U256::ZERO),
                     };
                     if word.present_value != was {
                         slots.push((hash, word.present_value, was));

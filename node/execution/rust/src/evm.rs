@@ -4,7 +4,7 @@
 //! leave storage behind there, but a genesis or a test can put it there, and then clients
 //! that follow the EIP find the address taken. `Machine` passes everything on to revm's own
 //! EVM except for the beginning of a creation, for precompiles that the state overrides
-//! of a call have moved, and for hashes that were just computed.
+//! of a call have moved, and for hashes.
 //!
 //! There is one type of machine, whatever state lies below and whoever looks on: the
 //! compiler makes revm's code once for each, which took a fifth of the build.
@@ -40,7 +40,7 @@ use revm::{Database, ExecuteEvm, MainBuilder, SystemCallEvm};
 
 use crate::database::{Context, StateSource};
 use crate::error::Fault;
-use crate::keccak::hash_of_pair;
+use crate::keccak::{self, hash_of_pair};
 use crate::watch::Watch;
 
 type Instructions<'a> = EthInstructions<EthInterpreter, Context<'a>>;
@@ -77,25 +77,23 @@ impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
     }
 }
 
-/// KECCAK256. revm's own, except for two words in memory that is there already.
+/// KECCAK256. revm's own, except where the memory is there already.
 fn hash_memory(
     context: InstructionContext<'_, Context<'_>, EthInterpreter>,
 ) -> InstructionExecResult {
     let interpreter = &mut *context.interpreter;
-    let pair = match interpreter.stack.data().last_chunk() {
-        Some([length, offset]) if *length == U256::from(64) => {
-            let memory = interpreter.memory.context_memory();
-            let rest = memory.get(offset.saturating_to::<usize>()..);
-            rest.and_then(|rest| rest.first_chunk().copied())
-        }
-        _ => None,
-    };
-    let Some(pair) = pair else {
+    let Some([length, offset]) = interpreter.stack.data().last_chunk() else {
         return system::keccak256(context);
     };
+    let [length, offset] = [length, offset].map(U256::saturating_to::<usize>);
+    let range = offset..offset.saturating_add(length);
+    if range.end > interpreter.memory.len() {
+        return system::keccak256(context);
+    }
     popn_top!([_offset], top, interpreter);
-    gas!(interpreter, context.host.gas_params().keccak256_cost(pair.len()));
-    *top = hash_of_pair(&pair).into();
+    gas!(interpreter, context.host.gas_params().keccak256_cost(length));
+    let input = &interpreter.memory.context_memory()[range];
+    *top = input.try_into().map_or_else(|_| keccak::hash(input), hash_of_pair).into();
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! One vector holds the same lane of four states, so that four strings take hardly twice
 //! the time of one. Strings that need as many permutations go together; everywhere else,
 //! and for a single string, the assembly behind `keccak256` is as good. AVX-512 has better
-//! instructions for the same vectors, which spare a third.
+//! instructions for the same vectors: they take half the time, and serve a single string too.
 //! Source: FIPS 202, with the padding that Keccak had before it.
 
 use std::cell::RefCell;
@@ -19,6 +19,17 @@ pub fn takes_four() -> bool {
     return std::is_x86_feature_detected!("avx2");
     #[cfg(not(target_arch = "x86_64"))]
     false
+}
+
+/// The hash of one string.
+#[allow(unsafe_code)]
+pub fn hash(input: &[u8]) -> B256 {
+    #[cfg(target_arch = "x86_64")]
+    if vector::is_wide() {
+        // SAFETY: what has AVX-512 has AVX2.
+        return unsafe { vector::hash([input]) }[0];
+    }
+    keccak256(input)
 }
 
 /// Pairs of words that a thread remembers, 12 KB with their hashes.
@@ -40,8 +51,8 @@ pub fn hash_of_pair(pair: &[u8; 64]) -> B256 {
     LATEST.with_borrow_mut(|latest| {
         let place = &mut latest[(mixed >> (64 - REMEMBERED.ilog2())) as usize];
         match place {
-            Some((known, hash)) if known == pair => *hash,
-            _ => place.insert((*pair, keccak256(pair))).1,
+            Some((known, found)) if known == pair => *found,
+            _ => place.insert((*pair, hash(pair))).1,
         }
     })
 }
@@ -52,7 +63,7 @@ pub fn hash_all<T: AsRef<[u8]>>(items: &[T]) -> Vec<B256> {
     if items.len() > 1 && takes_four() {
         return by_four(&items.iter().map(AsRef::as_ref).collect::<Vec<_>>());
     }
-    items.iter().map(keccak256).collect()
+    items.iter().map(|item| hash(item.as_ref())).collect()
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -63,7 +74,7 @@ fn by_four(items: &[&[u8]]) -> Vec<B256> {
     order.sort_unstable_by_key(|at| items[*at].len() / RATE);
     for group in order.chunks(4) {
         if let [only] = group {
-            hashes[*only] = keccak256(items[*only]);
+            hashes[*only] = hash(items[*only]);
             continue;
         }
         // A state without a string of its own repeats the last one's.
@@ -108,16 +119,33 @@ mod vector {
         0x8000000080008008,
     ];
 
+    pub fn is_wide() -> bool {
+        std::is_x86_feature_detected!("avx512vl")
+    }
+
+    /// Of one string or four.
     #[target_feature(enable = "avx2")]
-    pub fn hash(inputs: [&[u8]; 4]) -> [B256; 4] {
+    pub fn hash<const N: usize>(inputs: [&[u8]; N]) -> [B256; N] {
         let mut state = [_mm256_setzero_si256(); 25];
-        let mut hashes = [B256::ZERO; 4];
+        let mut hashes = [B256::ZERO; N];
         let last = inputs.map(|input| input.len() / RATE);
+        let mut ends = [[0; RATE]; N];
+        for (end, input) in ends.iter_mut().zip(inputs) {
+            pad(input.as_chunks::<RATE>().1, end);
+        }
         for number in 0..=last.into_iter().max().unwrap_or_default() {
-            let blocks = inputs.map(|input| block(input, number));
-            for (at, lane) in state.iter_mut().enumerate().take(RATE / 8) {
-                let [a, b, c, d] = [0, 1, 2, 3].map(|of| word(&blocks[of], at));
-                *lane = _mm256_xor_si256(*lane, _mm256_set_epi64x(d, c, b, a));
+            let block = |of: usize| {
+                inputs[of % N].as_chunks().0.get(number).unwrap_or(&ends[of % N])
+            };
+            let (a, b, c, d) = (block(0), block(1), block(2), block(3));
+            for at in 0..RATE / 8 {
+                let words = _mm256_set_epi64x(
+                    word(d, at),
+                    word(c, at),
+                    word(b, at),
+                    word(a, at),
+                );
+                state[at] = _mm256_xor_si256(state[at], words);
             }
             permute(&mut state);
             for (at, hash) in hashes.iter_mut().enumerate() {
@@ -129,17 +157,11 @@ mod vector {
         hashes
     }
 
-    /// A block of an input, padded where that ends.
-    fn block(input: &[u8], number: usize) -> [u8; RATE] {
-        let rest = input.get(number * RATE..).unwrap_or_default();
-        if let Some(whole) = rest.first_chunk() {
-            return *whole;
-        }
-        let mut block = [0; RATE];
+    /// Makes a block of zeros the last one of an input that ends so.
+    fn pad(rest: &[u8], block: &mut [u8; RATE]) {
         block[..rest.len()].copy_from_slice(rest);
         block[rest.len()] = 1;
         block[RATE - 1] |= 0x80;
-        block
     }
 
     fn word(block: &[u8; RATE], at: usize) -> i64 {
@@ -176,7 +198,7 @@ mod vector {
     #[target_feature(enable = "avx2")]
     #[allow(unsafe_code)]
     fn permute(state: &mut [__m256i; 25]) {
-        if std::is_x86_feature_detected!("avx512vl") {
+        if is_wide() {
             // SAFETY: the processor has it.
             return unsafe { permute_wide(state) };
         }
@@ -189,11 +211,10 @@ mod vector {
         ($name:ident: $features:literal) => {
             #[target_feature(enable = $features)]
             fn $name(state: &mut [__m256i; 25]) {
-                /// One round from `a` to `b`, a plane of five lanes at a time: so few are
-                /// in use at once that they stay in registers. Every lane of a plane is
-                /// named with its turn (rho) and the place it comes from (pi).
-                #[target_feature(enable = $features)]
-                fn round(a: &[__m256i; 25], b: &mut [__m256i; 25], constant: u64) {
+                let mut b = *state;
+                // Unrolled, they would not fit the processor's cache of decoded instructions.
+                for constant in std::hint::black_box(&ROUNDS[..]) {
+                    let a = b;
                     // Loops, because a closure is not always compiled into its caller.
                     let mut columns = [a[0], a[1], a[2], a[3], a[4]];
                     for y in 1..5 {
@@ -211,20 +232,15 @@ mod vector {
                     plane!(a, b, parities, 2: 1 by 1, 7 by 6, 13 by 25, 19 by 8, 20 by 18);
                     plane!(a, b, parities, 3: 4 by 27, 5 by 36, 11 by 10, 17 by 15, 23 by 56);
                     plane!(a, b, parities, 4: 2 by 62, 8 by 55, 14 by 39, 15 by 41, 21 by 2);
-                    b[0] = _mm256_xor_si256(b[0], _mm256_set1_epi64x(constant as i64));
+                    b[0] = _mm256_xor_si256(b[0], _mm256_set1_epi64x(*constant as i64));
                 }
-
-                let mut other = *state;
-                // Unrolled, they would not fit the processor's cache of decoded instructions.
-                for two in std::hint::black_box(&ROUNDS[..]).as_chunks::<2>().0 {
-                    round(state, &mut other, two[0]);
-                    round(&other, state, two[1]);
-                }
+                *state = b;
             }
         };
     }
 
-    /// Five lanes of the next state (chi), each from its place, turned.
+    /// Five lanes of the next state (chi), each named with the place that it comes from (pi)
+    /// and its turn (rho).
     macro_rules! plane {
         ($a:ident, $b:ident, $parities:ident,
             $y:literal: $($from:literal by $bits:literal),+) => {
@@ -245,7 +261,7 @@ mod vector {
     #[test]
     #[allow(unsafe_code)]
     fn both_permutations_are_the_same() {
-        if !std::is_x86_feature_detected!("avx512vl") {
+        if !is_wide() {
             return;
         }
         // SAFETY: the processor has both features, and any bytes are lanes.
@@ -276,9 +292,10 @@ mod tests {
     }
 
     #[test]
-    fn four_strings_of_any_length_hash_as_one_does() {
+    fn four_strings_or_one_of_any_length_hash_as_the_library_says() {
         for len in (0..=2 * RATE + 2).chain(5 * RATE - 2..5 * RATE + 3) {
             check(&[0, 1, 2, 3].map(|seed| text(len, seed)));
+            check(&[text(len, 4)]);
         }
     }
 

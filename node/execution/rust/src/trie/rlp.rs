@@ -2,10 +2,11 @@
 //!
 //! Source: yellow paper, appendices C and D.
 
-use alloy_primitives::{B256, b256, keccak256};
+use alloy_primitives::{B256, b256};
 
 use super::ports::{Value, take};
 use crate::error::Fault;
+use crate::keccak;
 
 /// Nibbles of a key.
 pub const KEY_NIBBLES: usize = 64;
@@ -29,7 +30,7 @@ impl Reference {
 
     pub fn of(rlp: &[u8]) -> Self {
         if rlp.len() >= 32 {
-            return Self::hash(keccak256(rlp));
+            return Self::hash(keccak::hash(rlp));
         }
         let mut bytes = [0; 32];
         bytes[..rlp.len()].copy_from_slice(rlp);
@@ -60,6 +61,8 @@ impl Reference {
     pub fn write(&self, out: &mut Vec<u8>) {
         if self.len == 32 {
             out.push(0xa0);
+            // A length that the compiler knows needs no call.
+            return out.extend_from_slice(&self.bytes);
         }
         out.extend_from_slice(&self.bytes[..self.len as usize]);
     }
@@ -69,7 +72,7 @@ impl Reference {
         if self.len == 32 {
             return B256::new(self.bytes);
         }
-        keccak256(&self.bytes[..self.len as usize])
+        keccak::hash(&self.bytes[..self.len as usize])
     }
 
     /// Whether the parent holds the node's RLP itself.
@@ -142,7 +145,13 @@ impl ExactSizeIterator for Present {}
 /// The RLP of a leaf that hangs at `depth`.
 pub fn leaf_rlp<V: Value>(key: &B256, value: &V, depth: usize, out: &mut Vec<u8>) {
     let start = begin_list(out);
-    write_path((depth..KEY_NIBBLES).map(|at| nibble(key, at)), true, out);
+    // As `write_path`, by whole bytes: a key's nibbles end with one.
+    let rest = &key[depth.div_ceil(2)..];
+    if !rest.is_empty() {
+        out.push(0x81 + rest.len() as u8);
+    }
+    out.push(if depth.is_multiple_of(2) { 0x20 } else { 0x30 | nibble(key, depth) });
+    out.extend_from_slice(rest);
     let value_start = begin_list(out);
     value.write_rlp(out);
     let first = out[value_start];
@@ -203,8 +212,10 @@ fn end_item(out: &mut Vec<u8>, start: usize, offset: u8) {
     };
     let from = start - HEAD_ROOM;
     out[from..from + head.len()].copy_from_slice(head);
-    out.copy_within(start.., from + head.len());
-    out.truncate(from + head.len() + len);
+    if head.len() < HEAD_ROOM {
+        out.copy_within(start.., from + head.len());
+        out.truncate(from + head.len() + len);
+    }
 }
 
 /// Hex-prefix encoding (yellow paper, appendix C) as an RLP string.
@@ -226,4 +237,23 @@ pub fn write_path(
         out.push(0x80 + size as u8);
     }
     out.extend_from_slice(&packed[..size]);
+}
+
+#[cfg(test)]
+#[test]
+fn a_leaf_has_the_rlp_of_the_oracle_at_any_depth() {
+    use alloy_primitives::U256;
+    use alloy_trie::Nibbles;
+    use alloy_trie::nodes::LeafNode;
+
+    let key = keccak::hash(b"key");
+    for depth in 0..=KEY_NIBBLES {
+        for word in [U256::ONE, U256::from(0x80), U256::MAX] {
+            let mut ours = vec![7];
+            leaf_rlp(&key, &crate::state::Slot::new(word), depth, &mut ours);
+            let path = Nibbles::unpack(key).slice(depth..);
+            let theirs = LeafNode::new(path, alloy_rlp::encode(word));
+            assert_eq!(ours[1..], alloy_rlp::encode(theirs), "at depth {depth}");
+        }
+    }
 }
