@@ -2,10 +2,11 @@
 
 Orders are signed in advance and submitted in batches over all nodes; an order is final
 when a block contains it and its receipt reports success. Latency counts from the
-planned submission. Reported are orders/s, finality latency and CPU per order and
-component, also in key recoveries on the same core in the same minute, and on request a
-profile by thread and phase. A rate at which the base fee keeps rising is not sustained:
-it will pass what the orders offer.
+planned submission. An order for which a node has no room is sent again, and later ones
+wait behind it: beyond a chain's limit the figures tell what it carries. Reported are
+orders/s, finality latency and CPU per order and component, also in key recoveries on
+the same core in the same minute, and on request a profile by thread and phase. A rate
+at which the base fee keeps rising is not sustained: it will pass what the orders offer.
 
 With `--overload FACTOR` two loads run one after the other: the given rate, which should
 be about the highest that the network sustains, and FACTOR times as much. Each customer
@@ -26,6 +27,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from itertools import islice
 from pathlib import Path
 from shlex import quote
@@ -59,6 +61,12 @@ WARM_UP = 0.2
 HELD_IN_POOL = 25_000  # orders that may wait, beside those that become final
 PAID_POLL_S = 0.2
 REFUSED_SAYING_HELD = ("already known", "nonce too low")
+REFUSED_FOR_NOW = (
+    "txpool is full",
+    "account limit exceeded",
+    "too many transactions behind a missing nonce",
+)
+AGAIN_S = 0.2
 RECOVERIES = 2_000
 PROC = Path("/proc")
 TICK_S = 0.01  # of the two fields in `stat`; what userspace sees is always 100 Hz
@@ -117,10 +125,12 @@ class Progress:
     blocks: int = 0
     accepted: list[Signed] = field(default_factory=list)
     gaps: dict[str, int] = field(default_factory=dict)
-    """The lowest nonce that was refused, by sender."""
+    """The lowest nonce that was refused for good, by sender."""
+    put_off: dict[str, str] = field(default_factory=dict)
+    """Why a node had no room for it at first."""
 
     def note(self, order: Signed, answer: Any) -> None:
-        """A node has answered."""
+        """A node has answered, and is not asked again."""
         if isinstance(answer, RpcRefusal):
             self.refused.append(str(answer))
             lowest = self.gaps.get(order.sender, order.nonce)
@@ -131,7 +141,7 @@ class Progress:
     @property
     def behind_a_refusal(self) -> int:
         """Accepted orders that no block can take: an earlier one of their sender was
-        refused, and is not sent again."""
+        refused for good."""
         return sum(
             order.nonce > self.gaps.get(order.sender, order.nonce)
             for order in self.accepted
@@ -407,18 +417,77 @@ def request_of(orders: Iterable[Signed]) -> Batch:
 # One rate
 
 
+class Line:
+    """The orders for one node. Those that it has no room for are sent again, the oldest
+    first, until it has taken none for FINAL_TIMEOUT_S."""
+
+    def __init__(self, nodes: Nodes, node: int, batch: int, progress: Progress) -> None:
+        self._nodes, self._node, self._batch = nodes, node, batch
+        self._progress = progress
+        self._offered = 0
+        self._waiting: list[tuple[int, Signed]] = []
+        """A heap."""
+        self._is_worked_off = False
+
+    async def offer(self, orders: Iterable[Signed]) -> None:
+        """Hand them in, or put them behind those that wait. Whoever began a line
+        returns when it is gone."""
+        part = list(enumerate(orders, self._offered))
+        self._offered += len(part)
+        if self._is_worked_off:
+            self._wait(part)
+            return
+        await self._hand_in(part)
+        if self._waiting and not self._is_worked_off:
+            self._is_worked_off = True
+            await self._work_off()
+            self._is_worked_off = False
+
+    async def _work_off(self) -> None:
+        taken_s, has_room = time.monotonic(), False
+        while self._waiting:
+            if not has_room:
+                await asyncio.sleep(AGAIN_S)
+            size = min(self._batch, len(self._waiting))
+            part = [heappop(self._waiting) for _ in range(size)]
+            is_last = time.monotonic() > taken_s + FINAL_TIMEOUT_S
+            put_off = await self._hand_in(part, is_last)
+            has_room = not put_off
+            if put_off < size and not is_last:
+                taken_s = time.monotonic()
+
+    async def _hand_in(
+        self, part: list[tuple[int, Signed]], is_last: bool = False
+    ) -> int:
+        """Returns how many are put off."""
+        calls = request_of(order for _, order in part)
+        answers, again = await self._nodes.batch(self._node, calls), []
+        for (number, order), answer in zip(part, answers, strict=True):
+            reason = str(answer) if isinstance(answer, RpcRefusal) else ""
+            if reason.startswith(REFUSED_FOR_NOW) and not is_last:
+                self._progress.put_off.setdefault(order.digest, reason)
+                again.append((number, order))
+            else:
+                self._progress.note(order, answer)
+        self._wait(again)
+        return len(again)
+
+    def _wait(self, part: list[tuple[int, Signed]]) -> None:
+        for one in part:
+            heappush(self._waiting, one)
+
+
 async def measure(plan: Plan) -> dict[str, Any]:
     """Run the plan; the figures as a JSON-able document. Raises BenchError."""
     async with opened(plan) as target:
         nodes, progress = target.nodes, Progress()
         orders = [iter(own) for own in await _sign(plan, nodes)]
+        lines = [Line(nodes, at, plan.batch, progress) for at in range(len(orders))]
 
         async def send(node: int, planned: float) -> None:
             part = list(islice(orders[node], plan.batch))
             progress.sent.update((order.digest, planned) for order in part)
-            answers = await nodes.batch(node, request_of(part))
-            for order, answer in zip(part, answers, strict=True):
-                progress.note(order, answer)
+            await lines[node].offer(part)
 
         recoveries_us = [recovery_us()]
         before = await target.read(plan.profile)
@@ -472,6 +541,7 @@ def _figures(
         "orders_per_s": round(good / wall_s, 1),
         "refused": len(progress.refused),
         "first_refusal": progress.refused[0] if progress.refused else None,
+        "sent_again": dict(Counter(map(_kind_of, progress.put_off.values()))),
         "reverted": progress.reverted,
         "not_final": progress.not_final,
         "not_final_behind_a_refusal": progress.behind_a_refusal,
@@ -675,7 +745,12 @@ def _note(load: Load, customer: Customer, answer: Any, planned: float) -> None:
     if reason is None or reason.startswith(REFUSED_SAYING_HELD):
         load.accepted.setdefault(customer.orders.popleft().digest, planned)
     else:
-        load.refused[reason.split(":")[0]] += 1
+        load.refused[_kind_of(reason)] += 1
+
+
+def _kind_of(reason: str) -> str:
+    """A refusal without its numbers."""
+    return reason.partition(":")[0]
 
 
 def _lost(load: Load) -> list[str]:

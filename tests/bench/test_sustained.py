@@ -20,6 +20,7 @@ from chandlery.bench.results.folder import read_json
 from chandlery.bench.sustained import (
     Crowd,
     Customer,
+    Line,
     Load,
     Plan,
     Progress,
@@ -38,6 +39,7 @@ from chandlery.bench.sustained import (
 )
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
+from chandlery.node.txpool.queues import Refusal
 
 SHOP = "0x" + "11" * 20
 FULL = RpcRefusal({"message": "txpool is full: 20000 transactions"})
@@ -54,6 +56,7 @@ class Pool:
         self.offered: list[str] = []
 
     async def batch(self, node: int, calls: list[Any]) -> list[Any]:
+        await asyncio.sleep(0)
         self.offered += [raw for _, (raw,) in calls]
         answers = [self.script.popleft() if self.script else "0x1" for _ in calls]
         for answer in answers:
@@ -268,6 +271,48 @@ def test_what_waits_behind_a_refused_order_is_told_apart_from_what_is_lost() -> 
     assert (progress.not_final, progress.behind_a_refusal) == (5, 2)
 
 
+async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], Progress]:
+    """The nonces that were offered. Of four batches of two, so many are under way
+    before the first answer."""
+    account, progress = Account.derived("seed", 0), Progress()
+    orders = [sign_order(account, Fees(1, 100, 1), n, SHOP, 1) for n in range(8)]
+    line = Line(pool, 0, 2, progress)  # type: ignore[arg-type]
+    async with asyncio.TaskGroup() as group:
+        for number in range(4):
+            if number == at_once:
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+            group.create_task(line.offer(orders[2 * number : 2 * number + 2]))
+    nonces = {order.raw: order.nonce for order in orders}
+    return [nonces[raw] for raw in pool.offered], progress
+
+
+@pytest.mark.parametrize(
+    "reason", [Refusal.POOL_FULL, Refusal.SENDER_LIMIT, Refusal.GAP_LIMIT]
+)
+async def test_what_found_no_room_is_sent_again_before_later_orders(reason) -> None:
+    refusal = RpcRefusal({"message": f"{reason}: numbers"})
+    pool = Pool(["0x1", refusal, refusal, refusal, refusal, "0x1"])
+    offered, progress = await through_a_line(pool, at_once=2)
+    assert offered == [0, 1, 2, 3, 1, 2, 1, 3, 4, 5, 6, 7]
+    assert sorted(order.nonce for order in progress.accepted) == list(range(8))
+    assert (len(progress.put_off), progress.refused) == (3, [])
+
+
+async def test_what_can_never_be_taken_is_sent_once() -> None:
+    poor = RpcRefusal({"message": str(Refusal.INSUFFICIENT_FUNDS)})
+    offered, progress = await through_a_line(Pool([poor] * 3), at_once=1)
+    assert offered == list(range(8))
+    assert (progress.put_off, len(progress.refused)) == ({}, 3)
+
+
+async def test_a_node_that_never_has_room_is_given_up(monkeypatch) -> None:
+    monkeypatch.setattr(yardstick, "FINAL_TIMEOUT_S", 0)
+    offered, progress = await through_a_line(Pool([FULL] * 100), at_once=1)
+    assert offered == [0, 1, *range(8)]
+    assert (progress.accepted, len(progress.refused)) == ([], 8)
+
+
 # The figures of a real network of one validator: what was asked for becomes final.
 
 Figures = tuple[dict[str, Any], dict[str, Any]]
@@ -297,6 +342,7 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Figures:
 def test_what_is_offered_becomes_final_and_its_cost_is_told(network: Figures):
     found, _ = network
     assert (found["orders"], found["refused"], found["not_final"]) == (40, 0, 0)
+    assert found["sent_again"] == {}
     assert found["cpu_us_per_order_all"] > 0
     before, after = found["base_fee_wei_before_and_after"]
     assert before > after > 0
