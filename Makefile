@@ -9,7 +9,7 @@ MINUTES ?= 10
 SECONDS ?= 12
 HOURS ?= 8
 BLOCKS ?= 0
-VISITS ?= 800
+VISITS ?=
 # Tests of running shops wait half of their time: on two cores a third process fills it.
 PROCESSES ?= 3
 # Wheels of the native executor, if there are any: a folder, a release's page, an index.
@@ -78,7 +78,7 @@ chaos: $(VENV)/.tools .provided ## kills, pauses and partitions of real nodes un
 flood: $(VENV)/.tools .provided ## what floods of bad frames cost real nodes, SECONDS a kind
 	$(BIN)/python -m tools.flood $(SECONDS)
 
-overload: .provided ## what four validators still sell at 1.5, 2 and 3 times so many VISITS a second
+overload: .provided ## what four validators still sell at 1.5, 2 and 3 times their highest rate, or VISITS a second
 	$(BIN)/python -m tools.overload $(VISITS)
 
 soak: $(VENV)/.tools .provided ## what a network keeps of each block: memory, disk and logs, over HOURS

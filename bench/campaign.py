@@ -18,7 +18,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
 from statistics import mean
@@ -137,6 +137,25 @@ def probe_seed(seed: int, number: int) -> int:
     """The seed of a knee probe, different for each so that order references do not
     repeat."""
     return seed + KNEE_SEED + number
+
+
+def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
+    """The rate of the next probe; None when the knee is found."""
+    assert scenario.knee is not None, "the scenario was checked when it was read"
+    return next_rate(scenario.knee, settled_rates(probes, REFUSALS))
+
+
+async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
+    """Run and judge a probe of the knee; `whole` has the scenario and seed of a run."""
+    probe = replace(
+        whole,
+        scenario=probe_scenario(whole.scenario, rate),
+        seed=probe_seed(whole.seed, number),
+        facts={"load_name": LOAD_NAME_OF_KNEE, "sessions_per_s": rate},
+        is_probe=True,
+    )
+    await run_trial(probe)
+    return judge_probe(read_trial(whole.folder), whole.scenario, number)
 
 
 @dataclass
@@ -359,17 +378,13 @@ class Campaign:
 
     async def _search_knee(self, state: TargetState) -> None:
         """Probe one target, without restarting it, until its knee is found."""
-        search = self._scenario.knee
-        assert search is not None, "the scenario was checked when it was read"
-        if next_rate(search, settled_rates(state.probes, REFUSALS)) is None:
+        if rate_after(self._scenario, state.probes) is None:
             state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
             return
         self._say_pace(f"{state.spec.name}, knee", self._left_s())
         try:
             async with self._up(state) as running:
-                while (
-                    rate := next_rate(search, settled_rates(state.probes, REFUSALS))
-                ) is not None:
+                while (rate := rate_after(self._scenario, state.probes)) is not None:
                     await self._probe(state, running, rate)
         except StorageError:
             raise
@@ -383,25 +398,16 @@ class Campaign:
 
     async def _probe(self, state: TargetState, running: Running, rate: float) -> None:
         state.last_probe += 1
-        number, name = state.last_probe, state.spec.name
-        folder = self._folder.probe(name, number)
-        facts = {"load_name": LOAD_NAME_OF_KNEE, "sessions_per_s": rate}
-        await run_trial(
-            TrialPlan(
-                probe_scenario(self._scenario, rate),
-                probe_seed(int(self._manifest["seed"]), number),
-                running,
-                folder,
-                self._terminal,
-                facts,
-                is_probe=True,
-                pool=self.pool,
-            )
+        whole = TrialPlan(
+            self._scenario,
+            int(self._manifest["seed"]),
+            running,
+            self._folder.probe(state.spec.name, state.last_probe),
+            self._terminal,
+            pool=self.pool,
         )
-        result = judge_probe(read_trial(folder), self._scenario, number)
-        state.probes.append(result)
-        verdict = "sustained" if result.sustained else "; ".join(result.reasons)
-        self._terminal.say(f"{rate:g} sessions/s: {verdict}")
+        state.probes.append(await run_probe(whole, rate, state.last_probe))
+        self._terminal.say(state.probes[-1].verdict)
 
     # The trials
 

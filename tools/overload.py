@@ -1,12 +1,13 @@
 """What a shop still sells when more people come than it can serve.
 
-    python -m tools.overload VISITS [--target NAME] [--times 1.5 2 3] [--seconds 30]
-    make overload VISITS=800
+    python -m tools.overload [VISITS] [--target NAME] [--times 1.5 2 3] [--seconds 30]
+    make overload [VISITS=800]
 
-VISITS a second should be the most that the target sustains on this machine: a run of
-`standard` tells it. That scenario's shoppers come at this rate, then so many times as
-often, and last as often as at first, among a crowd that only looks. Each load meets a
-freshly started target, and takes about a minute.
+VISITS a second are the most that the target sustains on this machine. If they are not
+given, they are searched by the rules of `standard`, in some five minutes. That
+scenario's shoppers come at this rate, then so many times as often, and last as often as
+at first, among a crowd that only looks. Each load meets a freshly started target, and
+takes about a minute.
 
 It fails where a crowd leaves less than KEPT_MIN of the orders a second, where a chain
 shows no block for more than SILENCE_MAX_S, and where an order that was accepted is not
@@ -20,15 +21,17 @@ import argparse
 import os
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
 import psutil
 
+from chandlery.bench.analysis.run import ProbeResult, knee_of, settled_rates
 from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.campaign import rate_after, run_probe
 from chandlery.bench.cli import Terminal
 from chandlery.bench.clients.control import Control
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
@@ -103,6 +106,26 @@ async def confine(running: Running, cgroup: Path) -> None:
                 print(process.pid, file=members)
 
 
+@asynccontextmanager
+async def started(
+    target: str,
+    scenario: Scenario,
+    folder: Path,
+    terminal: Terminal,
+    cgroup: Path | None,
+) -> AsyncIterator[Running]:
+    """The target with its past orders; its logs go into the folder."""
+    launcher = Launcher(target, folder)
+    try:
+        running = await launcher.start()
+        await give_past(running, scenario, terminal)
+        if cgroup is not None:
+            await confine(running, cgroup)
+        yield running
+    finally:
+        await launcher.stop()
+
+
 async def measure(
     target: str,
     scenario: Scenario,
@@ -111,15 +134,28 @@ async def measure(
     cgroup: Path | None = None,
 ) -> None:
     """One trial, whose samples stay in the folder."""
-    launcher = Launcher(target, folder)
-    try:
-        running = await launcher.start()
-        await give_past(running, scenario, terminal)
-        if cgroup is not None:
-            await confine(running, cgroup)
+    async with started(target, scenario, folder, terminal, cgroup) as running:
         await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
-    finally:
-        await launcher.stop()
+
+
+async def highest_rate(
+    target: str,
+    scenario: Scenario,
+    folder: Path,
+    terminal: Terminal,
+    cgroup: Path | None = None,
+) -> float | None:
+    """The knee in visits a second, as a comparison finds it; None if there is none."""
+    probes: list[ProbeResult] = []
+    async with started(target, scenario, folder, terminal, cgroup) as running:
+        while rate := rate_after(scenario, probes):
+            number = len(probes) + 1
+            place = folder / f"probe-{number}"
+            place.mkdir()
+            whole = TrialPlan(scenario, scenario.seed, running, place, terminal)
+            probes.append(await run_probe(whole, rate, number))
+            terminal.say(probes[-1].verdict)
+    return knee_of(settled_rates(probes))
 
 
 def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
@@ -180,6 +216,15 @@ def complaints(row: Row, usual: Row) -> Iterator[str]:
         yield f"a check failed: {check}"
 
 
+def searched(target: str, folder: Path, cgroup: Path | None) -> float:
+    """The visits a second that the target sustains; exits if there are none."""
+    terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
+    terminal.prefix = "the highest rate: "
+    folder.mkdir(parents=True)
+    found = run_loop(highest_rate(target, scenario, folder, terminal, cgroup))
+    return found or sys.exit(f"{target} sustains no rate that was tried")
+
+
 def main(
     target: str, planned: dict[str, Scenario], out: Path, cgroup: Path | None = None
 ) -> int:
@@ -200,7 +245,7 @@ def main(
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("visits", type=float, metavar="VISITS")
+    parser.add_argument("visits", type=float, nargs="?", metavar="VISITS")
     parser.add_argument("--target", default="validators-4", metavar="NAME")
     parser.add_argument("--times", nargs="+", type=float, default=[1.5, 2, 3])
     parser.add_argument("--seconds", type=float, default=30)
@@ -209,10 +254,13 @@ if __name__ == "__main__":
     asked = parser.parse_args()
     if asked.cgroup is not None and not os.access(asked.cgroup / MEMBERS, os.W_OK):
         parser.error(f"--cgroup: {asked.cgroup} is no cgroup that you may write to")
-    if min(asked.visits, asked.seconds, min(asked.times) - 1) <= 0:
+    given = [] if asked.visits is None else [asked.visits]
+    if min(*given, asked.seconds, min(asked.times) - 1) <= 0:
         parser.error("VISITS and --seconds are above 0, --times above 1")
     if asked.out is not None and asked.out.exists():
         parser.error(f"--out: {asked.out} is there already")
-    chosen = loads(asked.target, asked.visits, asked.times, asked.seconds)
     with tempfile.TemporaryDirectory(prefix="overload-") as temporary:
-        sys.exit(main(asked.target, chosen, asked.out or Path(temporary), asked.cgroup))
+        out = asked.out or Path(temporary)
+        visits = asked.visits or searched(asked.target, out / "knee", asked.cgroup)
+        chosen = loads(asked.target, visits, asked.times, asked.seconds)
+        sys.exit(main(asked.target, chosen, out, asked.cgroup))

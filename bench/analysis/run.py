@@ -152,6 +152,12 @@ class ProbeResult:
         return not self.reasons
 
     @property
+    def verdict(self) -> str:
+        """The rate, and how it went."""
+        how = "; ".join(self.reasons) or "sustained"
+        return f"{self.sessions_per_s:g} sessions/s: {how}"
+
+    @property
     def is_valid(self) -> bool:
         """False if the generator may have caused the failure. A rate that was sustained
         is valid however loaded the generator was."""

@@ -8,7 +8,17 @@ import pytest
 from chandlery.bench.cli import Terminal
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
 from chandlery.bench.session import run_loop
-from tools.overload import HEAD, Row, complaints, line, loads, measure, row_of
+from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
+from tools.overload import (
+    HEAD,
+    Row,
+    complaints,
+    highest_rate,
+    line,
+    loads,
+    measure,
+    row_of,
+)
 
 USUAL = Row("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
 SHORT = replace(loads("synthetic", 40, [2], 2)["1 times"], past_orders=0)
@@ -59,6 +69,25 @@ def raw(folder: Path) -> RawTrial:
 def test_the_target_alone_is_put_into_the_cgroup(folder: Path, raw: RawTrial) -> None:
     moved = {int(pid) for pid in (folder / "cgroup.procs").read_text().split()}
     assert moved == {one["pid"] for one in raw.components[0]["components"]}
+
+
+@pytest.mark.parametrize(("within_ms", "found"), [(9_000, 80), (0.001, None)])
+def test_the_highest_rate_is_searched_in_the_cgroup(
+    tmp_path: Path, within_ms: float, found: float | None
+) -> None:
+    usual = load_scenario(find_scenario("standard"))
+    brief = replace(
+        usual,
+        past_orders=0,
+        knee=KneeSearch(40, 80, 2, 1, 1, probes_max=2 if found else 1),
+        think=replace(usual.think, mean_ms=1, max_ms=2),
+        objective=replace(
+            usual.objective, order_latency_ms=within_ms, order_quantile=0.5
+        ),
+    )
+    search = highest_rate("synthetic", brief, tmp_path, Terminal(), tmp_path)
+    assert run_loop(search) == found
+    assert (tmp_path / "cgroup.procs").read_text()
 
 
 def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
