@@ -9,6 +9,11 @@ nobody else wants: its own work is not what is measured. Fails when a flood cost
 than RATIO times the usual p99, more memory than GROWTH_MIB on any node (STRANGERS_MIB
 where none of the flooders has proven who it is), an unanswered transfer, or when a
 connection that floods is not cut.
+
+That p99 is among the few slowest transfers, so one hold-up of disk or host decides it.
+Each row tells the slowest flush of a bystander and the share of time that a hypervisor
+took during the flood. A kind above RATIO is measured AGAIN times more, in new networks,
+and its median counts; all else must hold each time.
 """
 
 import argparse
@@ -19,18 +24,23 @@ import os
 import signal
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import aiohttp
+import psutil
 
 from chandlery.bench.clients.contract import Account, Fees
 from chandlery.bench.load.generator import set_slice
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.storage.system import SYSTEM_FILES
 from chandlery.node.transport.limits import BAN_MS
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery
 from tools.flooder import FLOODS, TRANSFER, Tally
@@ -40,6 +50,8 @@ FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
 RATE_PER_S = 40.0
 ANSWER_S = 10.0
 RATIO = 2.0
+AGAIN = 2
+FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
 """Two messages of the largest size in each of four stages, and some more."""
 STRANGERS_MIB = 32.0
@@ -59,6 +71,9 @@ class Measured:
     p99_ms: float
     unanswered: int
     peak_mib: dict[str, float]
+    flush_ms: float
+    """The slowest one beside the nodes', from when it was due."""
+    stolen: float
 
 
 @dataclass(frozen=True)
@@ -87,10 +102,8 @@ class Row:
         return STRANGERS_MIB if FLOODS[self.kind].key == "none" else GROWTH_MIB
 
     def complaints(self) -> list[str]:
-        """What the flood cost that it may not."""
+        """What the flood cost that it may not even once."""
         found = []
-        if self.ratio > RATIO:
-            found.append(f"{self.ratio:.1f} times the usual p99")
         if self.during.unanswered:
             found.append(f"{self.during.unanswered} transfers unanswered")
         if self.growth_mib > self.growth_limit_mib:
@@ -107,16 +120,46 @@ class Row:
         tally = self.tally
         return (
             f"{self.kind:<28}{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
-            f"{self.ratio:>7.2f}{self.growth_mib:>8.1f}{self.growth_limit_mib:>6.0f}"
+            f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.stolen:>8.0%}"
+            f"{self.growth_mib:>8.1f}{self.growth_limit_mib:>6.0f}"
             f"{tally.made:>8}{tally.cut:>8}"
             f"{tally.refused:>9}{tally.longest_s:>10.2f}{tally.sent_mb:>9.1f}"
         )
 
 
 HEADER = (
-    f"{'flood':<28}{'p99 ms':>8}{'flooded':>8}{'ratio':>7}{'MiB +':>8}{'most':>6}"
+    f"{'flood':<28}{'p99 ms':>8}{'flooded':>8}{'ratio':>7}{'flush ms':>10}{'stolen':>8}"
+    f"{'MiB +':>8}{'most':>6}"
     f"{'made':>8}{'cut':>8}{'refused':>9}{'longest s':>10}{'sent MB':>9}"
 )
+
+
+def complaints(rows: Sequence[Row]) -> list[str]:
+    """What the floods cost that they may not."""
+    found = [complaint for row in rows for complaint in row.complaints()]
+    for kind in dict.fromkeys(row.kind for row in rows):
+        ratio = median(row.ratio for row in rows if row.kind == kind)
+        if ratio > RATIO:
+            found.append(f"{kind}: {ratio:.1f} times the usual p99")
+    return found
+
+
+def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
+    """Flush a file now and then, until it is told to end."""
+    slowest_s = 0.0
+    with tempfile.TemporaryFile(dir=folder) as file:
+        while not ended.is_set():
+            due_s = time.monotonic() + FLUSH_EVERY_S
+            time.sleep(FLUSH_EVERY_S)
+            os.pwrite(file.fileno(), b"x", 0)
+            SYSTEM_FILES.sync(file.fileno())
+            slowest_s = max(slowest_s, time.monotonic() - due_s)
+    return 1000 * slowest_s
+
+
+def stolen_s() -> float:
+    """Of an average core since the machine's start; 0 where the system does not say."""
+    return float(getattr(psutil.cpu_times(), "steal", 0)) / (os.cpu_count() or 1)
 
 
 class Load:
@@ -146,16 +189,23 @@ class Load:
         sent: list[asyncio.Task[float]] = []
         peaks: dict[str, float] = {}
         watch = asyncio.create_task(self._watch(peaks))
-        began_s = time.monotonic()
-        for number in range(int(seconds * RATE_PER_S)):
-            due_s = began_s + number / RATE_PER_S
-            await asyncio.sleep(max(0.0, due_s - time.monotonic()))
-            sent.append(asyncio.create_task(self._transfer(number, due_s)))
-        took_ms = sorted(await asyncio.gather(*sent))
-        watch.cancel()
+        ended, folder = threading.Event(), self.cluster.directory
+        flush = asyncio.create_task(asyncio.to_thread(slowest_flush_ms, folder, ended))
+        began_s, stolen_before_s = time.monotonic(), stolen_s()
+        try:
+            for number in range(int(seconds * RATE_PER_S)):
+                due_s = began_s + number / RATE_PER_S
+                await asyncio.sleep(max(0.0, due_s - time.monotonic()))
+                sent.append(asyncio.create_task(self._transfer(number, due_s)))
+            took_ms = sorted(await asyncio.gather(*sent))
+        finally:
+            ended.set()
+            watch.cancel()
+        stolen = (stolen_s() - stolen_before_s) / (time.monotonic() - began_s)
         await asyncio.gather(watch, return_exceptions=True)
         lost = sum(ms >= SLOWEST for ms in took_ms)
-        return Measured(took_ms[len(took_ms) * 99 // 100], lost, peaks)
+        p99_ms = took_ms[len(took_ms) * 99 // 100]
+        return Measured(p99_ms, lost, peaks, await flush, stolen)
 
     async def _transfer(self, number: int, due_s: float) -> float:
         """Milliseconds from when it was due to its receipt."""
@@ -260,6 +310,16 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
     return rows
 
 
+def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[Row]:
+    """These floods, and again those that cost too much."""
+    rows = asyncio.run(run(folder / "net", seconds, kinds))
+    dear = [row.kind for row in rows if row.ratio > RATIO]
+    for number in range(1, 1 + AGAIN) if dear else ():
+        print(f"\nthose above {RATIO:g} times again, {number} of {AGAIN}", flush=True)
+        rows += asyncio.run(run(folder / f"net-{number}", seconds, dear))
+    return rows
+
+
 def _make_flooders(directory: Path, kinds: list[str]) -> None:
     """Keys for each kind: one that is banned for its flood must not spoil the next."""
     (directory / "flooders").mkdir()
@@ -286,10 +346,9 @@ def main(words: list[str]) -> int:
     if not kinds:
         parser.error(f"no flood has such a name: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
-        rows = asyncio.run(run(Path(folder) / "net", seconds, kinds))
-    complaints = [complaint for row in rows for complaint in row.complaints()]
-    print(*(f"! {complaint}" for complaint in complaints or ["all holds"]), sep="\n")
-    return int(bool(complaints))
+        found = complaints(run_all(Path(folder), seconds, kinds))
+    print(*(f"! {complaint}" for complaint in found or ["all holds"]), sep="\n")
+    return int(bool(found))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
 """`make chaos` and `make flood` have nothing to complain of."""
 
-import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tools import chaos, flood
-from tools.flooder import FLOODS
+from tools.flooder import FLOODS, Tally
 
 MINUTES = 2.0
 SECONDS = 6.0
@@ -23,11 +23,44 @@ async def test_kills_pauses_and_partitions_under_load_lose_nothing(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(2_400)
 def test_floods_cost_the_honest_little_and_the_flooder_its_connection(
     tmp_path: Path,
 ) -> None:
     """Not on the tests' loop: in debug mode the stopwatch takes twice the CPU."""
-    rows = asyncio.run(flood.run(tmp_path / "net", SECONDS, list(FLOODS)))
-    complaints = [complaint for row in rows for complaint in row.complaints()]
-    assert complaints == [], [row.line() for row in rows]
+    rows = flood.run_all(tmp_path, SECONDS, list(FLOODS))
+    assert flood.complaints(rows) == [], [row.line() for row in rows]
+
+
+def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.Row:
+    before = flood.Measured(20, 0, {"node1": 100}, 1, 0)
+    during = replace(before, p99_ms=20 * ratio, unanswered=unanswered)
+    return flood.Row(kind, before, during, Tally(made=1))
+
+
+@pytest.mark.parametrize(
+    ("ratios", "said"),
+    [
+        ([2.0], []),
+        ([9.0, 1.2, 2.0], []),
+        ([9.0, 1.2, 2.1], ["pings: 2.1 times the usual p99"]),
+    ],
+)
+def test_a_dear_flood_is_measured_again_and_its_median_counts(
+    tmp_path: Path, monkeypatch, ratios: list[float], said: list[str]
+) -> None:
+    left = {"pings": iter(ratios), "replays": iter([1.0])}
+
+    async def run(directory: Path, _: float, kinds: list[str]) -> list[flood.Row]:
+        directory.mkdir()
+        return [row_of(kind, next(left[kind])) for kind in kinds]
+
+    monkeypatch.setattr(flood, "run", run)
+    rows = flood.run_all(tmp_path, SECONDS, list(left))
+    assert (len(rows), flood.complaints(rows)) == (1 + len(ratios), said)
+    assert {len(row.line()) for row in rows} == {len(flood.HEADER)}
+
+
+def test_no_second_try_makes_up_for_an_unanswered_transfer() -> None:
+    rows = [row_of("pings", 500, unanswered=3), row_of("pings", 1), row_of("pings", 1)]
+    assert flood.complaints(rows) == ["pings: 3 transfers unanswered"]
