@@ -15,7 +15,7 @@ from chandlery.node.simulation.world import World
 CHUNK = 10
 CHUNKS = 200
 QUICK_CHUNKS = 3
-NOTICING = (34, 36, 46, 59, 65, 70, 76, 137, 211)
+NOTICING = (34, 36, 42, 59, 65, 72, 102, 125, 144)
 """With the first ones, these seeds notice every error of `planted_errors.txt`."""
 LONG_CHUNK = 250
 LONG_CHUNKS = 40
