@@ -34,7 +34,8 @@ model). Differences, and why:
 10. Messages are bounded (`round_state`); of two different ones the first counts and
     both are evidence.
 11. Not everybody has a link with everybody: messages are passed on, once, to who has
-    none with their author (`round_state.Relay`).
+    none with their author (`round_state.Relay`), also by a node that has left their
+    round.
 """
 
 from chandlery.node.consensus.engine import Engine, EngineStatus

@@ -289,11 +289,11 @@ class Rounds:
 
     def pass_on_again(self, routes: Mapping[Address, Sequence[Address]]) -> None:
         """Give these peers what each author said last."""
-        accepted = self._state.accepted
+        justified = self._state.justified
         for author, peers in routes.items():
             messages = self._state.log.newest_of(author)
-            if accepted is not None and accepted.signed.author == author:
-                messages.insert(0, accepted)
+            if justified is not None and justified.signed.author == author:
+                messages.insert(0, justified)
             for message in messages:
                 for peer in peers:
                     self._out.emit(SendTo(peer, message))
@@ -474,7 +474,7 @@ class Height:
 
     def _pass_on(self, source: Address | None, message: Message) -> None:
         """To peers without a link to the author; a PROPOSAL only if it was checked."""
-        if isinstance(message, ProposalMessage) and message is not self.state.accepted:
+        if isinstance(message, ProposalMessage) and message is not self.state.justified:
             return
         for peer in self._out.relay.peers_for(source, message):
             self._out.emit(SendTo(peer, message))
@@ -545,13 +545,22 @@ class Height:
             return False
         is_first = proposal.round == state.round and state.accepted is None
         if proposal.round <= state.round and not is_first:
-            state.remember(message.block)  # COMMITs may still ask for it
+            self._on_late(message)
             return True
         if not is_justified_proposal(message, state.validators, state.parent):
             self._out.report(peer, "its PROPOSAL is not justified")
             return False
         self._accept(peer, message)
         return True
+
+    def _on_late(self, message: ProposalMessage) -> None:
+        """Too late for this node's vote. COMMITs may still ask for the block, and the
+        round may be that of a quorum who hear each other only through this node."""
+        state, kept = self.state, self.state.justified
+        state.remember(message.block)
+        is_newer = not kept or kept.signed.payload.round < message.signed.payload.round
+        if is_newer and is_justified_proposal(message, state.validators, state.parent):
+            state.justified = message
 
     def _accept(self, peer: Address | None, message: ProposalMessage) -> None:
         """Take the proposal as its round's, and have the block checked."""
@@ -560,7 +569,7 @@ class Height:
             self.rounds.enter(round_)
         else:
             self.rounds.on_accepted()
-        state.accepted = message
+        state.accepted = state.justified = message
         state.accepted_ms = self._out.now_ms
         state.phase = Phase.VALIDATING
         state.remember(message.block)

@@ -309,6 +309,8 @@ class HeightState:
     """How often this round's timeout is doubled, besides `patience`."""
     in_vain: int = 0
     """Timeouts in a row with enough validators in this round or near it, or ahead."""
+    justified: ProposalMessage | None = None
+    """The latest PROPOSAL that may be passed on, also when its round was left here."""
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1

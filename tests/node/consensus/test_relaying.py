@@ -70,11 +70,31 @@ def test_what_a_receiver_would_object_to_is_not_passed_on() -> None:
     assert passed_on(stage) == []
 
 
-def test_a_proposal_that_comes_too_late_to_be_checked_is_not_passed_on() -> None:
-    stage = route(Stage("C").start(), A="D")
-    stage.receive(B.proposal(1, block("B"), round_changes("ABD", 1)))
-    stage.clear().receive(A.proposal(0, BLOCK, round_changes("ABC", 0)))
-    assert passed_on(stage) == []
+def ahead_alone() -> Stage:
+    """C is in round 2, and the only one whom D hears."""
+    stage = route(Stage("C").start(), A="D", B="D")
+    return stage.fire(TimerKind.ROUND).fire(TimerKind.ROUND).clear()
+
+
+def test_who_is_ahead_passes_on_the_proposals_of_the_others() -> None:
+    """They are a quorum, so they would not follow it for many rounds."""
+    first = A.proposal(0, BLOCK)
+    second = B.proposal(1, block("B"), round_changes("ABD", 1))
+    stage = ahead_alone().receive(first, second, first, second)
+    assert passed_on(stage) == [("D", first), ("D", second)]
+    assert stage.asked(ValidateBlock) == []
+    assert passed_on(stage.clear().fire(TimerKind.RESEND)) == [("D", second)]
+
+
+def test_a_late_proposal_without_a_justification_is_not_passed_on() -> None:
+    stage = ahead_alone().receive(B.proposal(1, block("B"), round_changes("AB", 1)))
+    assert passed_on(stage.fire(TimerKind.RESEND)) == []
+
+
+def test_a_proposal_is_passed_on_again_after_its_round_was_left_here() -> None:
+    stage = route(Stage("C").start(), A="D").receive(A.proposal(0, BLOCK))
+    stage.fire(TimerKind.ROUND).clear().fire(TimerKind.RESEND)
+    assert passed_on(stage) == [("D", A.proposal(0, BLOCK))]
 
 
 def test_who_loses_a_link_gets_what_the_other_said_last() -> None:
