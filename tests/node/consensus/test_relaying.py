@@ -80,7 +80,7 @@ def test_who_is_ahead_passes_on_the_proposals_of_the_others() -> None:
     """They are a quorum, so they would not follow it for many rounds."""
     first = A.proposal(0, BLOCK)
     second = B.proposal(1, block("B"), round_changes("ABD", 1))
-    stage = ahead_alone().receive(first, second, first, second)
+    stage = ahead_alone().receive(first, second, second, first)
     assert passed_on(stage) == [("D", first), ("D", second)]
     assert stage.asked(ValidateBlock) == []
     assert passed_on(stage.clear().fire(TimerKind.RESEND)) == [("D", second)]
