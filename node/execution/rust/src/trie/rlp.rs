@@ -238,22 +238,3 @@ pub fn write_path(
     }
     out.extend_from_slice(&packed[..size]);
 }
-
-#[cfg(test)]
-#[test]
-fn a_leaf_has_the_rlp_of_the_oracle_at_any_depth() {
-    use alloy_primitives::U256;
-    use alloy_trie::Nibbles;
-    use alloy_trie::nodes::LeafNode;
-
-    let key = keccak::hash(b"key");
-    for depth in 0..=KEY_NIBBLES {
-        for word in [U256::ONE, U256::from(0x80), U256::MAX] {
-            let mut ours = vec![7];
-            leaf_rlp(&key, &crate::state::Slot::new(word), depth, &mut ours);
-            let path = Nibbles::unpack(key).slice(depth..);
-            let theirs = LeafNode::new(path, alloy_rlp::encode(word));
-            assert_eq!(ours[1..], alloy_rlp::encode(theirs), "at depth {depth}");
-        }
-    }
-}

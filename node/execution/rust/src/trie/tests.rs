@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use alloy_primitives::{B256, Bytes, U256, keccak256};
+use alloy_trie::nodes::LeafNode;
 use alloy_trie::proof::verify_proof;
 use alloy_trie::{HashBuilder, Nibbles};
 
 use super::disk::{read_link, write_changes, write_link};
 use super::proof::prove;
+use super::rlp::{KEY_NIBBLES, leaf_rlp};
 use super::row::get_row;
 use super::{
     Change, EMPTY_ROOT, ErasedPage, Link, Meter, Node, Sink, Source, Space, root_hash,
@@ -202,6 +204,20 @@ fn every_batch_gives_the_root_of_a_trie_built_from_nothing() {
         let none = update(&bench.space, root.as_ref(), &removals).unwrap();
         assert!(none.is_none());
         assert_eq!(root_hash(none.as_ref()), EMPTY_ROOT);
+    }
+}
+
+#[test]
+fn a_leaf_has_the_rlp_of_the_oracle_at_any_depth() {
+    let key = keccak256("key");
+    for depth in 0..=KEY_NIBBLES {
+        for word in [U256::ONE, U256::from(0x80), U256::MAX] {
+            let mut ours = vec![7];
+            leaf_rlp(&key, &Slot::new(word), depth, &mut ours);
+            let path = Nibbles::unpack(key).slice(depth..);
+            let theirs = LeafNode::new(path, alloy_rlp::encode(word));
+            assert_eq!(ours[1..], alloy_rlp::encode(theirs), "at depth {depth}");
+        }
     }
 }
 
