@@ -223,12 +223,20 @@ class Runtime:
                 await asyncio.sleep(POLL_S)
 
     async def remove_server(self, name: str) -> None:
-        """Drain a server, then remove it."""
+        """Drain a server, then remove it.
+
+        `state maint` only schedules the end of its connections, and HAProxy 2.8 has no
+        command that waits for that (github.com/haproxy/haproxy/issues/2323).
+        """
         server = f"{BACKEND}/{name}"
         await self.ask(f"set server {server} state drain")
         await self._wait_until_idle(name)
         await self.ask(f"set server {server} state maint")
-        said = await self.ask(f"del server {server}")
+        for _ in range(int(DRAIN_TIMEOUT_S / POLL_S)):
+            said = await self.ask(f"del server {server}")
+            if "still has connections" not in said:
+                break
+            await asyncio.sleep(POLL_S)
         if "deleted" not in said:
             raise StartError(f"HAProxy kept {name}: {said.strip()}")
 

@@ -4,11 +4,12 @@ import asyncio
 import socket
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
 
+from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find
 from chandlery.central_baseline.servers.haproxy import (
@@ -186,3 +187,31 @@ async def test_nobody_is_waited_for_who_is_no_member_or_cannot_be_asked(
     await told.runtime.until_in_rotation("app1")  # it hangs up
     assert told.states == []
     await Runtime(tmp_path / "nowhere").until_in_rotation("app1")
+
+
+BUSY = "Server still has connections attached to it, cannot remove it."
+
+
+@pytest.mark.parametrize(
+    ("answers", "kept"),
+    [
+        ([BUSY, BUSY, "Server deleted."], None),
+        ([BUSY, "No such server."], "No such server"),
+        ([BUSY] * 4, "still has connections"),
+    ],
+)
+async def test_a_server_is_deleted_once_its_last_connections_have_ended(
+    tmp_path: Path, monkeypatch, answers: list[str], kept: str | None
+) -> None:
+    monkeypatch.setattr(haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.POLL_S)
+    runtime, left = Runtime(tmp_path), list(answers)
+
+    async def ask(command: str) -> str:
+        if command == "del server app/app1":
+            return left.pop(0)
+        return "# pxname,svname,scur\napp,app1,0\n" if command == "show stat" else ""
+
+    monkeypatch.setattr(runtime, "ask", ask)
+    with pytest.raises(StartError, match=kept) if kept else nullcontext():
+        await runtime.remove_server("app1")
+    assert left == []
