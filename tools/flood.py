@@ -12,8 +12,8 @@ connection that floods is not cut.
 
 That p99 is among the few slowest transfers, so one hold-up of disk or host decides it.
 Each row tells the slowest flush of a bystander and the share of time that a hypervisor
-took during the flood. A kind above RATIO is measured AGAIN times more, in new networks,
-and its median counts; all else must hold each time.
+took during the flood. A kind above RATIO has failed; it is measured AGAIN times more,
+in new networks, to show whether that repeats.
 """
 
 import argparse
@@ -30,7 +30,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import aiohttp
@@ -102,8 +101,10 @@ class Row:
         return STRANGERS_MIB if FLOODS[self.kind].key == "none" else GROWTH_MIB
 
     def complaints(self) -> list[str]:
-        """What the flood cost that it may not even once."""
+        """What the flood cost that it may not."""
         found = []
+        if self.ratio > RATIO:
+            found.append(f"{self.ratio:.1f} times the usual p99")
         if self.during.unanswered:
             found.append(f"{self.during.unanswered} transfers unanswered")
         if self.growth_mib > self.growth_limit_mib:
@@ -136,12 +137,7 @@ HEADER = (
 
 def complaints(rows: Sequence[Row]) -> list[str]:
     """What the floods cost that they may not."""
-    found = [complaint for row in rows for complaint in row.complaints()]
-    for kind in dict.fromkeys(row.kind for row in rows):
-        ratio = median(row.ratio for row in rows if row.kind == kind)
-        if ratio > RATIO:
-            found.append(f"{kind}: {ratio:.1f} times the usual p99")
-    return found
+    return [complaint for row in rows for complaint in row.complaints()]
 
 
 def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:

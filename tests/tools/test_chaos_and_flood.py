@@ -42,11 +42,11 @@ def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.Row:
     ("ratios", "said"),
     [
         ([2.0], []),
-        ([9.0, 1.2, 2.0], []),
-        ([9.0, 1.2, 2.1], ["pings: 2.1 times the usual p99"]),
+        ([9.0, 1.2, 2.0], ["pings: 9.0 times the usual p99"]),
+        ([2.1, 1.2, 3.0], [f"pings: {by} times the usual p99" for by in (2.1, 3.0)]),
     ],
 )
-def test_a_dear_flood_is_measured_again_and_its_median_counts(
+def test_a_dear_flood_is_measured_again_and_has_failed_anyway(
     tmp_path: Path, monkeypatch, ratios: list[float], said: list[str]
 ) -> None:
     left = {"pings": iter(ratios), "replays": iter([1.0])}
@@ -62,5 +62,5 @@ def test_a_dear_flood_is_measured_again_and_its_median_counts(
 
 
 def test_no_second_try_makes_up_for_an_unanswered_transfer() -> None:
-    rows = [row_of("pings", 500, unanswered=3), row_of("pings", 1), row_of("pings", 1)]
+    rows = [row_of("pings", 1, unanswered=3), row_of("pings", 1), row_of("pings", 1)]
     assert flood.complaints(rows) == ["pings: 3 transfers unanswered"]
