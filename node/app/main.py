@@ -306,7 +306,7 @@ async def open_node(
         watch = _tell_of_troubles(chain, disk, config.directory)
         for duty in (watch, give_back()):
             stack.callback(asyncio.create_task(duty).cancel)
-        await mesh.start(driver.inbox)
+        await mesh.start(driver.inbox, lambda: bool(driver.head.hashes))
         stack.push_async_callback(mesh.stop)
         await rpc.start()
         stack.push_async_callback(rpc.stop)

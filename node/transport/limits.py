@@ -33,11 +33,18 @@ further ones wait for their turn before anything is read."""
 STRANGERS_PEAK_PER_S = 16
 STRANGERS_PEAK_BURST = 8
 """That burst is spread out: its TLS handshakes at once would hold up blocks."""
+STRANGERS_AT_WORK_PER_S = 3
+STRANGERS_AT_WORK_BURST = 4
+"""The same while blocks hold transactions: one such connection costs a node half as
+much as a small block, on the same loop."""
 CUT_SHORT_TURNS = 4
 """For a peer that ends within CUT_SHORT_S: its two connections, and as much again for
 signatures, greetings and what the node asks of every new peer."""
 TURN_S = 2.0
-"""One that would wait longer is closed."""
+"""One that has waited so long is closed."""
+WAITING_AT_ONCE = 8
+"""So many that must wait are accepted without a pause between them: waking for each
+would cost more than all else that is done for it."""
 HALF_OPEN_REPEATS = 1
 """Answers to a caller that does not complete the TCP handshake are repeated so often:
 three seconds, then the system forgets it (by default after a minute)."""

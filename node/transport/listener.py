@@ -5,7 +5,7 @@ closed), each has HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES from accept 
 authentication (`UnauthenticatedConnection`), headers and the single body are small,
 nothing is decompressed, and the WebSocket is created only after authentication. A
 refused client has CLOSE_TIMEOUT_S to disconnect. New connections are accepted at a
-limited rate, and those of an address whose earlier ones proved nothing at a lower one.
+limited rate, and wait for a turn of their address (`StrangerTurns`).
 """
 
 import asyncio
@@ -16,7 +16,6 @@ import sys
 import time
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from typing import Protocol, cast
 
 from aiohttp import web
@@ -29,7 +28,6 @@ from chandlery.common.ports import (
     remedy,
     why_taken,
 )
-from chandlery.common.timing import Buckets
 from chandlery.node.gossip.records import ip_of
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
@@ -47,6 +45,7 @@ from chandlery.node.transport.handshake import (
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import MeshError, MeshSettings
 from chandlery.node.transport.sockets import InboundSocket
+from chandlery.node.transport.strangers import StrangerTurns
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):
@@ -177,14 +176,7 @@ class Listener:
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
         """Connections by the protocol that serves their requests, the oldest first."""
-        self._turns = Buckets(
-            limits.MAX_STRANGERS, limits.STRANGERS_PER_S, limits.STRANGERS_BURST
-        )
-        self._peaks = Buckets(
-            limits.MAX_STRANGERS,
-            limits.STRANGERS_PEAK_PER_S,
-            limits.STRANGERS_PEAK_BURST,
-        )
+        self._turns = StrangerTurns(self._on_turn, self._on_no_turn)
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
@@ -205,8 +197,9 @@ class Listener:
         """All open connections after the TLS handshake."""
         return len(self._server.connections)
 
-    async def start(self) -> None:
+    async def start(self, is_at_work: Callable[[], bool] = bool) -> None:
         """Bind and accept. Raises MeshError if the port is taken."""
+        self._turns.is_at_work = is_at_work
         host, port = self._endpoint
         try:
             backlog = limits.MAX_ACCEPTS_PER_S
@@ -235,6 +228,7 @@ class Listener:
         if self._socket is None:
             return
         self._accepting.cancel()
+        self._turns.close()
         await asyncio.gather(self._accepting, return_exceptions=True)
         self._socket.close()
         for connection in list(self._unauthenticated.values()):
@@ -245,7 +239,7 @@ class Listener:
         await self._server.shutdown(limits.CLOSE_TIMEOUT_S)
 
     async def _accept(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
+        loop, accepted = asyncio.get_running_loop(), 0
         while True:
             try:
                 raw, peer_name = await loop.sock_accept(listening)
@@ -256,33 +250,21 @@ class Listener:
                 await asyncio.sleep(limits.ACCEPT_RETRY_S)
                 continue
             address = ip_of(str(peer_name[0])) or str(peer_name[0])
-            task = asyncio.ensure_future(self._connect(raw, address))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-            await asyncio.sleep(1 / limits.MAX_ACCEPTS_PER_S)
+            accepted += 1
+            if self._turns.add(raw, address) or accepted == limits.WAITING_AT_ONCE:
+                await asyncio.sleep(accepted / limits.MAX_ACCEPTS_PER_S)
+                accepted = 0
 
-    def _spend(self, address: str, turns: int) -> float:
-        """Take turns of an address, or give them back; how long its last one waits."""
-        return max(self._turns[address].spend(turns), self._peaks[address].spend(turns))
+    def _on_turn(self, raw: socket.socket, address: str) -> None:
+        task = asyncio.ensure_future(self._connect(raw, address))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    async def _has_turn(self, address: str) -> bool:
-        """Wait for it, unless that would take too long."""
-        wait_s = self._spend(address, 1)
-        if wait_s > limits.TURN_S:
-            self._spend(address, -1)
-            self._gate.on_refused(address, HandshakeRefused("it connects too often"))
-            return False
-        if wait_s:
-            await asyncio.sleep(wait_s)
-        return True
+    def _on_no_turn(self, address: str) -> None:
+        self._gate.on_refused(address, HandshakeRefused("it connects too often"))
 
     async def _connect(self, raw: socket.socket, address: str) -> None:
         """Establish TLS, then hand over to HTTP."""
-        with ExitStack() as unserved:
-            unserved.enter_context(raw)
-            if not await self._has_turn(address):
-                return
-            unserved.pop_all()
         self._make_room(address)
         loop = asyncio.get_running_loop()
         http = self._server()
@@ -374,7 +356,7 @@ class Listener:
         if not websocket.can_prepare(request):
             raise HandshakeRefused("expected a WebSocket upgrade")
         connection.admit()
-        self._spend(connection.address, -2)  # this one, and that of its hello
+        self._turns.on_authenticated(connection.address)
         websocket.headers["Server"] = self._gate.settings.agent or AGENT
         await websocket.prepare(request)
         wire_version = wire_version_of(agent)
@@ -384,7 +366,7 @@ class Listener:
             await self._run_peer(peer)
         finally:
             if time.monotonic() - began_s < limits.CUT_SHORT_S:
-                self._spend(connection.address, limits.CUT_SHORT_TURNS)
+                self._turns.spend(connection.address, limits.CUT_SHORT_TURNS)
             connection.cut(
                 ""
             )  # closed on both sides; TLS would keep reading for its own close message

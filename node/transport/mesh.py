@@ -235,10 +235,13 @@ class Mesh:
         """Open incoming connections after the TLS handshake, authenticated or not."""
         return self._listener.connections
 
-    async def start(self, inbox: Inbox) -> None:
-        """Listen and dial; the inbox is called on this loop. Raises MeshError."""
+    async def start(self, inbox: Inbox, is_at_work: Callable[[], bool] = bool) -> None:
+        """Listen and dial; the inbox is called on this loop. Raises MeshError.
+
+        `is_at_work`: whether the newest block holds transactions; then strangers wait.
+        """
         self._inbox = inbox
-        await self._listener.start()
+        await self._listener.start(is_at_work)
         self._dialer.start(self.settings.targets)
         self._on_known()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -59,6 +60,15 @@ def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
     monkeypatch.setattr(node.chain, "blocking", noted)
     return given
+
+
+async def test_strangers_get_fewer_turns_while_the_head_holds_transactions(
+    node: Node,
+) -> None:
+    strangers, context = node.mesh._listener._turns, node.driver._context
+    assert not strangers.is_at_work()
+    context.head = replace(context.head, hashes=(keccak256(b""),))
+    assert strangers.is_at_work()
 
 
 async def test_a_brief_call_at_the_head_needs_no_thread(

@@ -1101,6 +1101,7 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
 ) -> None:
     monkeypatch.setattr(limits, f"{limit}_BURST", 3)
     monkeypatch.setattr(limits, f"{limit}_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "TURN_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         tries = [await shakes_hands(node, "127.0.0.2") for _ in range(5)]
@@ -1110,14 +1111,20 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
             await is_alive(network, node)  # four connections, of peers
 
 
-async def test_a_stranger_gets_eight_handshakes_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("is_at_work", "most"), [(False, 8), (True, 4)])
+async def test_a_stranger_gets_few_handshakes_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_at_work: bool, most: int
 ) -> None:
     """More of them held up blocks: `make flood` tells what another number costs."""
     monkeypatch.setattr(limits, "STRANGERS_PEAK_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "STRANGERS_AT_WORK_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "TURN_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
+        network.is_at_work = is_at_work
         node = await network.start(KEYS[1])
-        assert [await shakes_hands(node) for _ in range(9)] == [True] * 8 + [False]
+        tries = [await shakes_hands(node) for _ in range(most + 1)]
+        assert tries == [True] * most + [False]
+        assert node.mesh.count.refusals == {"it connects too often": 1}
 
 
 @pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])
@@ -1127,13 +1134,13 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
     monkeypatch.setattr(limits, "STRANGERS_BURST", turns)
     monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
     monkeypatch.setattr(limits, "CUT_SHORT_S", 3600.0)
+    monkeypatch.setattr(limits, "TURN_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             await (await client.connect(KEYS[2])).close()
-            await eventually(
-                lambda: not node.mesh._listener._turns["127.0.0.1"].is_rested
-            )
+            ration = node.mesh._listener._turns._always[0]["127.0.0.1"]
+            await eventually(lambda: not ration.is_rested)
         assert sum([await shakes_hands(node) for _ in range(2)]) == left
 
 
@@ -1161,6 +1168,21 @@ async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
+
+
+async def test_peers_of_one_address_let_each_other_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one turn to spare, and none that comes by waiting."""
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 4)
+    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "TURN_S", 3600.0)
+    async with loopback(tmp_path, KEYS[:4]) as network:
+        node = await network.start(KEYS[3])
+        async with hostile(network, node) as client:
+            proofs = [await client.prove(key) for key in KEYS[:3]]
+            await asyncio.gather(*(client.upgrade(p.header()) for p in proofs))
+            await node.inbox.until(lambda: len(node.mesh.peers()) == len(proofs))
 
 
 # Whole messages pass, however the stream is cut; the first piece of one does not.
