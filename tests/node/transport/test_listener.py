@@ -13,6 +13,7 @@ from itertools import cycle, pairwise
 from operator import xor
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import aiohttp
 import msgpack
@@ -1168,6 +1169,28 @@ async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
+
+
+async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses_s: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        pauses_s.append(seconds)
+
+    noting = SimpleNamespace(**{**vars(asyncio), "sleep": sleep})
+    monkeypatch.setattr("chandlery.node.transport.listener.asyncio", noting)
+    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
+    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    counts = [1, limits.WAITING_AT_ONCE, limits.WAITING_AT_ONCE]
+    async with loopback(tmp_path, KEYS[:3]) as network:
+        node = await network.start(KEYS[1])
+        for _ in range(sum(counts)):
+            _, writer = await asyncio.open_connection("127.0.0.1", node.mesh.port)
+            writer.close()
+        await eventually(lambda: len(pauses_s) == len(counts))
+    assert pauses_s == [count / limits.MAX_ACCEPTS_PER_S for count in counts]
 
 
 async def test_peers_of_one_address_let_each_other_in(
