@@ -62,6 +62,12 @@ LEAST_BLOCK_BYTES = 16_000
 """A smaller block counts as so much: reading it costs more than sending it."""
 AHEAD_MS = 500
 """A peer that was quiet gets so much at once."""
+PART_BLOCKS = 16
+PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
+BETWEEN_PARTS_MS = PART_BYTES * 1000 // BYTES_PER_S
+"""A range is read in such parts, none of which holds up a vote for long."""
+SLOWER_AT_WORK = 2
+"""Times as long between them while blocks hold transactions."""
 
 log = logging.getLogger(__name__)
 
@@ -86,9 +92,12 @@ class ResponsePacing:
 class Serving:
     """Answers peers' requests for blocks, bodies, transactions and signatures.
 
-    Ranges of blocks are read in the background, at most MAX_SERVING at a time per peer;
-    further requests are ignored, and the peer tries another node. Large answers are
-    limited to BYTES_PER_S per peer, because sending them delays consensus messages.
+    A peer gets blocks for at most MAX_SERVING requests at a time; further ones are
+    ignored, and it tries another node. Large answers are limited to BYTES_PER_S per
+    peer, because sending them delays consensus messages.
+
+    They are read on the loop, a few at a time. A thread would take the interpreter's
+    lock from it twice for each block, and keep it while the machine runs another node.
     """
 
     def __init__(
@@ -126,9 +135,12 @@ class Serving:
     async def _serve(
         self, peer: Address, request: GetBlocks | GetBlockByDigest
     ) -> None:
-        lane = self._context.ports.lanes.background
+        answer: Blocks | BlockByDigest
         try:
-            answer = await lane(lambda: self._read(request))
+            if isinstance(request, GetBlocks):
+                answer = Blocks(request.request_id, await self._range(peer, request))
+            else:
+                answer = BlockByDigest(request.request_id, self._block(request.digest))
             wait_ms = self._pace.wait_ms(peer, _size(answer), self._context.now_ms)
             if wait_ms:
                 await asyncio.sleep(wait_ms / 1000)
@@ -138,14 +150,27 @@ class Serving:
             if not self._reading[peer]:
                 del self._reading[peer]
 
-    def _read(self, request: GetBlocks | GetBlockByDigest) -> Blocks | BlockByDigest:
-        store = self._context.ports.store
-        if isinstance(request, GetBlockByDigest):
-            return BlockByDigest(request.request_id, self._block(request.digest))
-        count = min(request.count, MAX_BLOCKS_PER_ANSWER)
-        found = store.blocks(request.first, count, MAX_ANSWER_BYTES)
-        pairs = tuple((stored.block, stored.certificate) for stored in found)
-        return Blocks(request.request_id, pairs)
+    async def _range(
+        self, peer: Address, request: GetBlocks
+    ) -> tuple[tuple[bytes, bytes], ...]:
+        """As many as fit into an answer, and the first in any case."""
+        store, height = self._context.ports.store, request.first
+        end = height + min(request.count, MAX_BLOCKS_PER_ANSWER)
+        found: list[tuple[bytes, bytes]] = []
+        size = 0
+        while height < end:
+            if found:
+                slower = SLOWER_AT_WORK if self._context.head.hashes else 1
+                turns = slower * self._reading[peer]  # its ranges share one pace
+                await asyncio.sleep(turns * BETWEEN_PARTS_MS / 1000)
+            part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
+            for stored in part:
+                size += len(stored.block) + len(stored.certificate)
+                if found and size > MAX_ANSWER_BYTES:
+                    return tuple(found)
+                found.append((stored.block, stored.certificate))
+            height = height + len(part) if part else end
+        return tuple(found)
 
     def _block(self, digest: Hash32) -> bytes:
         body = self._context.bodies.get(digest)

@@ -95,7 +95,7 @@ class Lanes:
     admission: Offload
     """Executor.recover and view, which change no state."""
     background: Offload
-    """Writing look-ups, reading ranges of blocks for peers: what may take its time."""
+    """Writing look-ups, checking what peers sent: what may take its time."""
     small_at_once: bool = field(default=False, kw_only=True)
     """Work that is shorter than the way to a thread and back is done on the loop."""
 

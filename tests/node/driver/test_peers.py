@@ -1,13 +1,39 @@
 """What peers ask for is found; large answers to one keep a pace, and delay no other."""
 
 import asyncio
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from chandlery.node.chain.validators import SigningDomain
-from chandlery.node.driver.peers import AHEAD_MS, BYTES_PER_S, ResponsePacing, _size
-from chandlery.node.driver.ports import WireMessage
-from chandlery.node.gossip.messages import BlockByDigest, Blocks, GetBlockByDigest
+from chandlery.node.driver.context import (
+    Context,
+    DriverPorts,
+    DriverSettings,
+    DriverTasks,
+)
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.driver.peers import (
+    AHEAD_MS,
+    BYTES_PER_S,
+    ResponsePacing,
+    Serving,
+    _size,
+)
+from chandlery.node.driver.ports import Lanes, StoredBlock, WireMessage
+from chandlery.node.driver.signatures import ObservedSignatures
+from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.messages import (
+    BlockByDigest,
+    Blocks,
+    GetBlockByDigest,
+    GetBlocks,
+)
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.storage.memory import MemoryBlockStore
+from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import (
     CHAIN_ID,
     DEADLINE_S,
@@ -15,9 +41,11 @@ from tests.node.driver.cluster import (
     Mesh,
     TestNode,
     genesis_of,
+    inline,
     key_of,
 )
-from tests.node.storage.samples import finals
+from tests.node.driver.test_virtual_time import LoopClock, VirtualLoop
+from tests.node.storage.samples import GENESIS, final_after, finals
 
 ONE, OTHER = Address(b"\x01" * 20), Address(b"\x02" * 20)
 SECOND = BYTES_PER_S
@@ -54,6 +82,106 @@ def test_small_answers_are_never_held_back() -> None:
 def test_small_blocks_count_for_the_reading() -> None:
     empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
     assert _size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
+
+
+class Served:
+    """What `Serving` reads and answers when all these questions come at once; it is
+    the store and the network."""
+
+    def __init__(
+        self, chain: Sequence[FinalBlock], *asked: tuple[Address, GetBlocks]
+    ) -> None:
+        self.parts: list[int] = []
+        self.answers: list[Blocks] = []
+        self.answered_ms: list[int] = []
+        self._store, self._loop = MemoryBlockStore(), VirtualLoop()
+        for final in chain:
+            self._store.append(final)
+        with closing(self._loop):
+            self._loop.run_until_complete(self._serve(chain[-1], asked))
+
+    async def _serve(
+        self, head: FinalBlock, asked: Sequence[tuple[Address, GetBlocks]]
+    ) -> None:
+        clock, lanes = LoopClock(self._loop), Lanes(inline, inline, inline, inline)
+        ports = DriverPorts(clock, lanes, self, None, None, self, key_of(0), None)
+        failures: list[BaseException] = []
+        pool, tasks = TxPool(), DriverTasks(failures.append)
+        context = Context(genesis_of(1), ports, DriverSettings(), pool, tasks, head)
+        serving = Serving(context, Gossip(pool), ObservedSignatures())
+        for peer, request in asked:
+            serving.on_get_blocks(peer, request)
+        await asyncio.sleep(60)
+        assert not failures
+
+    def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
+        part = self._store.blocks(first, count, max_bytes)
+        self.parts.append(len(part))
+        return part
+
+    def send(self, _: Address, answer: Blocks) -> None:
+        self.answers.append(answer)
+        self.answered_ms.append(round(self._loop.time() * 1000))
+
+
+def pairs_of(chain: Sequence[FinalBlock]) -> tuple[tuple[bytes, bytes], ...]:
+    return tuple((final.encoded, final.certificate) for final in chain)
+
+
+@pytest.mark.parametrize(
+    ("first", "count", "parts"),
+    [
+        (150, 1, [1]),
+        (3, 16, [16]),
+        (3, 35, [16, 16, 3]),
+        (1, 1_000, [16] * 8),
+        (131, 128, [16, 4, 0]),
+        (151, 5, [0]),
+        (1, 0, []),
+    ],
+)
+def test_a_range_is_read_in_parts(first: int, count: int, parts: list[int]) -> None:
+    chain = finals(150)
+    served = Served(chain, (ONE, GetBlocks(7, first, count)))
+    assert served.parts == parts
+    assert served.answers == [Blocks(7, pairs_of(chain[first - 1 :][: sum(parts)]))]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "parts", "sent"),
+    [
+        ([100_000] * 5, [2, 2, 1], 5),
+        ([1_500_000] * 4, [1, 1, 1], 2),
+        ([5_000_000, 1], [1, 1], 1),
+    ],
+)
+def test_parts_and_answers_are_limited_in_bytes(
+    sizes: list[int], parts: list[int], sent: int
+) -> None:
+    chain, parent = [], GENESIS
+    for size in sizes:
+        chain.append(final_after(parent, (b"\x02" * size,)))
+        parent = chain[-1].header
+    served = Served(chain, (ONE, GetBlocks(7, 1, len(sizes))))
+    assert served.parts == parts
+    assert served.answers == [Blocks(7, pairs_of(chain[:sent]))]
+
+
+@pytest.mark.parametrize(
+    ("transactions", "peers", "count", "answered_ms"),
+    [
+        (1, [ONE], 16, [0]),
+        (0, [ONE], 128, [112]),
+        (1, [ONE], 128, [224]),
+        (1, [ONE, OTHER], 128, [224, 224]),
+        (1, [ONE, ONE, ONE], 128, [448, 448]),
+    ],
+)
+def test_parts_are_further_apart_at_work_and_for_who_asks_twice(
+    transactions: int, peers: list[Address], count: int, answered_ms: list[int]
+) -> None:
+    asked = [(peer, GetBlocks(7, 1, count)) for peer in peers]
+    assert Served(finals(128, transactions), *asked).answered_ms == answered_ms
 
 
 class Peer:
