@@ -12,6 +12,7 @@ wait for all of them. Answers are in the order of the requests.
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import Any, TypeAlias
@@ -103,6 +104,9 @@ class Dispatcher:
         kept = self.kept
         if kept is None or len(body) > QUICK_BYTES:
             return None
+        number = _number_in(body)
+        if number:  # clients ask the same with ever new ids
+            body = body[: number.start(1)] + b"0" + body[number.end(1) :]
         known = kept.whole(body)
         if known is None:
             try:
@@ -116,7 +120,7 @@ class Dispatcher:
         answer, names = known
         for name in names:
             self.requests[name] = self.requests.get(name, 0) + 1
-        return answer
+        return answer.replace(b'"id":0', b'"id":' + number[1], 1) if number else answer
 
     def _kept_answers(
         self, kept: "KeptAnswers", request: Any
@@ -319,6 +323,14 @@ class _Answers:
 
 
 _ANSWER = b'{"jsonrpc":"2.0","id":%b,"result":%b}'
+_NUMBERED = re.compile(rb'"id": ?(0|[1-9][0-9]{0,17})[,}]')
+
+
+def _number_in(body: bytes) -> re.Match[bytes] | None:
+    """The whole number that is the body's id, if it has one at all; None unless that is
+    certain without parsing: where nothing is escaped, a name has one spelling."""
+    is_plain = body.count(b'"id"') == 1 and body.find(b"\\") < 0
+    return _NUMBERED.search(body) if is_plain else None
 
 
 def _values_in(body: bytes) -> int:
@@ -378,11 +390,9 @@ def _is_too_deep(params: Any) -> bool:
 def _id_of(request: Any) -> Any:
     """The id for the answer; None if it is invalid."""
     found = request.get("id") if isinstance(request, dict) else None
-    if isinstance(found, str) and len(found) <= MAX_ID_CHARACTERS:
-        return found
-    if isinstance(found, int | float) and not isinstance(found, bool):
-        return found
-    return None
+    if type(found) is str:
+        return found if len(found) <= MAX_ID_CHARACTERS else None
+    return found if type(found) is int or type(found) is float else None
 
 
 def _failure(request_id: Any, error: RpcError) -> dict[str, Any]:

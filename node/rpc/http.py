@@ -106,12 +106,12 @@ def split_target(target: str) -> tuple[str, str]:
 def pack(request: Request, response: Response) -> None:
     """Compress what is large, for browsers alone: these may be far away, while programs
     beside the node would only lose time. Proofs share most of their bytes."""
-    asked = request.headers
-    is_far = "sec-fetch-mode" in asked and "gzip" in asked.get("accept-encoding", "")
-    if len(response.body) < LARGE_BYTES or not is_far or PACKED in response.headers:
+    if len(response.body) < LARGE_BYTES or PACKED in response.headers:
         return
-    response.body = gzip.compress(response.body, PACKING, mtime=0)
-    response.headers[PACKED] = "gzip"
+    asked = request.headers
+    if "sec-fetch-mode" in asked and "gzip" in asked.get("accept-encoding", ""):
+        response.body = gzip.compress(response.body, PACKING, mtime=0)
+        response.headers[PACKED] = "gzip"
 
 
 def encode(response: Response, connection: str = "", has_body: bool = True) -> bytes:
@@ -626,6 +626,8 @@ class HttpConnection(asyncio.Protocol):
         self._site = site
         self._flow: Flow
         self._reader: RequestReader
+        self._loop: asyncio.AbstractEventLoop
+        """Asking for the running one is a system call before Python 3.12."""
         self._idle_since_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         # Whole requests, each with whether the connection is kept after it.
@@ -648,7 +650,7 @@ class HttpConnection(asyncio.Protocol):
         remote = str(peer[0]) if isinstance(peer, tuple) else ""
         self._reader = RequestReader(self._site, remote, self)
         self._site.connections.add(self)
-        loop = asyncio.get_running_loop()
+        self._loop = loop = asyncio.get_running_loop()
         self._idle_since_s = loop.time()
         self._timer = loop.call_later(KEEPALIVE_S, self._end_if_idle)
 
@@ -715,13 +717,11 @@ class HttpConnection(asyncio.Protocol):
     def _await_turn(self) -> None:
         self._is_answering = True
         request, refused, keeps = self._waiting[0]
-        turns, kind = (
-            self._site.turns,
-            (is_order(request.body), is_waiting(request.body)),
-        )
-        if refused is None and not turns.has_room(*kind):
+        turns = self._site.turns
+        orders, waits = is_order(request.body), is_waiting(request.body)
+        if refused is None and not turns.has_room(orders, waits):
             self._waiting[0] = request, come_back(503, BUSY), keeps
-        turns.add(self._take_turn, *kind)
+        turns.add(self._take_turn, orders, waits)
 
     def _take_turn(self) -> None:
         if not self._waiting:  # the client has left
@@ -792,7 +792,7 @@ class HttpConnection(asyncio.Protocol):
             self._flow.transport.close()
         else:
             self._is_answering = False
-            self._idle_since_s = asyncio.get_running_loop().time()
+            self._idle_since_s = self._loop.time()
             if self._owes_continue:
                 self._owes_continue = False
                 self._flow.write(CONTINUE)
@@ -803,7 +803,7 @@ class HttpConnection(asyncio.Protocol):
         if self._is_deaf and not self._has_ended and transport.can_write_eof():
             transport.write_eof()
             self._is_answering = False
-            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
+            self._loop.call_later(LINGER_S, transport.abort)
         else:
             self._is_deaf = True
             transport.close()
@@ -825,8 +825,7 @@ class HttpConnection(asyncio.Protocol):
         """Looks rarely, instead of setting a timer for each request."""
         if self._upgraded is not None:
             return
-        loop = asyncio.get_running_loop()
-        left_s = KEEPALIVE_S
+        loop, left_s = self._loop, KEEPALIVE_S
         if not (self._is_answering or self._reader.is_amid_body):
             left_s += self._idle_since_s - loop.time()
         if left_s <= 0:

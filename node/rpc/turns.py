@@ -74,23 +74,24 @@ RECEIPTS = b"Receipt"
 HEIGHT = b'"eth_blockNumber"'
 """And in what ethers and viem ask again and again before they ask for a receipt."""
 LOOKED_AT_BYTES = 200
+"""With `find`: `in` first takes bytes for a number, and pays for the exception."""
 
 Turn = Callable[[], None]
 
 
 def is_order(body: bytes) -> bool:
     """Whether a request sends a transaction."""
-    return SENDING in body[:LOOKED_AT_BYTES]
+    return body.find(SENDING, 0, LOOKED_AT_BYTES) >= 0
 
 
 def is_receipt(body: bytes) -> bool:
     """Whether a request asks what became of transactions."""
-    return RECEIPTS in body[:LOOKED_AT_BYTES]
+    return body.find(RECEIPTS, 0, LOOKED_AT_BYTES) >= 0
 
 
 def is_waiting(body: bytes) -> bool:
     """Whether a request is one of somebody who waits for a receipt."""
-    return is_receipt(body) or HEIGHT in body[:LOOKED_AT_BYTES]
+    return is_receipt(body) or body.find(HEIGHT, 0, LOOKED_AT_BYTES) >= 0
 
 
 class ClientTurns:

@@ -134,6 +134,47 @@ async def test_a_batch_comes_at_once_when_all_of_it_is_known(chain: Chain) -> No
         assert chain.dispatcher.at_once(body) is None
 
 
+CALL = '"jsonrpc":"2.0","method":"eth_call"'
+IDS = "0", "7", "42", "9" * 18, "9" * 19, "9" * 25, "-3", "1.5", "1e3", '"7"', "null"
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        '{"id":ID,CALL,"params":["a"]}',
+        '{CALL, "params": ["a"], "id": ID}',
+        '[{CALL,"params":["a"],"id":ID}]',
+        '[{CALL,"params":["a"],"id":ID},{CALL,"params":["a"],"id":0}]',
+        '{CALL,"params":[{"id":ID}],"id":5}',
+        '{CALL,"params":[{"id":ID}],"id" :5}',
+        '{CALL,"params":[{"id":ID}],"\\u0069d":5}',
+        '{"id":ID,CALL,"params":["a"],"id":5}',
+        '{"id":ID,CALL,"params":["a"],"\\u0069d":5}',
+    ],
+)
+async def test_each_gets_its_own_id_and_answer(chain: Chain, form: str) -> None:
+    for text in IDS * 2:
+        body = form.replace("CALL", CALL).replace("ID", text).encode()
+        answer = await chain.dispatcher.answer(body)
+        assert chain.dispatcher.at_once(body) == answer
+
+
+async def test_a_new_id_makes_no_new_question(
+    chain: Chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def with_an_id(_: Any) -> dict[str, int]:
+        return {"id": 0}
+
+    chain.dispatcher.extend({"eth_call": with_an_id})
+    form = b'{"jsonrpc":"2.0","id":%b,"method":"eth_call"}'
+    await chain.dispatcher.answer(form % b"1")
+    assert chain.dispatcher.at_once(form % b"2")
+    assert chain.dispatcher.at_once(form % b"02") is None, "that is no JSON"
+    monkeypatch.delattr(kept_answers, "orjson")
+    answer = chain.dispatcher.at_once(form % b"345")
+    assert answer == b'{"jsonrpc":"2.0","id":345,"result":{"id":0}}'
+
+
 def brief_calls(chain: Chain) -> list[bytes]:
     """Let calls with data come at once; gives the parameters of all that are tried."""
     tried: list[bytes] = []
