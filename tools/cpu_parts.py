@@ -159,7 +159,13 @@ class Network:
         self.directory = directory
         self.places = create_network(directory, plan)
         self.processes = [(start or _start)(place) for place in self.places]
-        wait_until(self._is_up, "every node answers", START_S)
+        try:
+            wait_until(self._is_up, "every node answers", START_S)
+        except BaseException:
+            for process in self.processes:  # one that hangs may hear of nothing else
+                process.kill()
+            self.close()
+            raise
 
     def read(self) -> Reading:
         """All counters now."""
@@ -309,7 +315,7 @@ def beside(directory: Path, seconds: float, python: str) -> str:
     """The same for nodes that another Python runs, in words."""
     pythons = cycle((python, sys.executable))
     with running(
-        directory, ConsensusConfig(), lambda place: _plain(place, next(pythons), {})
+        directory, ConsensusConfig(), lambda place: plain_node(place, next(pythons), {})
     ) as network:
         theirs, ours = (_kind_of(place) for place in network.places[:2])
         share = _every_other_share(network, seconds)
@@ -348,12 +354,13 @@ def standby_share(directory: Path, seconds: float) -> float:
 def _with(variable: str, *values: str) -> Start:
     """Starts nodes that are not sampled, each with the next of the values."""
     turns = cycle(values)
-    return lambda place: _plain(place, sys.executable, {variable: next(turns)})
+    return lambda place: plain_node(place, sys.executable, {variable: next(turns)})
 
 
-def _plain(
+def plain_node(
     place: NodePlace, python: str, variables: dict[str, str]
 ) -> "subprocess.Popen[bytes]":
+    """Start a node that is not sampled."""
     command = [python, "-P", "-m", "chandlery", "start", str(place.directory)]
     environment, silent = os.environ | variables, subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
@@ -530,7 +537,8 @@ def main(seconds: float, python: str | None = None) -> None:
         print(f"a network takes {share:.2f} of one where no validator stands by")
 
 
-def _with_chandlery(python: str) -> str:
+def with_chandlery(python: str) -> str:
+    """The argument, if it is a Python that can run nodes."""
     asking = [python, "-P", "-c", "import chandlery"]
     try:
         subprocess.run(asking, check=True, capture_output=True)
@@ -543,7 +551,7 @@ def _with_chandlery(python: str) -> str:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--seconds", type=float, default=20.0, help="for each (20)")
-    parser.add_argument("--python", type=_with_chandlery, metavar="PROGRAM")
+    parser.add_argument("--python", type=with_chandlery, metavar="PROGRAM")
     parser.add_argument("--node", nargs=2, help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.node:

@@ -77,6 +77,21 @@ def test_the_nodes_of_another_python_run_beside_these(
     assert sorted(re.findall(r"(node\d)\n", started.read_text())) == ["node1", "node3"]
 
 
+def test_nodes_that_never_answer_are_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cpu_parts, "START_S", 0.1)
+    started = []
+
+    def start(_: object) -> "subprocess.Popen[bytes]":
+        started.append(subprocess.Popen(["sleep", "60"]))
+        return started[-1]
+
+    with pytest.raises(TimeoutError):
+        cpu_parts.Network(tmp_path / "net", cpu_parts.EMPTY, start)
+    assert [process.returncode for process in started] == [-9] * 4
+
+
 @pytest.mark.parametrize("program", ["false", "no-such-python"])
 def test_a_python_without_chandlery_is_refused_at_once(program: str) -> None:
     command = [sys.executable, "-m", "tools.cpu_parts", "--python", program]
