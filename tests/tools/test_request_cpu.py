@@ -1,0 +1,34 @@
+"""A request's CPU is measured on real servers, and only for results."""
+
+import re
+import socket
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tools import request_cpu
+from tools.request_cpu import BARE, RESPONSE, ask, measure
+
+
+def test_nodes_stand_beside_a_bare_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_cpu, "ROUNDS", 2)
+    lines = measure(tmp_path / "net", 200, sys.executable)
+    form = r"(.+?) +(\d+\.\d) us of CPU a request, (\d+\.\d\d) times"
+    rows = [re.fullmatch(form, line).groups() for line in lines]
+    assert [name for name, _, _ in rows] == [BARE, "a node", "the other's"]
+    for _, us, times in rows:
+        assert float(times) == pytest.approx(float(us) / float(rows[0][1]), rel=0.03)
+
+
+@pytest.mark.parametrize("body", [b'{"error":{"code":-32005}}', b'{"res'])
+def test_a_refusal_or_half_an_answer_does_not_count(body: bytes) -> None:
+    client, server = socket.socketpair()
+    with client, server:
+        server.sendall(RESPONSE % (len(body), body))
+        server.shutdown(socket.SHUT_WR)
+        with pytest.raises(ConnectionError, match="no result"):
+            ask([client], count())

@@ -1,0 +1,167 @@
+"""What one JSON-RPC request over HTTP costs a node, beside the least that Python can.
+
+    python -m tools.request_cpu [--requests 100000] [--python PROGRAM]
+
+CONNECTIONS clients ask `eth_chainId` at once, each with a new id, of a node of four and
+of a bare server that only parses (httptools on uvloop, as the node) and answers. They
+take turns of ROUNDS requests a client, so all meet the same machine. With `--python`, a
+node of another environment (another commit) is asked too. Linux only.
+"""
+
+import argparse
+import asyncio
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import count, cycle
+from pathlib import Path
+from typing import cast
+from urllib.parse import urlsplit
+
+import httptools
+import orjson
+import uvloop
+
+from chandlery.bench.sustained import threads_of
+from chandlery.node.chain.genesis import ConsensusConfig
+from tools.cpu_parts import plain_node, running, with_chandlery
+
+HOST = "127.0.0.1"
+CONNECTIONS = 64
+ROUNDS = 50
+ANSWER_S = 30.0
+QUESTION = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
+BODY = b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
+REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + BODY
+RESPONSE = b"HTTP/1.1 200 OK\r\n" + BODY
+BARE = "a bare server"
+UNLIMITED = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
+"""All clients have one address."""
+
+
+class Bare(asyncio.Protocol):
+    """Gives every request the same result."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._parser = httptools.HttpRequestParser(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed_data(data)
+
+    def on_body(self, body: bytes) -> None:
+        answer = {"jsonrpc": "2.0", "id": orjson.loads(body)["id"], "result": "0x1"}
+        raw = orjson.dumps(answer)
+        self._transport.write(RESPONSE % (len(raw), raw))
+
+
+async def serve_bare() -> None:
+    """Print the port, and serve until the process is ended."""
+    server = await asyncio.get_running_loop().create_server(Bare, HOST, 0)
+    print(server.sockets[0].getsockname()[1], flush=True)
+    await server.serve_forever()
+
+
+@dataclass(frozen=True)
+class Server:
+    """One that is asked."""
+
+    pid: int
+    port: int
+
+    @property
+    def cpu_s(self) -> float:
+        """Of all its threads."""
+        return sum(spent.cpu_s for spent in threads_of(self.pid).values())
+
+
+@contextmanager
+def bare_server() -> Iterator[Server]:
+    """In a process of its own."""
+    command = [sys.executable, "-m", "tools.request_cpu", "--bare"]
+    root = Path(__file__).parents[1]
+    with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None, "asked for above"
+            yield Server(process.pid, int(process.stdout.readline()))
+        finally:
+            process.terminate()
+
+
+def ask(clients: list[socket.socket], ids: Iterator[int]) -> None:
+    """One request of each. Raises ConnectionError unless each gets a result."""
+    for client in clients:
+        body = QUESTION % next(ids)
+        client.sendall(REQUEST % (len(body), body))
+    for client in clients:
+        answer = b""
+        while not answer.endswith(b"}") and (more := client.recv(4_096)):
+            answer += more
+        if b'"result"' not in answer:
+            raise ConnectionError(f"no result: {answer!r}")
+
+
+def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
+    """CPU for a request, of at least so many; a first turn does not count."""
+    turns, ids = -(-requests // (ROUNDS * CONNECTIONS)), count()
+    used_s = dict.fromkeys(servers, 0.0)
+    with ExitStack() as stack:
+        clients = {
+            name: [
+                stack.enter_context(
+                    socket.create_connection((HOST, server.port), ANSWER_S)
+                )
+                for _ in range(CONNECTIONS)
+            ]
+            for name, server in servers.items()
+        }
+        for turn in range(1 + turns):
+            for name, server in servers.items():
+                before_s = server.cpu_s
+                for _ in range(ROUNDS):
+                    ask(clients[name], ids)
+                used_s[name] += server.cpu_s - before_s if turn else 0.0
+    asked = turns * ROUNDS * CONNECTIONS
+    return {name: 1e6 * cpu_s / asked for name, cpu_s in used_s.items()}
+
+
+def measure(directory: Path, requests: int, python: str | None = None) -> list[str]:
+    """A line for each server."""
+    nodes = {"a node": sys.executable} | ({"the other's": python} if python else {})
+    pythons = cycle(nodes.values())
+    with (
+        bare_server() as bare,
+        running(
+            directory,
+            ConsensusConfig(),
+            lambda place: plain_node(place, next(pythons), UNLIMITED),
+        ) as network,
+    ):
+        servers = {BARE: bare}
+        started = zip(nodes, network.places, network.processes, strict=False)
+        for name, place, process in started:
+            servers[name] = Server(process.pid, urlsplit(place.rpc_url).port or 0)
+        found = costs_us(servers, requests)
+    return [
+        f"{name:<16}{us:7.1f} us of CPU a request, {us / found[BARE]:.2f} times"
+        for name, us in found.items()
+    ]
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("--requests", type=int, default=100_000, help="of each server")
+    parser.add_argument("--python", type=with_chandlery, metavar="PROGRAM")
+    parser.add_argument("--bare", action="store_true", help=argparse.SUPPRESS)
+    chosen = parser.parse_args()
+    if chosen.requests < 1:
+        parser.error("--requests is at least 1")
+    if chosen.bare:
+        uvloop.run(serve_bare())
+    with tempfile.TemporaryDirectory(prefix="request-") as folder:
+        print("four nodes start, then come the requests", file=sys.stderr)
+        print(*measure(Path(folder), chosen.requests, chosen.python), sep="\n")
