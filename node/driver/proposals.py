@@ -4,10 +4,18 @@ import asyncio
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.block import Block, Header, HeaderInvalid
+from chandlery.node.chain.block import (
+    BASE_FEE_CHANGE_DENOMINATOR,
+    ELASTICITY,
+    Block,
+    Header,
+    HeaderInvalid,
+)
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
@@ -229,6 +237,20 @@ SELECTED_GAS_FACTOR = 2
 log = logging.getLogger(__name__)
 
 
+def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
+    """How much gas a block of these transactions should hold at most.
+
+    Above its target it raises the base fee (EIP-1559), so it goes there only for those
+    that could pay that too, and for the first. A crowd would else raise the fee above
+    its own offer, and wait for an empty block after each full one.
+    """
+    step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
+    able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
+    if len(able) == len(waiting):
+        return gas_limit
+    return max(gas_limit // ELASTICITY, sum(able), waiting[0].gas_limit)
+
+
 class Proposals:
     """Performs BuildBlock, ValidateBlock and ObtainBlock.
 
@@ -264,6 +286,9 @@ class Proposals:
         env, limits = self._env(parent), self._limits(effect)
         gas = SELECTED_GAS_FACTOR * limits.gas
         selected = context.pool.select(gas, limits.bytes, env.base_fee_per_gas)
+        infos = [e.info for e in map(context.pool.get, selected.hashes) if e]
+        most = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
+        limits = replace(limits, gas=min(limits.gas, most))
         built = await self._build_without_breakers(parent, env, selected, limits)
         for position, error in built.refused:
             context.quarantine(selected.hashes[position], error.message)

@@ -4,9 +4,13 @@ import asyncio
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import dropwhile
 from pathlib import Path
 
+import pytest
+
 from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.consensus.messages import (
     BlockReference,
     Prepare,
@@ -14,6 +18,7 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
 )
 from chandlery.node.driver.ports import WireMessage
+from chandlery.node.driver.proposals import affordable_gas
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
@@ -29,11 +34,12 @@ from chandlery.node.gossip.messages import (
     Transactions,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from tests.node.driver.cluster import (
     DEADLINE_S,
     FAST,
     PATIENT,
+    PAYEE,
     SETTINGS,
     Cluster,
     Mesh,
@@ -242,3 +248,37 @@ async def test_a_busy_machine_has_longer_to_build(tmp_path: Path) -> None:
         assert isinstance(executor, Busy)
         assert executor.given_ms[0] == FAST.build_time_ms
         assert executor.given_ms[-1] >= 2 * FAST.build_time_ms
+
+
+@pytest.mark.parametrize(
+    ("base_fee", "offers", "most"),
+    [
+        (800, [], 1_000),
+        (800, [(100, 900)] * 2, 1_000),
+        (800, [(100, 899)] * 20, 500),
+        (800, [(100, 900)] * 7 + [(100, 899)] * 13, 700),
+        (800, [(900, 800), (100, 800)], 900),
+        (7, [(100, 7)] * 20, 500),
+        (0, [(100, 0)] * 20, 1_000),
+    ],
+)
+def test_a_block_is_above_its_target_for_those_who_could_pay_for_that(
+    base_fee: int, offers: list[tuple[int, int]], most: int
+) -> None:
+    """Offers are (gas, highest fee)."""
+    waiting = [TxInfo(ZERO_HASH, PAYEE, 0, gas, fee, 0, 0) for gas, fee in offers]
+    assert affordable_gas(waiting, base_fee, 1_000) == most
+
+
+async def test_a_crowd_does_not_raise_the_fee_above_its_offer(tmp_path: Path) -> None:
+    """No block is empty while it waits, as one would have to be to lower the fee."""
+    small = replace(FAST, gas_limit=1_000_000)
+    in_a_block = small.gas_limit // 21_000
+    async with Cluster(tmp_path, 1, small) as cluster:
+        (node,) = cluster.nodes
+        offer = node.driver.head.header.base_fee_per_gas
+        crowd = [transfer(n % 2, n // 2, max_fee=offer) for n in range(5 * in_a_block)]
+        blocks = await node.include(crowd)
+    sizes = [len(final.block.transactions) for final in blocks]
+    assert all(dropwhile(lambda size: not size, sizes)), sizes
+    assert max(final.header.base_fee_per_gas for final in blocks) <= offer
