@@ -135,14 +135,12 @@ class Seen:
         if self._young.pop(raw, None) is not None:
             self._young_bytes -= len(raw)
 
-    def clear(self, bits: int) -> None:
-        """Clear the bits of disconnected peers, so that they can be reused. Scans
-        everything."""
-        keep = ~bits
-        for generation in (self._young, self._old):
-            for raw, mask in generation.items():
-                if mask & bits:
-                    generation[raw] = mask & keep
+    def clear(self, raws: Iterable[bytes], bits: int) -> None:
+        """These peers do not have the transactions."""
+        for raw in raws:
+            generation = self._young if raw in self._young else self._old
+            if generation.get(raw, 0) & bits:
+                generation[raw] &= ~bits
 
     def _insert(self, raw: bytes, bits: int) -> None:
         full = len(self._young) >= self._count
@@ -215,15 +213,17 @@ class Gossip:
         while used & bit:
             bit <<= 1
         entry = _Peer(bit)
-        entry.backlog.extend(h for h, _ in self._pool.oldest(MAX_BACKLOG))
+        # What the bit's last owner had matters only while it waits. To go through all
+        # that is remembered would hold up a block for each follower that comes.
+        waiting = self._pool.oldest(len(self._pool))
+        self._seen.clear([raw for _, raw in waiting], bit)
+        entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
         self._peers[peer] = entry
         self._repair_at_ms = min(self._repair_at_ms, at_ms)
 
     def on_disconnected(self, peer: Address) -> None:
-        """A peer disconnected; what it had is forgotten."""
-        gone = self._peers.pop(peer, None)
-        if gone is not None:
-            self._seen.clear(gone.bit)
+        """A peer disconnected; another may get its bit."""
+        self._peers.pop(peer, None)
 
     def screen(self, peer: Address, transactions: Sequence[bytes]) -> list[bytes]:
         """Filter a peer's transactions: returns those that are new here."""

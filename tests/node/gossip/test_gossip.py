@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
+    MAX_BACKLOG,
     MAX_RELAY_PENDING,
     MAX_REQUEST_HASHES,
     MAX_WANTS,
@@ -398,6 +399,32 @@ def test_a_peer_that_came_back_is_a_new_one() -> None:
     assert mesh.holders(b"tx0") == [0, 1]
 
 
+def test_a_newcomer_is_not_taken_for_the_peer_whose_place_it_has() -> None:
+    """Not even for what is behind the oldest, which it is offered at once."""
+    mesh = GossipMesh(3, GossipLimits(busy_count=10_000, repair_count=10_000))
+    raws = [b"tx%d" % n for n in range(MAX_BACKLOG + 1)]
+    mesh.link((0, 1))
+    mesh.submit(1, *raws)
+    mesh.advance(10)
+    mesh.cut(0, 1)
+    mesh.link((0, 2))
+    mesh.advance(3_000, 50)
+    assert mesh.holders(raws[0]) == mesh.holders(raws[-1]) == [0, 1, 2]
+
+
+def test_peers_come_and_go_without_a_look_at_what_is_final() -> None:
+    mesh = GossipMesh(2)
+    mesh.link_all()
+    mesh.submit(0, b"final", b"waits")
+    mesh.advance(10)
+    for node in mesh.nodes:
+        del node.pool.held[keccak256(b"final")]
+    mesh.cut(0, 1)
+    mesh.link((0, 1))
+    seen = mesh.nodes[0].gossip._seen
+    assert (seen.mask(b"final"), seen.mask(b"waits")) == (1, 0)
+
+
 # The bounded memory of who has which transactions.
 
 
@@ -430,10 +457,10 @@ def test_the_bit_of_a_peer_that_left_means_nobody() -> None:
     seen = Seen(1, 1_000)
     seen.mark([b"a"], 3)
     seen.mark([b"b"], 1)
-    seen.clear(1)
+    seen.clear([b"a", b"b", b"x"], 1)
     assert seen.mask(b"a") == 2
     assert seen.mask(b"b") == 0
-    assert seen.screen([b"a", b"b"], 0) == []
+    assert seen.screen([b"a", b"b", b"x"], 0) == [b"x"]
 
 
 # Asking for the transactions of proposed blocks.
