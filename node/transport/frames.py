@@ -227,6 +227,8 @@ LANES: dict[type, FramePriority] = {
     Blocks: FramePriority.BULK,
     BlockByDigest: FramePriority.BULK,
 }
+LANES_TO_ALL: dict[type, FramePriority] = {**LANES, Status: FramePriority.VOTE}
+"""The status for all goes with a vote, and tells a guest of no new block."""
 
 
 @dataclass(frozen=True, slots=True)

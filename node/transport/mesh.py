@@ -60,6 +60,7 @@ from chandlery.node.transport.certificates import fingerprint_of, server_context
 from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
     LANES,
+    LANES_TO_ALL,
     SINCE,
     ConsensusIntake,
     FrameError,
@@ -258,13 +259,13 @@ class Mesh:
     def send(self, peer: Address, message: WireMessage) -> None:
         connected = self._peers.get(peer)
         if connected is not None:
-            self._enqueue([connected], message)
+            self._enqueue([connected], message, LANES)
 
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
             self._votes.expect(message.signed.payload)
         if self._peers:
-            self._enqueue(list(self._peers.values()), message)
+            self._enqueue(list(self._peers.values()), message, LANES_TO_ALL)
 
     def peers(self) -> list[PeerInfo]:
         return [
@@ -539,12 +540,17 @@ class Mesh:
         """None once that connection is not the peer's any more."""
         return self._inbox if self._peers.get(peer.address) is peer else None
 
-    def _enqueue(self, peers: Sequence[Peer], message: WireMessage) -> None:
+    def _enqueue(
+        self,
+        peers: Sequence[Peer],
+        message: WireMessage,
+        lanes: dict[type, FramePriority],
+    ) -> None:
         """Queue for those peers whose release knows this kind of message."""
         if since := SINCE.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)
-        lane = LANES.get(type(message), FramePriority.NORMAL)
+        lane = lanes.get(type(message), FramePriority.NORMAL)
         copies = sum([peer.enqueue(frame, lane) for peer in peers])
         self.count.sent(message, len(frame), copies)
 

@@ -63,7 +63,7 @@ async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
         assert [info.height for info in b.mesh.peers()] == [7]
 
 
-async def test_a_followers_votes_leave_with_the_status_or_after_a_while(
+async def test_a_followers_votes_leave_with_its_own_status_or_after_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -77,13 +77,14 @@ async def test_a_followers_votes_leave_with_the_status_or_after_a_while(
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 1)
 
         monkeypatch.setattr(limits, "LINGER_S", 3600.0)
-        for count in (2, 3):
-            a.mesh.broadcast(vote)
+        for count, message in enumerate((vote, STATUS, vote), 2):
+            a.mesh.broadcast(message)
             await b.inbox.until(lambda n=count: len(b.inbox.messages) == n)
         assert len(follower.inbox.messages) == 1
         a.mesh.send(follower.address, STATUS)
-        await follower.inbox.until(lambda: len(follower.inbox.messages) == 4)
-        assert [told for _, told in follower.inbox.messages] == [*[vote] * 3, STATUS]
+        await follower.inbox.until(lambda: len(follower.inbox.messages) == 5)
+        heard = [told for _, told in follower.inbox.messages]
+        assert heard == [vote, vote, STATUS, vote, STATUS]
 
 
 async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
