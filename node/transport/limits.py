@@ -37,6 +37,9 @@ STRANGERS_AT_WORK_PER_S = 3
 STRANGERS_AT_WORK_BURST = 4
 """The same while blocks hold transactions: one such connection costs a node half as
 much as a small block, on the same loop."""
+AT_WORK_PEAK_PER_S = 16
+AT_WORK_PEAK_BURST = 2
+"""Then no more than one peer's two connections come at once, whatever they prove."""
 CUT_SHORT_TURNS = 4
 """For a peer that ends within CUT_SHORT_S: its two connections, and as much again for
 signatures, greetings and what the node asks of every new peer."""

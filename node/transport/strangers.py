@@ -3,7 +3,7 @@
 Each takes a turn of its address, and nothing is read before. A peer that authenticates
 gives back the turns of both its connections, so only an address whose connections prove
 nothing runs short. While blocks hold transactions there are fewer turns, and a peer
-keeps one: an honest crowd's handshakes hold up blocks as much.
+keeps one: an honest crowd's handshakes hold up blocks as much, so they come one by one.
 
 Of those that wait the newest goes first. A peer's second connection follows its hello
 at once, so it passes the hellos of others, and its turns let them in: a class behind
@@ -44,6 +44,8 @@ class StrangerTurns:
         self._at_work = Buckets(
             kept, limits.STRANGERS_AT_WORK_PER_S, limits.STRANGERS_AT_WORK_BURST
         )
+        peak = Buckets(kept, limits.AT_WORK_PEAK_PER_S, limits.AT_WORK_PEAK_BURST)
+        self._all = (*self._always, self._at_work, peak)
         self._lines: dict[str, deque[tuple[float, socket.socket]]] = {}
         """(since when, connection), the oldest first."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -66,7 +68,7 @@ class StrangerTurns:
 
     def spend(self, address: str, turns: int) -> float:
         """Take turns of an address; for how many seconds it is overdrawn then."""
-        rations = (*self._always, self._at_work) if self.is_at_work() else self._always
+        rations = self._all if self.is_at_work() else self._always
         return max(ration[address].spend(turns) for ration in rations)
 
     def close(self) -> None:

@@ -1119,6 +1119,7 @@ async def test_a_stranger_gets_few_handshakes_at_once(
     """More of them held up blocks: `make flood` tells what another number costs."""
     monkeypatch.setattr(limits, "STRANGERS_PEAK_PER_S", 1e-6)
     monkeypatch.setattr(limits, "STRANGERS_AT_WORK_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "AT_WORK_PEAK_PER_S", 1e6)  # or one waits near TURN_S
     monkeypatch.setattr(limits, "TURN_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         network.is_at_work = is_at_work

@@ -38,6 +38,8 @@ def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
     for limit in ("STRANGERS", "STRANGERS_AT_WORK"):
         monkeypatch.setattr(limits, f"{limit}_BURST", 2)
         monkeypatch.setattr(limits, f"{limit}_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "AT_WORK_PEAK_BURST", 3)
+    monkeypatch.setattr(limits, "AT_WORK_PEAK_PER_S", 1e-6)
     monkeypatch.setattr(limits, "TURN_S", 3600.0)
     made = Port()
     yield made
@@ -60,6 +62,17 @@ async def test_at_work_a_peer_keeps_one_of_its_turns(port: Port) -> None:
     assert port.accept(*[HERE] * 4) == [True, True, False, False]
     port.turns.on_authenticated(HERE)
     assert port.begun == [0, 1, 3]
+
+
+async def test_at_work_peers_come_one_by_one_whatever_they_prove(port: Port) -> None:
+    port.turns.is_at_work = lambda: True
+    port.accept(*[HERE] * 5)
+    for _ in range(3):
+        port.turns.on_authenticated(HERE)
+    assert port.begun == [0, 1, 4]
+    port.turns.is_at_work = lambda: False
+    port.turns.on_authenticated(HERE)
+    assert port.begun[3:] == [3, 2]
 
 
 async def test_turns_of_one_address_do_nothing_for_another(port: Port) -> None:
