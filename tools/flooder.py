@@ -302,7 +302,8 @@ def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
 
 
 def _strangers_votes(flooder: Flooder) -> bytes:
-    return _votes(flooder, PrivateKey.generate(), 50)
+    # Eight times: a slow machine signs hardly more votes than a peer may send.
+    return 8 * _votes(flooder, PrivateKey.generate(), 50)
 
 
 def _own_votes(flooder: Flooder) -> bytes:
