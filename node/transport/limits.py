@@ -60,6 +60,11 @@ FULL_S = 0.005
 """A connection that holds more than COALESCE_BYTES is written to again after this."""
 LINGER_S = 0.02
 """So long at most a vote for a follower waits to leave with something else."""
+GUESTS_SHARE = 0.02
+GUESTS_BURST_S = 0.005
+GUESTS_WAIT_S = 0.1
+"""Of the event loop's time for writing to followers, and so much at once. Beyond it
+their frames gather, but never for longer than this."""
 DROP_BYTES = 8_000_000
 """With more than this waiting, batches of transactions are dropped for that peer: it
 asks for what a proposal needs."""

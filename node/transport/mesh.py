@@ -76,7 +76,7 @@ from chandlery.node.transport.handshake import (
 )
 from chandlery.node.transport.limits import MAX_LOGGED
 from chandlery.node.transport.listener import Listener
-from chandlery.node.transport.peer import Peer
+from chandlery.node.transport.peer import GuestWrites, Peer
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 _VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
@@ -200,6 +200,7 @@ class Mesh:
         self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited = invited
         self._peers: dict[Address, Peer] = {}
+        self._guests = GuestWrites()
         self.book = AddressBook()
         """Where peers are found; the driver fills it."""
         self.book.on_change = self._on_known
@@ -437,7 +438,7 @@ class Mesh:
             self._remove(current, "replaced by a newer connection")
             self._replaced.note(peer.address)
         self._peers[peer.address] = peer
-        peer.is_guest = self._is_guest(peer)
+        peer.is_guest, peer.guests = self._is_guest(peer), self._guests
         self._dial_failures.pop(peer.address, None)
         log.info(
             "connected, %d peers",

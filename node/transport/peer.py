@@ -5,7 +5,8 @@ together, in one WebSocket message (large answers have the lowest priority). Wha
 arrives is processed in the turn in which it is read. Limits apply to the queue
 (exceeded: disconnected as too slow), to received frames and their cost per second
 (exceeded: disconnected as flooding), to bytes per second (reading pauses), to message
-size, and to time on the event loop. A follower's bursts are read little by little.
+size, and to time on the event loop. A follower's bursts are read little by little, and
+all followers are written to together (`GuestWrites`).
 
 aiohttp makes the connection and serves pings, pongs and the end of it. Messages with
 frames pass it by (`Guard`, `Peer._write`): its queues, tasks and timers cost more than
@@ -22,6 +23,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from importlib.metadata import version
 from io import BytesIO
 from itertools import count
@@ -98,8 +100,8 @@ class Peer:
         self._queued_bytes = 0
         self._writing: asyncio.Handle | None = None
         """When to write next."""
-        self._lingers = False
-        """That is later than need be, since only votes for a guest wait."""
+        self.guests = GuestWrites()
+        """Says when, if it is a guest; all of a node share one."""
         self._received: deque[bytes] = deque()
         """Messages that wait, and nothing more is read."""
         self._costs: Iterator[int] = iter(())
@@ -139,19 +141,12 @@ class Peer:
             or waiting > limits.MAX_QUEUE_FRAMES
         ):
             self.end("too slow: its queue is full")
-        elif self._writing is None or self._lingers:
-            self._plan_writing(self.is_guest and lane is FramePriority.VOTE)
-        return True
-
-    def _plan_writing(self, may_linger: bool) -> None:
-        loop = asyncio.get_running_loop()
-        if not may_linger:
-            if self._writing is not None:
-                self._writing.cancel()
-            self._writing = loop.call_soon(self._write)
         elif self._writing is None:
-            self._writing = loop.call_later(limits.LINGER_S, self._write)
-        self._lingers = may_linger
+            if self.is_guest and lane is not FramePriority.BULK:  # those have a pace
+                self.guests.plan(self, lane is FramePriority.VOTE)
+            else:
+                self._writing = asyncio.get_running_loop().call_soon(self._write)
+        return True
 
     def end(self, reason: str) -> None:
         """Close the connection; queued frames are dropped."""
@@ -360,9 +355,14 @@ class Peer:
             return None
         return max(self._told_ahead_ms) + (self.round_trip_ms or 0) // 2
 
+    def flush(self) -> None:
+        """Write now, unless that is planned."""
+        if self._writing is None:
+            self._write()
+
     def _write(self) -> None:
         """Write what is queued, as far as the connection takes it."""
-        self._writing, self._lingers = None, False
+        self._writing = None
         while (self._queue or self._bulk) and not self._transport.is_closing():
             if self._transport.get_write_buffer_size() > limits.COALESCE_BYTES:
                 loop = asyncio.get_running_loop()
@@ -398,6 +398,41 @@ class Peer:
             return  # the other side has closed already
         finally:
             drop_frames(self._socket.exception())
+
+
+class GuestWrites:
+    """Writes to a node's guests in one go, for at most GUESTS_SHARE of the time.
+
+    Where they are many, blocks quick and the machine slow, each gets several blocks in
+    one message. Otherwise nothing waits but votes.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: dict[Peer, None] = {}
+        self._writing: asyncio.Handle | None = None
+        self._lingers = False
+        """That is later than need be, since only votes wait."""
+        self._time = TokenBucket(limits.GUESTS_SHARE, limits.GUESTS_BURST_S)
+
+    def plan(self, guest: Peer, may_linger: bool) -> None:
+        """A frame was queued for it."""
+        self._waiting[guest] = None
+        if self._writing is not None:
+            if may_linger or not self._lingers:
+                return
+            self._writing.cancel()
+        self._lingers = may_linger
+        wait_s = max(self._time.spend(0), limits.LINGER_S if may_linger else 0.0)
+        self._writing = asyncio.get_running_loop().call_later(wait_s, self._write)
+
+    def _write(self) -> None:
+        waiting, self._waiting, self._writing = self._waiting, {}, None
+        began_s = time.thread_time()  # not that of others who ran meanwhile
+        for guest in waiting:
+            with suppress(ConnectionError):  # its reader tells
+                guest.flush()
+        most_s = limits.GUESTS_SHARE * limits.GUESTS_WAIT_S
+        self._time.spend(min(most_s, time.thread_time() - began_s))
 
 
 def _wall_ms() -> int:

@@ -87,6 +87,34 @@ async def test_a_followers_votes_leave_with_its_own_status_or_after_a_while(
         assert heard == [vote, vote, STATUS, vote, STATUS]
 
 
+@pytest.mark.parametrize("wait_s", [3600.0, 0.01])
+async def test_followers_who_took_their_share_wait_together_but_not_for_old_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wait_s: float
+) -> None:
+    monkeypatch.setattr(limits, "GUESTS_SHARE", 1e-9)
+    monkeypatch.setattr(limits, "GUESTS_BURST_S", 0.0)
+    monkeypatch.setattr(limits, "GUESTS_WAIT_S", wait_s)
+    async with loopback(tmp_path) as network:
+        a = await network.start(KEYS[0], invited=lambda: [k.address for k in KEYS[4:6]])
+        b = await network.start(KEYS[1], dial=[a])
+        first, second = [await network.start(key, dial=[a]) for key in KEYS[4:6]]
+        await a.inbox.until(lambda: a.sees(b, first, second))
+        a.mesh.send(first.address, STATUS)
+        await first.inbox.until(lambda: len(first.inbox.messages) == 1)
+
+        batch, blocks = TransactionBatch((b"x",)), Blocks(1, ((b"b", b"c"),))
+        for count in (1, 2):
+            a.mesh.broadcast(batch)
+            await b.inbox.until(lambda n=count: len(b.inbox.messages) == n)
+        a.mesh.send(first.address, blocks)
+        await first.inbox.until(lambda: len(first.inbox.messages) == 4)
+        assert [told for _, told in first.inbox.messages[1:]] == [batch, batch, blocks]
+        if wait_s < 1:
+            await second.inbox.until(lambda: len(second.inbox.messages) == 2)
+        else:
+            assert not second.inbox.messages
+
+
 async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
