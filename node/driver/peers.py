@@ -225,10 +225,11 @@ class SyncRunner:
         return SyncLimits(grace_ms, settings.sync_timeout_ms)
 
     def _follows_quorum(self) -> bool:
-        """Whether a node that does not sign has links with a quorum."""
+        """Whether a node that does not sign hears one for every block. Links with a
+        quorum are too few: some stand by, and each proposes in its turn."""
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()
-        return sum(p.address in validators for p in peers) >= validators.quorum
+        return sum(p.address in validators for p in peers) == len(validators)
 
     def on_status(self, peer: Address, status: Status) -> None:
         """A peer's current height."""

@@ -51,6 +51,22 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
             await follower.kill()
 
 
+@pytest.mark.parametrize(("missing", "grace_ms"), [(0, SETTINGS.sync_grace_ms), (1, 0)])
+async def test_only_a_follower_of_all_validators_waits_for_their_votes(
+    tmp_path: Path, missing: int, grace_ms: int
+) -> None:
+    """Of three in four, one may stand by and the fourth propose."""
+    async with Cluster(tmp_path, 4) as cluster:
+        follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
+        for node in cluster.nodes[:missing]:
+            cluster.hub.part(follower.address, node.address)
+        await follower.start()
+        await follower.reach(cluster.nodes[0].driver.head.header.number + 3)
+        limits = follower.driver.inbox.catching_up.machine.limits
+        await follower.kill()
+    assert limits.grace_ms == grace_ms
+
+
 async def test_a_follower_offers_again_what_the_validators_evicted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
