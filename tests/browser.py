@@ -8,10 +8,12 @@ many tests, in which each `Guest` has a window.
 import base64
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import psutil
 from selenium import webdriver
 from selenium.common.exceptions import (
     ElementClickInterceptedException,
@@ -23,7 +25,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
-from chandlery.bench.browser import browser_paths, open_chromium
+from chandlery.bench.browser import DRIVER, browser_paths, open_chromium
 from chandlery.bench.errors import BenchError
 from tests.programs import lacking
 
@@ -59,6 +61,17 @@ def open_window(size: tuple[int, int], downloads: Path) -> webdriver.Chrome:
     driver = open_chromium(prepare)
     set_size(driver, size)
     return driver
+
+
+def other_processes() -> set[psutil.Process]:
+    """Those below this one, except a shared browser's: it starts some when it likes."""
+    own = psutil.Process()
+    found = set(own.children(recursive=True))
+    for child in own.children():
+        with suppress(psutil.NoSuchProcess):
+            if child.name() == DRIVER:
+                found -= set(child.children(recursive=True))
+    return found
 
 
 def set_size(driver: webdriver.Chrome, size: tuple[int, int]) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import psutil
 import pytest
 
 from chandlery.bench.story.chapters import Book, Chapter, Trial
@@ -17,6 +16,7 @@ from chandlery.bench.story.recording import recording
 from chandlery.bench.story.server import page_files, serving
 from chandlery.bench.story.shops import told_of_orders
 from chandlery.bench.story.story import Story, telling
+from tests.browser import other_processes
 
 BOOK = Book(
     tuple(Chapter(name, name, ("A shop.",), ("synthetic",)) for name in "abc"),
@@ -46,13 +46,13 @@ def sells(state: dict[str, Any]) -> bool:
 
 
 async def test_the_next_shop_is_started_while_people_read(tmp_path: Path) -> None:
-    before = set(psutil.Process().children(recursive=True))
+    before = other_processes()
     async with telling(BOOK, tmp_path, lambda _: None) as story:
         state = await until(story, lambda s: sells(s) and s["is_next_ready"])
         assert state["at"] == 0
         await story.go(1)
         assert (await until(story, sells))["at"] == 1
-    assert {*psutil.Process().children(recursive=True)} <= before
+    assert other_processes() <= before
 
 
 async def test_a_killed_server_stays_dead_until_it_is_started(

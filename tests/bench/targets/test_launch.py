@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import psutil
 import pytest
 
 from chandlery.bench.errors import BenchError
@@ -16,17 +15,17 @@ from chandlery.bench.targets.launch import (
     up_command,
 )
 from chandlery.bench.targets.spec import parse_target
+from tests.browser import other_processes
 
 
 async def test_a_target_serves_when_it_is_said_to_and_is_gone_after(
     tmp_path: Path,
 ) -> None:
     launcher = Launcher("synthetic", tmp_path)
-    before = psutil.Process().children(recursive=True)
+    before = other_processes()
     running = await launcher.start()
     assert running.descriptor.rung == "synthetic"
-    now = psutil.Process().children(recursive=True)
-    family = [child for child in now if child not in before]
+    family = other_processes() - before
     assert len(family) >= 2
     await launcher.stop()
     assert not running.folder.exists()
