@@ -139,13 +139,22 @@ class PeerExchange:
         if not endpoint:  # nobody has told it yet, or all peers dial this node
             known = self._book.get(self._own, RecordKind.PEERS)
             return known.location if known else ""
-        if not host or is_near(host) or not seen or seen[0][1] < MIN_WITNESSES:
+        is_agreed = seen and seen[0][1] >= MIN_WITNESSES
+        address = seen[0][0] if is_agreed else self._added_to(endpoint, port)
+        if not host or is_near(host) or not address:
             return endpoint
-        address = seen[0][0]
         also = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
         both = f"{endpoint} {also}"
         is_other = not is_near(address) and also not in endpoint.split()
         return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
+
+    def _added_to(self, endpoint: str, port: str) -> str:
+        """The address that members once agreed on, as the last record has it. After a
+        restart this node may dial too few of them to learn it again."""
+        known = self._book.get(self._own, RecordKind.PEERS)
+        before, _, added = (known.location if known else "").rpartition(" ")
+        host, _, its_port = added.rpartition(":")
+        return ip_of(host.strip("[]")) if (before, its_port) == (endpoint, port) else ""
 
     def _says(self) -> dict[RecordKind, str]:
         """What is true of this node now."""

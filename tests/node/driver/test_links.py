@@ -218,6 +218,31 @@ async def test_who_is_seen_elsewhere_by_two_members_says_so() -> None:
     assert node.place_of(OWN) == "10.0.0.1:7 10.9.9.9:7"
 
 
+@pytest.mark.parametrize(
+    ("before", "is_kept"),
+    [
+        ("10.0.0.1:7 10.9.9.9:7", True),
+        ("10.0.0.1:7 [2001:db8::9]:7", True),
+        ("10.0.0.5:7 10.9.9.9:7", False),
+        ("10.0.0.1:7 10.9.9.9:8", False),
+        ("10.0.0.1:7 old.example:7", False),
+    ],
+)
+async def test_where_it_was_seen_outlasts_a_restart_until_two_see_it_elsewhere(
+    before: str, is_kept: bool
+) -> None:
+    """What only its operator can have named goes with the setting."""
+    node = Node("10.0.0.1:7")
+    node.connect(ANNA, "10.0.0.2:1", inbound=False)
+    node.connect(BEN, "10.0.0.3:1", inbound=False)
+    node.hear(ANNA, says(OWN, before, WALL_S + 1), seen_as="10.0.0.1")
+    node.pass_ms(RENEW_MS)
+    assert node.place_of(OWN) == (before if is_kept else "10.0.0.1:7")
+    node.hear(BEN, seen_as="10.0.0.1")
+    node.pass_ms(CORRECTION_MS)
+    assert node.place_of(OWN) == "10.0.0.1:7"
+
+
 async def test_a_node_corrects_what_an_earlier_life_said_of_it() -> None:
     """Though its clock was ahead then, and its disk is lost."""
     node = Node("new.example:1")
