@@ -71,7 +71,6 @@ HEARD = 200
 TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 VERIFIER = Secp256k1Verifier()
 TLS = client_context()
-BINARY = aiohttp.WSMsgType.BINARY
 
 
 @dataclass
@@ -110,8 +109,6 @@ class Flooder:
         self.heard: deque[bytes] = deque(maxlen=HEARD)
         """Consensus messages of the node, as they came."""
         self.has_heard = asyncio.Event()
-        self.is_deaf = False
-        """It reads what the node sends, and decodes none of it."""
 
     @contextlib.contextmanager
     def life(self) -> Iterator[None]:
@@ -188,7 +185,7 @@ class Flooder:
                 talking = asyncio.ensure_future(talk(self, socket))
                 try:
                     async for message in socket:
-                        if message.type is BINARY and not self.is_deaf:
+                        if message.type is aiohttp.WSMsgType.BINARY:
                             self.hear(message.data)
                 finally:
                     talking.cancel()
@@ -240,7 +237,6 @@ def saying(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> Talk:
 
 async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
     """A message of eight megabytes that comes a byte a second."""
-    flooder.is_deaf = True  # or 64 of them take half a core from the nodes
     size = limits.MAX_FRAME_BYTES - 1
     connection = socket._conn
     transport = connection.transport if connection else None
