@@ -401,7 +401,8 @@ class Peer:
 
 
 class GuestWrites:
-    """Writes to a node's guests in one go, for at most GUESTS_SHARE of the time.
+    """Writes to a node's guests in one go, for GUESTS_SHARE of the time; for more
+    only where that would let them wait longer than GUESTS_WAIT_S.
 
     Where they are many, blocks quick and the machine slow, each gets several blocks in
     one message. Otherwise nothing waits but votes.
