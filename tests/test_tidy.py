@@ -37,9 +37,11 @@ NODE_ROOMS = {
     "app": 5,
     "networks": 6,
     "simulation": 6,
-    "testing": 7,
-    "cli": 8,
-    "__main__": 9,
+    "devchain": 7,
+    "gateway": 8,
+    "testing": 8,
+    "cli": 9,
+    "__main__": 10,
 }
 # The bench is a pipeline: what is measured flows from the first to the last.
 BENCH_ROOMS = {

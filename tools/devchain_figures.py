@@ -30,7 +30,7 @@ import orjson
 import psutil
 
 from chandlery.common.installed import PYTHON_MODULE
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
+from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.engine_figures import (
     CHAIN_ID,
     ORDERS,

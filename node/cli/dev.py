@@ -11,7 +11,7 @@ from typing import Any
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, Hardfork
 from chandlery.node.cli.arguments import changed, check_bounds, flag_of, given
-from chandlery.node.networks.devchain.fork_settings import ForkSettings, with_start
+from chandlery.node.devchain.fork_settings import ForkSettings, with_start
 
 ETHER = 10**18
 MOST = 2**63 - 1
@@ -189,16 +189,16 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.validators is not None:
         return _run_network(arguments)
     from chandlery.node.config import RpcConfig
-    from chandlery.node.networks.devchain.accounts import MNEMONIC
-    from chandlery.node.networks.devchain.node import (
+    from chandlery.node.devchain.accounts import MNEMONIC
+    from chandlery.node.devchain.node import (
         CHAIN_ID,
         GAS_LIMIT,
         RISING,
         DevSettings,
         dev_rpc,
     )
-    from chandlery.node.networks.devchain.serving import run_dev
-    from chandlery.node.networks.devchain.sources.project import Sources
+    from chandlery.node.devchain.serving import run_dev
+    from chandlery.node.devchain.sources.project import Sources
 
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time is a number of seconds above 0")
@@ -271,8 +271,8 @@ def read_mnemonic(text: str | None) -> str | None:
 
 def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
     """Refuse options that a chain which is there would ignore."""
-    from chandlery.node.networks.devchain.accounts import derive_accounts
-    from chandlery.node.networks.devchain.journal import Journal
+    from chandlery.node.devchain.accounts import derive_accounts
+    from chandlery.node.devchain.journal import Journal
 
     asked = given(arguments, BEGUN_WITH)
     genesis = Journal.open(arguments.dir).genesis if asked and arguments.dir else None
@@ -304,9 +304,9 @@ def _token_for(host: str) -> str:
 
 def _run_network(arguments: argparse.Namespace) -> int:
     from chandlery.node.chain.hardforks import FORKS
-    from chandlery.node.networks.devchain.accounts import MNEMONIC
-    from chandlery.node.networks.devchain.node import CHAIN_ID
-    from chandlery.node.networks.devchain.validators import (
+    from chandlery.node.devchain.accounts import MNEMONIC
+    from chandlery.node.devchain.node import CHAIN_ID
+    from chandlery.node.devchain.validators import (
         network_plan,
         on_host,
         run_network,

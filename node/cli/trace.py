@@ -54,7 +54,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the tree of calls."""
-    from chandlery.node.networks.devchain.sources.project import Sources
+    from chandlery.node.devchain.sources.project import Sources
 
     url, sources = arguments.url, Sources.read(arguments.sources)
     found = HASH.fullmatch(arguments.hash.strip())
@@ -115,9 +115,9 @@ def _traced(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
 def _lines(
     url: str, sources: Any, receipt: Mapping[str, Any], trace: Mapping[str, Any]
 ) -> Iterator[str]:
-    from chandlery.node.networks.devchain.output import failing_line
-    from chandlery.node.networks.devchain.sources.interfaces import address_of
-    from chandlery.node.networks.devchain.traces import Contracts, tree_lines
+    from chandlery.node.devchain.output import failing_line
+    from chandlery.node.devchain.sources.interfaces import address_of
+    from chandlery.node.devchain.traces import Contracts, tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
@@ -146,7 +146,7 @@ def _lines(
 
 def _codes(url: str, block: str, trace: Mapping[str, Any]) -> dict[Any, bytes]:
     """The code of every address that was called."""
-    from chandlery.node.networks.devchain.sources.interfaces import address_of
+    from chandlery.node.devchain.sources.interfaces import address_of
 
     called = dict.fromkeys(_called(trace))
     codes = {}

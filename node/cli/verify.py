@@ -126,7 +126,7 @@ def run_gateway(arguments: argparse.Namespace) -> int:
 
 async def _serve(genesis: "Genesis", urls: list[str], port: int) -> None:
     from chandlery.node.config import RpcConfig
-    from chandlery.node.networks.gateway.gateway import Gateway
+    from chandlery.node.gateway.gateway import Gateway
 
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()

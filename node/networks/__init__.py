@@ -1,1 +1,1 @@
-"""Local networks: creates and supervises them; also the single-process dev chain."""
+"""Creates, supervises and repairs local networks, and writes deployment manifests."""

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import orjson
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.networks.devchain.chain import Step
-from chandlery.node.networks.devchain.history import (
+from chandlery.node.devchain.chain import Step
+from chandlery.node.devchain.history import (
     Checkpoint,
     Checkpoints,
     Made,
     made_by,
     repeat,
 )
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
-from chandlery.node.networks.devchain.output import EXPLAINED, Explained
-from chandlery.node.networks.devchain.sources.project import Project
+from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.devchain.output import EXPLAINED, Explained
+from chandlery.node.devchain.sources.project import Project
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.testing.background import Background
 from chandlery.node.testing.contracts import (
@@ -347,7 +347,7 @@ def with_fork(settings: dict[str, Any]) -> dict[str, Any]:
     }
     if not named:
         return settings
-    from chandlery.node.networks.devchain.fork_settings import named_settings
+    from chandlery.node.devchain.fork_settings import named_settings
 
     rest = {k: v for k, v in settings.items() if not k.startswith(FORK)}
     return {**rest, "fork": named_settings(named, settings.get("chain_id"))}

@@ -22,14 +22,14 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from chandlery.node.execution.calls import revert_reason
-from chandlery.node.networks.devchain.sources.interfaces import Interface
-from chandlery.node.networks.devchain.sources.project import (
+from chandlery.node.devchain.sources.interfaces import Interface
+from chandlery.node.devchain.sources.project import (
     Project,
     Sources,
     project_root,
 )
-from chandlery.node.networks.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.execution.calls import revert_reason
 from chandlery.node.primitives.keccak import to_checksum_address
 from chandlery.node.primitives.types import Address
 

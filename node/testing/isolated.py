@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from chandlery.node.networks.devchain.chain import Step
-from chandlery.node.networks.devchain.history import Made
+from chandlery.node.devchain.chain import Step
+from chandlery.node.devchain.history import Made
 
 if TYPE_CHECKING:
     from chandlery.node.testing.chain import InProcessChain, Rest

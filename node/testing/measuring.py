@@ -20,12 +20,12 @@ from typing import Any, NamedTuple, Protocol
 import pytest
 
 from chandlery.common.documents import Unreadable, read_text
+from chandlery.node.devchain.node import DevNode
+from chandlery.node.devchain.output import Traced
+from chandlery.node.devchain.sources.interfaces import Interface, address_of
+from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.source_map import SourceMap, find_source
 from chandlery.node.execution.executor import StateView, UnknownState
-from chandlery.node.networks.devchain.node import DevNode
-from chandlery.node.networks.devchain.output import Traced
-from chandlery.node.networks.devchain.sources.interfaces import Interface, address_of
-from chandlery.node.networks.devchain.sources.project import Sources
-from chandlery.node.networks.devchain.sources.source_map import SourceMap, find_source
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 

@@ -23,7 +23,7 @@ from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.relay import TcpRelay
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.networks.devchain.accounts import BALANCE_WEI, derive_accounts
+from chandlery.node.devchain.accounts import BALANCE_WEI, derive_accounts
 from chandlery.node.networks.layout import (
     NetworkPlan,
     NodePlace,

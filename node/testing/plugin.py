@@ -136,7 +136,7 @@ ISOLATING = "chandlery-isolating"
 HIDDEN = (
     "web3.",
     "chandlery.node.testing.",
-    "chandlery.node.networks.devchain.sources.",
+    "chandlery.node.devchain.sources.",
     "cytoolz.",
     "toolz.",
 )
@@ -172,7 +172,7 @@ def pytest_configure(config: pytest.Config) -> None:
     _keep_compiled(config)
     config.pluginmanager.register(Isolating(), ISOLATING)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
-        from chandlery.node.networks.devchain.sources.source_map import SourcesError
+        from chandlery.node.devchain.sources.source_map import SourcesError
         from chandlery.node.testing.measuring import Measuring
 
         try:
@@ -333,7 +333,7 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
     if url:
         settings["fork_url"] = os.path.expandvars(url)
     if SOURCES not in config.stash:
-        from chandlery.node.networks.devchain.sources.project import Sources
+        from chandlery.node.devchain.sources.project import Sources
 
         paths = config.getini("devchain_sources")
         found = [sorted(glob(str(path), recursive=True)) or [path] for path in paths]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.networks.devchain.accounts import derive_accounts
+from chandlery.node.devchain.accounts import derive_accounts
 from chandlery.shop_contract.artifact import load_artifact
 from tests.clients.chains import dev_process, validators
 from tests.programs import foundry, javascript

@@ -109,7 +109,7 @@ AS_GIVEN = {
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
     *("arena --out", "genesis agree --out", "join --rpc-host", "node new --rpc-host"),
 }
-# Tried with a node to fork, in tests/node/networks/devchain/test_fork_client.py.
+# Tried with a node to fork, in tests/node/devchain/test_fork_client.py.
 OF_FORKS = {"dev --rpc-url", "dev --fork-header"}
 # Lines that need more than the argument alone.
 CHAIN = f"--rpc http://{CLOSED_PORT}"

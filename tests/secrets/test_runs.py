@@ -14,7 +14,7 @@ import pytest
 
 from chandlery.bench.load.generator import Calibration
 from chandlery.node.cli.main import main
-from chandlery.node.networks.devchain.accounts import derive_accounts
+from chandlery.node.devchain.accounts import derive_accounts
 from tests.bench.test_cli import short_scenario
 from tests.node.cli.test_dev import DevProcess
 from tests.secrets import marked

@@ -16,13 +16,13 @@ from web3 import AsyncWeb3, Web3, WebSocketProvider
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.cli.dev import add_fork_arguments, fork_settings
-from chandlery.node.networks.devchain.accounts import derive_accounts
-from chandlery.node.networks.devchain.fork_settings import (
+from chandlery.node.devchain.accounts import derive_accounts
+from chandlery.node.devchain.fork_settings import (
     ForkRefused,
     ForkSettings,
     parse_fork_url,
 )
-from chandlery.node.networks.devchain.validators import network_plan
+from chandlery.node.devchain.validators import network_plan
 from chandlery.node.networks.layout import create_network
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called

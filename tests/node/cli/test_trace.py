@@ -13,7 +13,7 @@ import pytest
 from chandlery.common.commands import CommandError
 from chandlery.node.cli import trace
 from chandlery.node.testing.chain import ChainCache, InProcessChain
-from tests.node.networks.devchain.sources.test_solidity import BUILD_INFO, SET
+from tests.node.devchain.sources.test_solidity import BUILD_INFO, SET
 
 CODE = json.loads(BUILD_INFO.read_text())["output"]["contracts"]["src/Box.sol"]["Box"]
 GAS = "0x20000"

@@ -8,12 +8,12 @@ import pytest
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
+from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork_client import Failure, Question
+from chandlery.node.devchain.fork_origin import Origin, stand_in
 from chandlery.node.execution.dev import DevExecutor, Known, Missing, RemoteAccount
 from chandlery.node.execution.executor import AccountOverride
 from chandlery.node.execution.select import open_dev_executor, open_forked_executor
-from chandlery.node.networks.devchain.fork import FetchingExecutor
-from chandlery.node.networks.devchain.fork_client import Failure, Question
-from chandlery.node.networks.devchain.fork_origin import Origin, stand_in
 from tests.node.execution.dev_pair import (
     CONTRACTS,
     EVERYONE,

@@ -31,7 +31,7 @@ from chandlery.node.chain.transaction import UnsupportedType, decode_transaction
 from chandlery.node.chain.validators import CommitCertificate, Secp256k1Verifier
 from chandlery.node.cli.main import main as run_command
 from chandlery.node.consensus import codec
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
+from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc.errors import INTERNAL_ERROR
 from chandlery.node.transport.frames import FrameError, decode, encode
 from chandlery.node.transport.handshake import (

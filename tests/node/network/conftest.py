@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chandlery.node.networks.gateway import nodes
+from chandlery.node.gateway import nodes
 from tools.cluster import Cluster
 
 CHAIN_ID = 424_242

@@ -15,7 +15,7 @@ from web3.exceptions import Web3RPCError
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
-from chandlery.node.networks.gateway.gateway import Gateway
+from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.networks.layout import read_node
 from chandlery.node.testing.network import Validator
 from tests.commands import called

@@ -17,13 +17,13 @@ from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
+from chandlery.node.devchain.fork_client import OriginClient, Question
 from chandlery.node.execution.dev import RemoteFailed
-from chandlery.node.networks.devchain.fork_client import OriginClient, Question
-from chandlery.node.networks.gateway import chain as chain_module
-from chandlery.node.networks.gateway import gateway as gateway_module
-from chandlery.node.networks.gateway.chain import ProvenChain, bytes_of
-from chandlery.node.networks.gateway.gateway import Gateway, GatewayChain
-from chandlery.node.networks.gateway.nodes import Nodes
+from chandlery.node.gateway import chain as chain_module
+from chandlery.node.gateway import gateway as gateway_module
+from chandlery.node.gateway.chain import ProvenChain, bytes_of
+from chandlery.node.gateway.gateway import Gateway, GatewayChain
+from chandlery.node.gateway.nodes import Nodes
 from chandlery.node.rpc.params import BlockId
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster

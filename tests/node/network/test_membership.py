@@ -8,8 +8,8 @@ from pathlib import Path
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import ValidatorSet
-from chandlery.node.networks.gateway.chain import ProvenChain
-from chandlery.node.networks.gateway.nodes import Nodes
+from chandlery.node.gateway.chain import ProvenChain
+from chandlery.node.gateway.nodes import Nodes
 from tests.commands import called
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster, chandlery

@@ -15,8 +15,8 @@ import pytest
 
 from chandlery.common.ports import free_ports
 from chandlery.node.config import PublicConfig, RpcConfig
+from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.driver.heads import Topic
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc.access import CertificateUnusable, Hosts, RenewedCertificate
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.http import SMALL_RESPONSE_BYTES

@@ -6,8 +6,8 @@ from typing import Any, NoReturn
 import pytest
 
 from chandlery.node.execution.executor import StateTooDistant, UnknownState
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
-from tests.node.networks.devchain.conftest import executor
+from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.conftest import executor
 
 __all__ = ["executor"]
 

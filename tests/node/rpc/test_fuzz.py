@@ -11,8 +11,8 @@ import pytest
 
 from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.websocket import Subscriptions
-from tests.node.networks.devchain.asking import Asker, dev_chain
-from tests.node.networks.devchain.conftest import executor
+from tests.node.devchain.asking import Asker, dev_chain
+from tests.node.devchain.conftest import executor
 
 # Requests that nobody sends on purpose: sound ones with something wrong in them.
 #

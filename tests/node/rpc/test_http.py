@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
+from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.http import (
     MAX_UNREAD_BYTES,

@@ -18,7 +18,7 @@ import pytest
 import uvloop
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.networks.devchain.node import DevChainExposed, DevNode, DevSettings
+from chandlery.node.devchain.node import DevChainExposed, DevNode, DevSettings
 from chandlery.node.rpc import server as server_module
 from chandlery.node.rpc import turns as turns_module
 from chandlery.node.rpc.access import TokenTooShort

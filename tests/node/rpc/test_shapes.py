@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
-from tests.node.networks.devchain.conftest import executor
+from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.conftest import executor
 
 # Shapes of JSON-RPC answers: which keys, and of what kind each value is.
 

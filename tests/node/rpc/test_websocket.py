@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.networks.devchain.node import DevNode, DevSettings
+from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import websocket as websocket_module
 from chandlery.node.rpc.websocket import MAX_WAITING_BYTES, ROOM_BYTES, SendQueue
-from tests.node.networks.devchain.asking import Asker
+from tests.node.devchain.asking import Asker
 
 AT = "0x" + "77" * 20
 RETURNS = 60_000

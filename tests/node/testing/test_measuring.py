@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.networks.devchain.sources.project import Sources
-from chandlery.node.networks.devchain.sources.source_map import SourceMap
+from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.testing.measuring import (
     CREATION,
     Branch,
@@ -23,9 +23,9 @@ from chandlery.node.testing.measuring import (
     structure_line,
     taken,
 )
+from tests.node.devchain.asking import dev_chain
+from tests.node.devchain.sources.test_solidity import BUILD_INFO
 from tests.node.execution.assembler import call_to, code
-from tests.node.networks.devchain.asking import dev_chain
-from tests.node.networks.devchain.sources.test_solidity import BUILD_INFO
 
 CALLEE, CALLER = b"\xbb" * 20, b"\xaa" * 20
 IDENTITY = bytes(19) + b"\4"

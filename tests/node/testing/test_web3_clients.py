@@ -10,7 +10,7 @@ from eth_account import Account
 from web3 import AsyncHTTPProvider, AsyncWeb3, HTTPProvider, Web3
 from web3.exceptions import Web3RPCError
 
-from chandlery.node.networks.devchain.accounts import derive_accounts
+from chandlery.node.devchain.accounts import derive_accounts
 from chandlery.node.testing.chain import ChainCache, InProcessChain
 from chandlery.node.testing.web3_clients import AccountSigner
 

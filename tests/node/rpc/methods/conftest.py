@@ -1,5 +1,5 @@
 """Every test of this folder runs on both executors, where they are installed."""
 
-from tests.node.networks.devchain.conftest import executor
+from tests.node.devchain.conftest import executor
 
 __all__ = ["executor"]

@@ -1,7 +1,7 @@
 """What the node says of itself: who signed a block."""
 
-from chandlery.node.networks.devchain.chain import VALIDATOR
-from tests.node.networks.devchain.asking import dev_chain
+from chandlery.node.devchain.chain import VALIDATOR
+from tests.node.devchain.asking import dev_chain
 
 
 async def test_a_certificate_names_who_signed_it() -> None:

@@ -6,11 +6,11 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.networks.devchain.node import dev_rpc
+from chandlery.node.devchain.node import dev_rpc
 from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import MAX_CRITERIA, Opening, Subscriptions
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 BLOCKS = 20
 LOGGER, TOPIC, OTHER = "0x" + "77" * 20, "0x" + "0" * 63 + "5", "0x" + "0" * 63 + "6"

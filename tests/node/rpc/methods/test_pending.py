@@ -7,7 +7,7 @@ import orjson
 import pytest
 
 from chandlery.node.rpc.websocket import Subscriptions
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 TO = "0x" + "71" * 20
 PLAIN = {"to": TO, "value": "0x1", "gas": "0x5208"}

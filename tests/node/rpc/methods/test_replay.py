@@ -8,7 +8,7 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 STORE, REFUSES = "0x" + "71" * 20, "0x" + "73" * 20
 RICH = "0x" + "99" * 20

@@ -8,7 +8,7 @@ import pytest
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.execution.executor import BEACON_ROOTS, HISTORY
-from tests.node.networks.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 COUNTER, ASKS = "0x" + "71" * 20, "0x" + "72" * 20
 OTHER = "0x" + "c1" * 20

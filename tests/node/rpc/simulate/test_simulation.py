@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.formats import contract_address, hex_data
-from tests.node.networks.devchain.asking import ETHER, Asked, Asker, dev_chain
+from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 POOR, OTHER = "0x" + "c0" * 20, "0x" + "c1" * 20
 COUNTER = "0x" + "71" * 20

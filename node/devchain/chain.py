@@ -1,0 +1,966 @@
+"""The dev chain: blocks in memory, mined on demand.
+
+It uses the executors, pool, headers and receipts of a consensus network, without the
+consensus. One event loop owns it; long work (building, calls) runs on a thread while a
+lock prevents changes of the state. Over another chain, whose state may have to be
+fetched, whatever reads or changes the state runs there.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib.metadata import version
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.block import Block, Header, HeaderRules
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.hardforks import (
+    GAS_PER_BLOB,
+    BlobRules,
+    ForkAt,
+    Hardfork,
+)
+from chandlery.node.chain.transaction import TxInfo, decode_transaction
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    MessageCode,
+    SigningDomain,
+    commit_payload,
+)
+from chandlery.node.devchain.blobs import has_blobs, without_blobs
+from chandlery.node.devchain.clock import ClockState, DevClock
+from chandlery.node.driver.heads import BlockAndReceipts, Topic
+from chandlery.node.driver.transactions import answers_of
+from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_marked
+from chandlery.node.execution.executor import (
+    AccountOverride,
+    BlockEnv,
+    BlockInvalid,
+    BuildLimits,
+    BuiltBlock,
+    ErrorKind,
+    TxError,
+)
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.rpc.chain import MAX_RUN_FIRST, Chain, Pending
+from chandlery.node.rpc.errors import server_error
+from chandlery.node.rpc.params import BlockId
+from chandlery.node.txpool.pool import TxPool
+from chandlery.node.txpool.queues import DropReason, Entry, PoolLimits, Selection
+
+if TYPE_CHECKING:
+    from chandlery.node.devchain.fork import FetchingExecutor
+
+T = TypeVar("T")
+
+log = logging.getLogger("chandlery.dev")
+
+MAX_TOGETHER = 1_000
+"""Transactions that are gathered before a block is made of them."""
+
+GONE = "dropped: another transaction took its nonce, or the chain was moved back"
+
+Answer = Hash32 | TxError
+"""A transaction's hash, or why it is neither in a block nor waits."""
+Waiter = asyncio.Future[list[Answer]]
+MAX_MINED_BLOCKS = 100_000  # in one request
+BLOB_BASE_COST = 2**13
+"""Gas for which a blob may be had at least (EIP-7918)."""
+BUILD_TIME_MS = 10_000
+BUILD_BYTES = 7_000_000
+SELECTED_GAS_FACTOR = 2
+MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
+MAX_QUICK_TRANSACTIONS = 8
+"""Blocks up to this are built on the loop: a few milliseconds, 0.2 s at the worst."""
+CLIENTS = {"hardhat": "HardhatNetwork"}
+"""What tools look for where a chain is to pass for another one."""
+VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
+"""Anyone can make this key: a certificate of a dev chain proves nothing."""
+
+Step = tuple[str, Any]
+"""block: Block; edit: changes; chain_id: number; rewind: (height, mark); base: (old,
+new)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sealed(BlockAndReceipts):
+    """A mined block and data derived from it; `mark` is the state just before it."""
+
+    hashes: tuple[Hash32, ...]
+    senders: tuple[Address, ...]
+    mark: int
+
+    @classmethod
+    def of(
+        cls,
+        executor: DevExecutor,
+        block: Block,
+        receipts: tuple[bytes, ...],
+        mark: int,
+    ) -> "Sealed":
+        """A block whose transactions were executed after `mark`."""
+        infos = executor.recover(block.transactions)
+        hashes = tuple(info.hash for info in infos)
+        senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
+        return cls(block, receipts, hashes, senders, mark)
+
+
+class MinedBlocks(list[Sealed]):
+    """All blocks from the first to the newest, by height, hash and transaction.
+
+    The first is the genesis, or the block of another chain that was forked. Change the
+    list only by `add` and `cut`.
+    """
+
+    def __init__(self, first: Iterable[Sealed]) -> None:
+        super().__init__()
+        self.first = 0
+        """The height of the first block."""
+        self._numbers: dict[Hash32, int] = {}
+        self._places: dict[Hash32, tuple[int, int]] = {}
+        for sealed in first:
+            self.first = self.first if self else sealed.block.header.number
+            self.add(sealed)
+
+    def number_of(self, digest: Hash32) -> int | None:
+        """The height of a block hash."""
+        return self._numbers.get(digest)
+
+    def at(self, height: int) -> Sealed | None:
+        """The block at a height."""
+        position = height - self.first
+        return self[position] if 0 <= position < len(self) else None
+
+    def above(self, height: int) -> list[Sealed]:
+        """The blocks above a height."""
+        return self[height - self.first + 1 :]
+
+    def locate(self, transaction: Hash32) -> tuple[int, int] | None:
+        """(height, position) of a transaction."""
+        return self._places.get(transaction)
+
+    def add(self, sealed: Sealed) -> None:
+        """Append the next block."""
+        number = self.first + len(self)
+        self.append(sealed)
+        self._numbers[sealed.block.digest] = number
+        for position, transaction in enumerate(sealed.hashes):
+            self._places[transaction] = number, position
+
+    def cut(self, height: int) -> list[Sealed]:
+        """Remove the blocks above a height; returns them."""
+        gone = self.above(height)
+        del self[height - self.first + 1 :]
+        for sealed in gone:
+            del self._numbers[sealed.block.digest]
+            for transaction in sealed.hashes:
+                self._places.pop(transaction, None)
+        return gone
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A block to be built: the mark of its parent state, and the selected
+    transactions."""
+
+    mark: int
+    timestamp: int
+    chosen: Selection
+    senders: tuple[Address, ...]
+    build: partial[BuiltBlock]
+    """Calls the executor's `build`."""
+
+    def block(self, built: BuiltBlock) -> Block:
+        """The built block; its transactions need not be decoded again."""
+        header, *_ = rlp.split_list(built.block)
+        raws = tuple(self.chosen.raws[position] for position in built.included)
+        return Block(Header.decode(header), raws)
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """Settings of cheat methods for future blocks; `next_*` apply to the next one
+    only."""
+
+    coinbase: Address
+    gas_limit: int
+    next_base_fee: int | None = None
+    next_prev_randao: Hash32 | None = None
+    chain_id: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DevRules(HeaderRules):
+    """The usual header rules, and blobs; `next_base_fee`, if set, applies to the next
+    block."""
+
+    next_base_fee: int | None = None
+    fork: Hardfork = Hardfork.PRAGUE
+
+    def base_fee_after(self, parent: Header) -> int:
+        """The fee that was set, else by the usual rule."""
+        if self.next_base_fee is not None:
+            return self.next_base_fee
+        # Not super(): dataclasses with slots are made anew, and super() loses them.
+        return HeaderRules.base_fee_after(self, parent)
+
+    def excess_blob_gas_after(self, parent: Header) -> int:
+        """EIP-4844, and from osaka on EIP-7918: where gas is dear, blobs do not become
+        cheaper."""
+        blobs = BlobRules.of(self.fork)
+        used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
+        excess = parent.excess_blob_gas + used - target
+        if excess < 0:
+            return 0
+        price = blobs.base_fee(parent.excess_blob_gas)
+        reserve = parent.base_fee_per_gas * BLOB_BASE_COST
+        if self.fork >= Hardfork.OSAKA and reserve > GAS_PER_BLOB * price:
+            spared = used * (blobs.most - blobs.target) // blobs.most
+            return parent.excess_blob_gas + spared
+        return excess
+
+
+class ChainPosition(NamedTuple):
+    """A position in the chain: its height, the mark of its state, and the chain id."""
+
+    height: int
+    mark: int
+    chain_id: int
+
+
+class ForkBase(NamedTuple):
+    """What a dev chain goes on from: its first block, and the states and blocks since.
+    A reset may lead to another one, and back."""
+
+    genesis: Genesis
+    executor: DevExecutor
+    forked: Header | None
+    """Stands in for the block of another chain that this one goes on from."""
+    sealed: MinedBlocks
+    first: ChainPosition
+    first_environment: Environment
+
+    @classmethod
+    def of(
+        cls,
+        genesis: Genesis,
+        executor: DevExecutor,
+        forked: Header | None = None,
+        replayed: Sealed | None = None,
+    ) -> "ForkBase":
+        """`replayed` follows the forked block, where the chain begins at a transaction
+        of the other one."""
+        block = Block(forked or genesis.header, ())
+        sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])
+        if replayed is not None:
+            sealed.add(replayed)
+        environment = Environment(
+            coinbase=genesis.validators.addresses[0],
+            gas_limit=genesis.consensus.gas_limit,
+            chain_id=genesis.chain_id,
+        )
+        height = sealed[-1].block.header.number
+        first = ChainPosition(height, executor.mark(), genesis.chain_id)
+        return cls(genesis, executor, forked, sealed, first, environment)
+
+
+class MiningChain(Chain):
+    """The chain and its state. All methods must be called on the owning loop."""
+
+    def __init__(
+        self,
+        base: ForkBase,
+        clock: DevClock | None = None,
+        automine: bool = True,
+        compat: str = "",
+    ) -> None:
+        """`compat` is what the client version begins with, for tools that look at
+        it."""
+        super().__init__()
+        self.clock = clock or DevClock()
+        self.automine = automine
+        self.compat = compat
+        own = f"chandlery/v{version('chandlery')}/dev/{base.executor.name}"
+        name = CLIENTS.get(compat, compat)
+        self.client_version = f"{name}/{own}" if compat else own
+        self.impersonates_at_first = False
+        self.on_refused = Topic[TxError]()
+        self.on_step = Topic[Step]()
+        self.on_closing: list[Callable[[], None]] = []
+        """Before what still runs is waited for."""
+        self.on_close: list[Callable[[], None]] = []
+        self.lock = asyncio.Lock()
+        """Whoever has it may change the state."""
+        self._thread = ThreadPoolExecutor(1, "devchain")
+        self._pending: tuple[object, Pending] | None = None
+        """What it was made of, and what came of it; until the chain moves."""
+        self._stand_on(base)
+        self.home: ForkBase | None = None
+        """Somebody returns to it: it stays open when the chain moves to another."""
+        self.intake = Intake(self)
+
+    def _stand_on(self, base: ForkBase) -> None:
+        self.genesis, self._executor, self.forked, self.sealed = base[:4]
+        self.first, self.first_environment = base[4:]
+        self.begin_anew()
+
+    def begin_anew(self) -> None:
+        """Settings, clock and pool as they are at the first block."""
+        self.environment = self.first_environment
+        self.clock.state = ClockState()
+        begun = self.sealed.at(self.first.height)
+        if self.forked is not None and begun is not None:
+            self.clock.go_on_from(begun.block.header.timestamp)
+        self.impersonated: frozenset[Address] = frozenset()
+        self.impersonates_all = self.impersonates_at_first
+        self.fill_pool(())
+
+    def close(self) -> None:
+        """Stop the thread and the executor."""
+        self.intake.stop()
+        for call in self.on_closing:
+            call()
+        self._thread.shutdown(wait=True, cancel_futures=True)
+        self.executor.close()
+        if self.home is not None and self.home.executor is not self.executor:
+            self.home.executor.close()
+        for call in self.on_close:
+            call()
+
+    # -- reads
+
+    @property
+    def chain_id(self) -> int:
+        return self.environment.chain_id
+
+    @property
+    def executor(self) -> DevExecutor:
+        return self._executor
+
+    @property
+    def pool(self) -> TxPool:
+        return self._pool
+
+    @property
+    def has_blobs(self) -> bool:  # type: ignore[override]
+        """From cancun on."""
+        return self.genesis.consensus.rules.fork >= Hardfork.CANCUN
+
+    @property
+    def forks(self) -> Sequence[ForkAt]:
+        """One, from its first block on."""
+        return self.genesis.consensus.fork_schedule
+
+    @property
+    def head(self) -> Header:
+        return self.sealed[-1].block.header
+
+    @property
+    def environment(self) -> Environment:
+        """What is set for blocks to come; `rules` follow from it."""
+        return self._environment
+
+    @environment.setter
+    def environment(self, environment: Environment) -> None:
+        self._environment = environment
+        consensus = self.genesis.consensus
+        self._rules = DevRules(
+            gas_limit=environment.gas_limit,
+            zero_base_fee=consensus.zero_base_fee,
+            max_clock_drift_s=consensus.max_clock_drift_s,
+            next_base_fee=environment.next_base_fee,
+            fork=consensus.rules.fork,
+        )
+
+    @property
+    def rules(self) -> HeaderRules:
+        return self._rules
+
+    def made(self, number: int) -> Sealed | None:
+        return self.sealed.at(number)
+
+    def number_of(self, digest: Hash32) -> int | None:
+        return self.sealed.number_of(digest)
+
+    def height_of(self, block_id: BlockId) -> int | None:
+        if block_id.tag == "earliest" and self.forked is None:
+            return self.sealed.first  # `--number` says which
+        return super().height_of(block_id)
+
+    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self.sealed.locate(transaction_hash)
+
+    def certificate(self, number: int) -> bytes | None:
+        """Signed on request, as the dev chain itself needs no certificates."""
+        block = self.block(number)
+        if block is None or number == self.sealed.first:
+            return None
+        payload = commit_payload(number, 0, block.digest)
+        domain = SigningDomain(self.chain_id, self.genesis.digest)
+        seal = VALIDATOR.sign(domain.digest(MessageCode.COMMIT, payload))
+        return CommitCertificate(number, 0, block.digest, (seal,)).encode()
+
+    def senders(self, raws: Sequence[bytes]) -> list[Address]:
+        return [self._sender(raw) for raw in raws]
+
+    def _sender(self, raw: bytes) -> Address:
+        found = self.sealed.locate(keccak256(raw))
+        sealed = self.sealed.at(found[0]) if found else None
+        if found is not None and sealed is not None:
+            return sealed.senders[found[1]]
+        [sender] = super().senders([raw])  # its block was taken off meanwhile
+        return sender
+
+    def status(self) -> dict[str, Any]:
+        head = self.head
+        return {
+            "chain_id": self.chain_id,
+            "executor": self.executor.name,
+            "dev": True,
+            "head": {
+                "height": head.number,
+                "hash": "0x" + head.digest.hex(),
+                "timestamp": head.timestamp,
+            },
+            "consensus": None,
+            "peers": [],
+            "syncing": False,
+        }
+
+    @property
+    def place(self) -> ChainPosition:
+        """Where the chain is now."""
+        return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
+
+    async def read(self, work: Callable[[], T]) -> T:
+        if self.forked is None:
+            return work()
+        known = cast("FetchingExecutor", self.executor).at_once(work)
+        return known[0] if known else await asyncio.to_thread(work)
+
+    async def blocking(self, work: Callable[[], T]) -> T:
+        """Run work that reads the state on the thread, while nothing can change it."""
+        async with self.lock:
+            return await self.on_thread(work)
+
+    def on_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+        """Run work on the thread for a caller that holds the lock."""
+        return asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    # -- transactions
+
+    async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+        if not any(is_marked(raw) or has_blobs(raw) for raw in raws):
+            return await self.submit_any(raws)
+        taken = [await _signed(raw) for raw in raws]
+        sent = [each for each in taken if isinstance(each, bytes)]
+        rest = iter(await self.submit_any(sent))
+        return [each if isinstance(each, TxError) else next(rest) for each in taken]
+
+    async def submit_any(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+        """As `submit`, for the dev chain's own methods: unsigned transactions are
+        accepted."""
+        if self.forked is not None:  # the pool asks for their senders on the loop
+            await self.read(lambda: self._accounts_of(self.executor.recover(raws)))
+        return await self.intake.submit(raws)
+
+    def admit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+        """Add transactions to the pool at once; returns an answer for each.
+
+        Those that pay less than the next block's base fee are refused. On a public
+        chain they would wait for a cheaper block; here their sender would wait forever.
+        """
+        base_fee = self.rules.base_fee_after(self.head)
+        recovered = [
+            TxError(
+                info.hash,
+                ErrorKind.FEE_TOO_LOW,
+                f"maxFeePerGas: {info.max_fee}, baseFee: {base_fee}",
+            )
+            if isinstance(info, TxInfo) and info.max_fee < base_fee
+            else info
+            for info in self.executor.recover(raws)
+        ]
+        if any(map(has_blobs, raws)):
+            pairs = zip(raws, recovered, strict=True)
+            recovered = [self._judged_by_blob_fee(raw, info) for raw, info in pairs]
+        answers = self._admit(raws, recovered)
+        taken = tuple(answer for answer in answers if not isinstance(answer, TxError))
+        if taken:
+            self.admitted.publish(taken)
+        return answers
+
+    def _judged_by_blob_fee(
+        self, raw: bytes, info: TxInfo | TxError
+    ) -> TxInfo | TxError:
+        if isinstance(info, TxError) or not has_blobs(raw):
+            return info
+        offered = decode_transaction(raw).blob_fee
+        price = self.blob_base_fee(self.rules.excess_blob_gas_after(self.head))
+        if offered >= price:
+            return info
+        why = f"maxFeePerBlobGas: {offered}, blobBaseFee: {price}"
+        return TxError(info.hash, ErrorKind.BLOB_FEE_TOO_LOW, why)
+
+    def _admit(
+        self, raws: Sequence[bytes], infos: Sequence[TxInfo | TxError]
+    ) -> list[Hash32 | TxError]:
+        """Let transactions wait, all at once; the hash or a refusal for each."""
+        entries = [
+            (info, raw)
+            for info, raw in zip(infos, raws, strict=True)
+            if not isinstance(info, TxError)
+        ]
+        accounts, fee = self._accounts_of(infos), self.rules.base_fee_after(self.head)
+        admissions = self.pool.add(entries, accounts, fee, _now_ms()).admissions
+        return answers_of(infos, admissions)
+
+    def _accounts_of(
+        self, infos: Sequence[TxInfo | TxError]
+    ) -> dict[Address, tuple[int, int]]:
+        """(nonce, balance) of the senders."""
+        senders = dict.fromkeys(i.sender for i in infos if not isinstance(i, TxError))
+        view = self.view(self.head.digest)
+        return dict(zip(senders, view.accounts(list(senders)), strict=True))
+
+    def may_wait_for(self, sender: Address) -> bool:
+        """True for any sender, as blocks may be mined by hand."""
+        return 0 < len(self.pool) <= MAX_RUN_FIRST
+
+    def can_seal(self) -> bool:
+        """True if a block would contain a transaction."""
+        return self.pool.has_executable(self.rules.base_fee_after(self.head))
+
+    @property
+    def waiting(self) -> list[Entry]:
+        """Pending transactions in the order of their admission."""
+        if not len(self.pool):
+            return []
+        content = self.pool.content()
+        groups = (*content.pending.values(), *content.queued.values())
+        return sorted((e for group in groups for e in group), key=lambda e: e.seq)
+
+    def forget(self, transactions: Sequence[Hash32]) -> list[Hash32]:
+        """Remove pending transactions; returns those that were found."""
+        dropped = [at for at in transactions if at in self.pool]
+        if dropped:
+            gone = frozenset(dropped)
+            self.fill_pool([e for e in self.waiting if e.info.hash not in gone])
+        return dropped
+
+    def fill_pool(self, entries: Sequence[Entry]) -> None:
+        """Rebuild the pool on the current state, as pools only follow nonces that
+        increase; transactions that are no longer valid are dropped."""
+        self._pool = self._empty_pool()
+        if entries:
+            raws = [entry.raw for entry in entries]
+            self._admit(raws, self.executor.recover(raws))
+
+    def _empty_pool(self) -> TxPool:
+        limits = PoolLimits(transaction_gas=self.environment.gas_limit)
+        return TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
+
+    # -- sealing
+
+    async def mine(
+        self,
+        blocks: int = 1,
+        before_each: Callable[[int], object] | None = None,
+        is_empty: bool = False,
+    ) -> None:
+        """Mine blocks; `before_each` is called with each one's index."""
+        if blocks > MAX_MINED_BLOCKS:
+            raise server_error(f"at most {MAX_MINED_BLOCKS} blocks at once")
+        for at in range(blocks):
+            await asyncio.sleep(0)  # lets other tasks run between two blocks
+            async with self.lock:
+                if before_each:
+                    before_each(at)
+                await self._seal(is_empty)
+
+    def seal_at_once(self) -> bool:
+        """`seal` without yielding to other tasks; False if it would take too long, or
+        the state is in use."""
+        if self.lock.locked():
+            return False
+        draft = self.draft()
+        if (built := self._built_at_once(draft)) is None:
+            return False
+        self._finish(draft, built)
+        return True
+
+    async def seal(self) -> None:
+        """Mine one block of the executable transactions."""
+        async with self.lock:
+            await self._seal()
+
+    async def _seal(self, is_empty: bool = False) -> None:
+        draft = self.draft(is_empty)
+        built = self._built_at_once(draft)
+        if built is None:
+            built = await self.on_thread(draft.build)
+        self._finish(draft, built)
+
+    async def seal_waiting(self) -> None:
+        """Mine until no executable transaction is pending."""
+        while self.can_seal():
+            await self.seal()
+            if not self.sealed[-1].hashes:
+                break
+
+    @contextlib.contextmanager
+    def nothing_waiting(self) -> Iterator[None]:
+        """Set pending transactions aside while blocks are mined by hand, and restore
+        them afterwards if they are still valid."""
+        aside, automine = self.waiting, self.automine
+        self.forget([entry.info.hash for entry in aside])
+        self.automine = False
+        try:
+            yield
+        finally:
+            if aside:
+                self.admit([entry.raw for entry in aside])
+            self.automine = automine
+
+    def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
+        """The block; None where the loop cannot wait for it."""
+        if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
+            return None
+        entries = map(self.pool.get, draft.chosen.hashes)
+        gas = sum(entry.info.gas_limit for entry in entries if entry is not None)
+        if gas > MAX_QUICK_GAS[self.executor.name]:
+            return None
+        if self.forked is None:
+            return draft.build()
+        executor = cast("FetchingExecutor", self.executor)
+        return executor.built_at_once(
+            self.head.number + 1, draft.timestamp, draft.build
+        )
+
+    def next_env(self) -> BlockEnv:
+        timestamp = self.clock.next_timestamp(self.head.timestamp)
+        coinbase, randao = self.environment.coinbase, self.environment.next_prev_randao
+        env = BlockEnv.after(
+            self.head, self.rules, timestamp=timestamp, coinbase=coinbase
+        )
+        return replace(env, prev_randao=randao) if randao else env
+
+    def draft(self, is_empty: bool = False) -> Draft:
+        """The next block, before it is built."""
+        env = self.next_env()
+        gas = 0 if is_empty else SELECTED_GAS_FACTOR * env.gas_limit
+        chosen = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
+        limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
+        build = partial(self.executor.build, self.head, env, tuple(chosen.raws), limits)
+        entries = map(self.pool.get, chosen.hashes)  # one may be replaced meanwhile
+        senders = tuple(entry.info.sender for entry in entries if entry is not None)
+        return Draft(self.executor.mark(), env.timestamp, chosen, senders, build)
+
+    def _finish(self, draft: Draft, built: BuiltBlock) -> None:
+        executed, chosen = built.executed, draft.chosen.hashes
+        self.executor.commit(executed.digest)
+        block = draft.block(built)
+        hashes = tuple(chosen[position] for position in built.included)
+        senders = tuple(draft.senders[position] for position in built.included)
+        sealed = Sealed(block, executed.receipts, hashes, senders, draft.mark)
+        self.sealed.add(sealed)
+        self.tell(("block", block))
+        for position, error in built.refused:
+            self.pool.quarantine(chosen[position], error.message)
+            self.on_refused.publish(error)
+        self.pool.on_block(hashes, executed.touched, _now_ms())
+        self.clock.sealed(draft.timestamp)
+        env = self.environment
+        if env.next_base_fee is not None or env.next_prev_randao is not None:
+            self.environment = replace(env, next_base_fee=None, next_prev_randao=None)
+        self.heads.publish(sealed)
+
+    async def pending(self) -> Pending:
+        async with self.lock:
+            draft = self.draft()
+            key = self.next_env(), tuple(draft.chosen.hashes)
+            if self._pending is None or self._pending[0] != key:
+                build = partial(self.view(self.head.digest).build, *draft.build.args)
+                self._pending = key, Pending.of(*await self.on_thread(build))
+            return self._pending[1]
+
+    # -- cheats
+
+    async def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
+        """Change accounts in the newest state."""
+        async with self.lock:
+            if self.forked is None:
+                self.executor.edit(changes)
+            else:
+                await self.on_thread(partial(self.executor.edit, changes))
+            self._edited(changes)
+
+    async def lay_over(self, accounts: Mapping[Address, AccountOverride]) -> None:
+        """Lay the accounts of a dump over the state, however many. Nonces never fall,
+        since an account's transactions and contracts must stay unique."""
+
+        def edit() -> dict[Address, AccountOverride]:
+            known = self.view(self.head.digest).accounts(list(accounts))
+            changes = {
+                at: replace(new, nonce=nonce) if nonce > (new.nonce or 0) else new
+                for (at, new), (nonce, _) in zip(accounts.items(), known, strict=True)
+            }
+            self.executor.edit(changes)
+            return changes
+
+        async with self.lock:
+            self._edited(await self.on_thread(edit))
+
+    def _edited(self, changes: Mapping[Address, AccountOverride]) -> None:
+        self.tell(("edit", changes))
+        self.fill_pool(self.waiting)
+
+    async def set_chain_id(self, chain_id: int) -> None:
+        """Change the chain id; pending transactions are dropped."""
+        async with self.lock:
+            self.do(("chain_id", chain_id))
+            self._pool = self._empty_pool()
+
+    async def set_gas_limit(self, gas_limit: int) -> None:
+        """Set the gas limit of future blocks."""
+        async with self.lock:
+            self.environment = replace(self.environment, gas_limit=gas_limit)
+            self.fill_pool(self.waiting)
+
+    # -- steps, done and done again (see `journal` and `history`)
+
+    def tell(self, step: Step) -> None:
+        """Notify listeners of a step."""
+        self._pending = None
+        self.on_step.publish(step)
+
+    def do(self, step: Step) -> None:
+        """Do a step, and tell of it. Raises BlockInvalid and ExecutorFailed."""
+        self.redo(step)
+        self.tell(step)
+
+    def redo(self, step: Step) -> None:
+        """Repeat a step that `on_step` reported. Raises BlockInvalid and
+        ExecutorFailed."""
+        kind, content = step
+        if kind == "block":
+            self._adopt(content)
+        elif kind == "edit":
+            self.executor.edit(content)
+        elif kind == "chain_id":
+            self.executor.set_chain_id(content)
+            self.environment = replace(self.environment, chain_id=content)
+        else:
+            self._go_back(*content)
+
+    def _adopt(self, block: Block) -> None:
+        if block.header.parent_hash != self.head.digest:
+            raise BlockInvalid(f"block {block.header.number} does not follow the head")
+        mark = self.executor.mark()
+        executed = self.executor.execute(block.encode())
+        self.executor.commit(executed.digest)
+        self.sealed.add(Sealed.of(self.executor, block, executed.receipts, mark))
+
+    def _go_back(self, height: int, mark: int) -> None:
+        """Remove blocks above a height and edits after a mark."""
+        gone = self.sealed.cut(height)
+        self.executor.rewind(mark)
+        if gone:
+            self.removed.publish(gone)
+
+    @property
+    def base(self) -> ForkBase:
+        """What the chain goes on from now."""
+        return ForkBase(
+            self.genesis,
+            self.executor,
+            self.forked,
+            self.sealed,
+            self.first,
+            self.first_environment,
+        )
+
+    def move_to(self, base: ForkBase) -> None:
+        """Go on from another base, as it was left; the pool is empty there."""
+        old = self.base
+        self._stand_on(base)
+        self.executor.set_chain_id(self.chain_id)
+        self.tell(("base", (old, base)))
+        if self.home is None or old.executor is not self.home.executor:
+            old.executor.close()
+
+
+class Intake:
+    """Batches transactions that arrive at the same time into one block.
+
+    They enter the pool at once, so that the next nonce counts them. With automine, the
+    block is mined before the sender gets the answer; a transaction that is not
+    executable yet is answered while it is pending.
+    """
+
+    def __init__(self, chain: MiningChain) -> None:
+        self._chain = chain
+        self._arrived = _Group()
+        self._groups: list[_Group] = []
+        """Groups whose blocks are being made."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        chain.on_refused.subscribe(self._on_refused)
+
+    def submit(self, raws: Sequence[bytes]) -> Waiter:
+        """The results of these transactions, in order."""
+        loop = asyncio.get_running_loop()
+        waiter: Waiter = loop.create_future()
+        answers = self._chain.admit(raws)
+        if not self._arrived.waiters:
+            loop.call_soon(self._take)
+        self._arrived.add(answers, waiter)
+        if len(self._arrived.answers) >= MAX_TOGETHER:
+            self._take()
+        return waiter
+
+    def stop(self) -> None:
+        """Stop mining."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _take(self) -> None:
+        group, self._arrived = self._arrived, _Group()
+        if not group.waiters:
+            return
+        self._groups.append(group)
+        try:
+            if self._chain.automine and not self._seal_at_once(group):
+                task = asyncio.get_running_loop().create_task(self._seal(group))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+            else:
+                self._end(group)
+        except Exception as error:  # passed on to the waiting caller
+            self._end(group, error)
+
+    def _seal_at_once(self, group: "_Group") -> bool:
+        """Mine until none of these is executable; False if that needs the slow path."""
+        while self._can_seal(group):
+            if not self._chain.seal_at_once():
+                return False
+            if not self._chain.sealed[-1].hashes:
+                break
+        return True
+
+    async def _seal(self, group: "_Group") -> None:
+        try:
+            while self._can_seal(group):
+                await self._chain.seal()
+                if not self._chain.sealed[-1].hashes:
+                    break
+            self._end(group)
+        except Exception as error:  # passed on to the waiting caller
+            self._end(group, error)
+
+    def _can_seal(self, group: "_Group") -> bool:
+        # They may be in another caller's block already, or wait for a nonce or a fee.
+        pool = self._chain.pool
+        waits = any(not isinstance(at, TxError) and at in pool for at in group.answers)
+        return waits and self._chain.can_seal()
+
+    def _on_refused(self, error: TxError) -> None:
+        # The block may contain transactions of every group, whichever requested it.
+        for group in self._groups:
+            group.answers = [error if at == error.hash else at for at in group.answers]
+
+    def _end(self, group: "_Group", error: Exception | None = None) -> None:
+        self._groups.remove(group)
+        group.answers = list(map(self._now, group.answers))
+        group.tell(error)
+
+    def _now(self, answer: Answer) -> Answer:
+        """The current result: the hash if it is mined or pending, else a refusal."""
+        if isinstance(answer, TxError) or answer in self._chain.pool:
+            return answer
+        if self._chain.sealed.locate(answer):
+            return answer
+        return TxError(answer, DropReason.NONCE_USED, GONE)
+
+
+class _Group:
+    """Results of transactions so far, and the callers waiting for them."""
+
+    def __init__(self) -> None:
+        self.answers: list[Answer] = []
+        self.waiters: list[tuple[Waiter, int]] = []
+        """Each with the place of its first answer."""
+
+    def add(self, answers: list[Answer], waiter: Waiter) -> None:
+        """Add a waiting caller."""
+        self.waiters.append((waiter, len(self.answers)))
+        self.answers += answers
+
+    def tell(self, error: Exception | None) -> None:
+        """Answer all callers."""
+        ends = [start for _, start in self.waiters[1:]] + [len(self.answers)]
+        for (waiter, start), end in zip(self.waiters, ends, strict=True):
+            if waiter.done():
+                continue
+            if error is None:
+                waiter.set_result(self.answers[start:end])
+            else:
+                waiter.set_exception(error)
+
+
+class Sealer:
+    """Interval mining; `set_interval(0)` disables it."""
+
+    def __init__(self, chain: MiningChain) -> None:
+        self._chain = chain
+        self._task: asyncio.Task[None] | None = None
+        self.interval_s = 0.0
+
+    def set_interval(self, interval_s: float) -> None:
+        """Set the seconds between blocks."""
+        self.stop()
+        self.interval_s = interval_s
+        if interval_s > 0:
+            self._task = asyncio.get_running_loop().create_task(self._run(interval_s))
+
+    def stop(self) -> None:
+        """Stop interval mining."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def _run(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            try:
+                await self._chain.mine()
+            except RemoteFailed as error:  # the node of a forked chain may come back
+                log.warning("no block was made: %s", error)
+
+
+def numbered(genesis: Genesis, number: int) -> Genesis:
+    """A genesis whose block has another number; elsewhere every chain begins at 0."""
+    changed = replace(genesis)
+    header = replace(genesis.header, number=number)
+    object.__setattr__(changed, "header", header)
+    return changed
+
+
+async def _signed(raw: bytes) -> bytes | TxError:
+    """A transaction that somebody signed, without its blobs."""
+    taken = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
+    if isinstance(taken, TxError) or not is_marked(taken):
+        return taken
+    kind, why = ErrorKind.BAD_SIGNATURE, "invalid sender: the signature is a mark"
+    return TxError(keccak256(taken), kind, why)
+
+
+def _now_ms() -> int:
+    """The pool's clock: the loop's, in milliseconds."""
+    return int(asyncio.get_running_loop().time() * 1000)

@@ -1,0 +1,611 @@
+"""What a developer may do to a dev chain: change accounts and settings, mine, take
+snapshots, move time, reset. Names are as in anvil, under the prefixes of all tools.
+
+`evm_setIntervalMining` takes seconds and ends instant mining, as in anvil. Where the
+chain is to pass for Hardhat's, it takes milliseconds, and neither ends the other.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from chandlery.node.devchain.chain import (
+    ForkBase,
+    Sealer,
+)
+from chandlery.node.devchain.clock import TimeGoesBack
+from chandlery.node.devchain.dump import (
+    DumpTooLarge,
+    dump_state,
+    lay_over,
+    load_state,
+)
+from chandlery.node.devchain.fork_settings import (
+    ForkRefused,
+    ForkSettings,
+    parse_fork_url,
+)
+from chandlery.node.devchain.history import Snapshots
+from chandlery.node.devchain.wallet import WalletMethods
+from chandlery.node.driver.heads import Topic
+from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.execution.executor import (
+    AccountOverride,
+    BlockEnv,
+    Call,
+    TxError,
+)
+from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
+from chandlery.node.rpc.dispatch import Handler, Methods
+from chandlery.node.rpc.errors import invalid_params, refused, server_error
+from chandlery.node.rpc.formats import block_json, hex_data
+from chandlery.node.rpc.params import (
+    LATEST,
+    MAX_UINT64,
+    MAX_UINT256,
+    Params,
+    parse_data,
+    parse_quantity,
+    parse_slot,
+)
+
+MAX_TIME = 2**43
+"""Also in milliseconds, as JavaScript gives them, it is far away."""
+MAX_INTERVAL_S = 365 * 24 * 3600
+MAX_REORG_BLOCKS = 10_000
+PREFIXES = ("anvil_", "hardhat_", "evm_")
+
+
+def under_all_names(table: dict[str, Handler]) -> dict[str, Handler]:
+    """Register each method as anvil_, hardhat_ and evm_."""
+    return {p + name: handler for name, handler in table.items() for p in PREFIXES}
+
+
+class MiningMethods:
+    """evm_mine, evm_snapshot, evm_increaseTime and related methods."""
+
+    def __init__(
+        self, snapshots: Snapshots, sealer: Sealer, wallet: WalletMethods
+    ) -> None:
+        self._chain, self._snapshots = snapshots.chain, snapshots
+        self._wallet = wallet
+        self._sealer = sealer
+        self._is_hardhat = snapshots.chain.compat == "hardhat"
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        common: dict[str, Handler] = {
+            "getAutomine": self.get_automine,
+            "setAutomine": self.set_automine,
+            "getIntervalMining": self.get_interval,
+            "setIntervalMining": self.set_interval,
+            "snapshot": self.snapshot,
+            "revert": self.revert,
+            "increaseTime": self.increase_time,
+            "setNextBlockTimestamp": self.set_next_timestamp,
+            "setTime": self.set_time,
+            "setBlockTimestampInterval": self.set_step,
+            "removeBlockTimestampInterval": self.remove_step,
+            "rollback": self.rollback,
+            "reorg": self.reorg,
+        }
+        return {
+            **under_all_names(common),
+            "anvil_mine": self.mine,
+            "hardhat_mine": self.hardhat_mine,
+            "evm_mine": self.evm_mine,
+            "evm_mine_detailed": self.mine_detailed,
+            "anvil_mine_detailed": self.mine_detailed,
+        }
+
+    async def mine(self, raw: Any) -> None:
+        """[blocks, seconds added to the clock before each]"""
+        blocks, interval_s = _asked_to_mine(raw)
+
+        def move(_: int) -> None:
+            if interval_s:
+                self._increase(interval_s)
+
+        await self._chain.mine(blocks, move)
+
+    async def hardhat_mine(self, raw: Any) -> None:
+        """[blocks, seconds between them]; the first has the current time."""
+        blocks, interval_s = _asked_to_mine(raw)
+
+        def keep_distance(at: int) -> None:
+            if at and interval_s is not None:
+                parent_s = self._chain.head.timestamp
+                self._chain.clock.set_next(parent_s + max(1, interval_s), parent_s)
+
+        await self._chain.mine(blocks, keep_distance)
+
+    async def evm_mine(self, raw: Any) -> str:
+        """[timestamp | {timestamp, blocks}]"""
+        await self._mine_as_asked(Params(raw, 1))
+        return "0x0"
+
+    async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
+        """As evm_mine; returns the blocks with their transactions."""
+        first = self._chain.head.number + 1
+        await self._mine_as_asked(Params(raw, 1))
+        answer = []
+        for number in range(first, self._chain.head.number + 1):
+            block = self._chain.block(number)
+            if block is not None:
+                senders = self._chain.senders(block.transactions)
+                answer.append(block_json(block, senders))
+        return answer
+
+    async def _mine_as_asked(self, params: Params) -> None:
+        options = params.raw(0)
+        if not isinstance(options, dict):
+            options = {"timestamp": options}
+        blocks, timestamp = options.get("blocks"), options.get("timestamp")
+        if timestamp is not None:
+            self._set_next(parse_quantity(timestamp, "timestamp", MAX_TIME))
+        count = 1 if blocks is None else parse_quantity(blocks, "blocks")
+        await self._chain.mine(count)
+
+    async def get_automine(self, raw: Any) -> bool:
+        Params(raw, 0)
+        return self._chain.automine
+
+    async def set_automine(self, raw: Any) -> None:
+        params = Params(raw, 1)
+        params.required(0)
+        self._chain.automine = params.flag(0)
+        if self._chain.automine:
+            if not self._is_hardhat:
+                self._sealer.set_interval(0)
+            await self._chain.seal_waiting()
+
+    async def get_interval(self, raw: Any) -> int | None:
+        Params(raw, 0)
+        return int(self._sealer.interval_s) or None
+
+    async def set_interval(self, raw: Any) -> None:
+        """[seconds]; 0 disables it."""
+        per_second = 1_000 if self._is_hardhat else 1
+        seconds = Params(raw, 1).quantity(0, MAX_INTERVAL_S * per_second) / per_second
+        self._sealer.set_interval(seconds)
+        self._chain.automine &= self._is_hardhat
+
+    async def snapshot(self, raw: Any) -> str:
+        Params(raw, 0)
+        return hex(await self._snapshots.snapshot())
+
+    async def revert(self, raw: Any) -> bool:
+        found = await self._snapshots.revert(Params(raw, 1).quantity(0))
+        return found
+
+    async def increase_time(self, raw: Any) -> int:
+        """[seconds]; returns the total offset."""
+        return self._increase(Params(raw, 1).quantity(0, MAX_TIME))
+
+    def _increase(self, seconds: int) -> int:
+        return self._chain.clock.increase(seconds, self._chain.head.timestamp)
+
+    async def set_next_timestamp(self, raw: Any) -> None:
+        self._set_next(Params(raw, 1).quantity(0, MAX_TIME))
+
+    def _set_next(self, timestamp_s: int) -> None:
+        try:
+            self._chain.clock.set_next(timestamp_s, self._chain.head.timestamp)
+        except TimeGoesBack as error:
+            raise invalid_params(str(error)) from None
+
+    async def set_time(self, raw: Any) -> int:
+        """[seconds since 1970, or milliseconds as in JavaScript]; returns by how many
+        seconds that advances the clock."""
+        given = Params(raw, 1).quantity(0, MAX_TIME)
+        seconds = given // 1000 if given >= 10**12 else given
+        return self._chain.clock.set_time(seconds)
+
+    async def set_step(self, raw: Any) -> None:
+        self._chain.clock.set_step(Params(raw, 1).quantity(0, MAX_INTERVAL_S))
+
+    async def remove_step(self, raw: Any) -> bool:
+        Params(raw, 0)
+        return self._chain.clock.set_step(None)
+
+    async def rollback(self, raw: Any) -> None:
+        """[depth], 1 by default."""
+        params = Params(raw, 1)
+        depth = 1 if params.raw(0) is None else params.quantity(0)
+        await self._snapshots.rollback(depth)
+
+    async def reorg(self, raw: Any) -> None:
+        """[depth, [[transaction, block], ...]], or {depth, txBlockPairs} of the same.
+
+        Replaces the newest blocks by as many others. A transaction is raw, or an object
+        from one of the accounts; its block counts from 0. Transactions of the old
+        blocks are dropped; pending ones stay pending.
+        """
+        params = Params(raw, 2)
+        options, pairs = params.required(0), params.raw(1)
+        if isinstance(options, dict):
+            pairs = options.get("txBlockPairs", options.get("tx_block_pairs"))
+            options = options.get("depth")
+        depth = parse_quantity(options, "depth")
+        contents = _contents(pairs, depth)
+        await self._snapshots.rollback(depth)
+        with self._chain.nothing_waiting():
+            for transactions in contents:
+                for transaction in transactions:
+                    await self._give(transaction)
+                await self._chain.mine()
+
+    async def _give(self, transaction: Any) -> None:
+        if isinstance(transaction, dict):
+            answer = await self._wallet.submit(transaction)
+        else:
+            raw = parse_data(transaction, "transaction")
+            [answer] = await self._chain.submit_any([raw])
+        if isinstance(answer, TxError):
+            raise refused(answer, "; the old blocks are gone")
+
+
+def _asked_to_mine(raw: Any) -> tuple[int, int | None]:
+    params = Params(raw, 2)
+    blocks = 1 if params.raw(0) is None else params.quantity(0)
+    interval = None if params.raw(1) is None else params.quantity(1, MAX_INTERVAL_S)
+    return blocks, interval
+
+
+def _contents(pairs: Any, depth: int) -> list[list[Any]]:
+    """The transactions of each new block. Raises RpcError."""
+    contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
+    if depth > MAX_REORG_BLOCKS:
+        raise invalid_params(f"at most {MAX_REORG_BLOCKS} blocks are replaced")
+    if not isinstance(pairs, list | None):
+        raise invalid_params("invalid transactions: expected a list of pairs")
+    for pair in pairs or ():
+        if not isinstance(pair, list) or len(pair) != 2:
+            raise invalid_params("invalid transactions: expected [transaction, block]")
+        at = parse_quantity(pair[1], "block")
+        if at >= depth:
+            message = f"block {at} is none of the {depth} new ones, counted from 0"
+            raise invalid_params(message)
+        contents[at].append(pair[0])
+    return contents
+
+
+BALANCE_OF, ALLOWANCE = bytes.fromhex("70a08231"), bytes.fromhex("dd62ed3e")
+"""Selectors of `balanceOf(address)` and `allowance(address,address)` of ERC-20."""
+MAX_GAS_LIMIT = 2**53 - 1
+MAX_CHAIN_ID = 2**53 - 1
+MAX_DEV_CODE_BYTES = 1_000_000
+"""Far above EIP-170: tests set what they like, within reason."""
+
+
+class CheatMethods:
+    """anvil_setBalance, anvil_impersonateAccount and related methods."""
+
+    def __init__(self, snapshots: Snapshots) -> None:
+        self._chain, self._snapshots = snapshots.chain, snapshots
+        self.is_logging = True
+        self.fork_url: str | None = None
+        """The forked node's URL without its secrets."""
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        handlers: dict[str, Handler] = {
+            "setBalance": self.set_balance,
+            "addBalance": self.add_balance,
+            "setCode": self.set_code,
+            "setNonce": self.set_nonce,
+            "setAccountNonce": self.set_nonce,
+            "setStorageAt": self.set_storage_at,
+            "dealERC20": self.set_token_balance,
+            "setERC20Balance": self.set_token_balance,
+            "setERC20Allowance": self.set_allowance,
+            "setCoinbase": self.set_coinbase,
+            "setChainId": self.set_chain_id,
+            "setBlockGasLimit": self.set_block_gas_limit,
+            "setNextBlockBaseFeePerGas": self.set_next_base_fee,
+            "setPrevRandao": self.set_prev_randao,
+            "setNextBlockPrevRandao": self.set_prev_randao,
+            "setMinGasPrice": self.set_min_gas_price,
+            "setLoggingEnabled": self.set_logging,
+            "impersonateAccount": self.impersonate,
+            "stopImpersonatingAccount": self.stop_impersonating,
+            "autoImpersonateAccount": self.auto_impersonate,
+            "dropTransaction": self.drop_transaction,
+            "dropAllTransactions": self.drop_all,
+            "removePoolTransactions": self.drop_of_sender,
+            "dumpState": self.dump_state,
+            "loadState": self.load_state,
+            "metadata": self.metadata,
+            "nodeInfo": self.node_info,
+        }
+        as_hardhat: dict[str, Handler] = {
+            "hardhat_dropTransaction": self.has_dropped_transaction
+        }
+        return {**under_all_names(handlers), **as_hardhat}
+
+    # -- accounts
+
+    async def set_balance(self, raw: Any) -> None:
+        params = Params(raw, 2)
+        await self._edit(params.address(0), AccountOverride(balance=params.quantity(1)))
+
+    async def add_balance(self, raw: Any) -> None:
+        params = Params(raw, 2)
+        at, more = params.address(0), params.quantity(1)
+        balance = await self._chain.read_state(LATEST, lambda view: view.balance(at))
+        await self._edit(at, AccountOverride(balance=min(balance + more, MAX_UINT256)))
+
+    async def set_code(self, raw: Any) -> None:
+        params = Params(raw, 2)
+        code = params.data(1)
+        if len(code) > MAX_DEV_CODE_BYTES:
+            raise invalid_params(f"code has at most {MAX_DEV_CODE_BYTES} bytes")
+        await self._edit(params.address(0), AccountOverride(code=code))
+
+    async def set_nonce(self, raw: Any) -> None:
+        params = Params(raw, 2)
+        nonce = params.quantity(1, MAX_UINT64 - 1)
+        await self._edit(params.address(0), AccountOverride(nonce=nonce))
+
+    async def set_storage_at(self, raw: Any) -> bool:
+        params = Params(raw, 3)
+        slot = parse_slot(params.required(1), "slot")
+        value = parse_slot(params.required(2), "value")
+        change = AccountOverride(state_diff={slot: value})
+        await self._edit(params.address(0), change)
+        return True
+
+    async def set_token_balance(self, raw: Any) -> None:
+        """[account, token, balance]"""
+        params = Params(raw, 3)
+        data = BALANCE_OF + params.address(0).rjust(32, b"\0")
+        await self._have_answer(params.address(1), data, params.quantity(2))
+
+    async def set_allowance(self, raw: Any) -> None:
+        """[owner, spender, token, amount]"""
+        params = Params(raw, 4)
+        people = (params.address(at).rjust(32, b"\0") for at in (0, 1))
+        data = ALLOWANCE + b"".join(people)
+        await self._have_answer(params.address(2), data, params.quantity(3))
+
+    async def _have_answer(self, token: Address, data: bytes, number: int) -> None:
+        """Change the slot that a token's answer comes from, wherever that is. Raises
+        RpcError."""
+        header, view = await self._chain.state_at(LATEST)
+        env, call = BlockEnv.of(header), Call(ZERO_ADDRESS, token, data)
+        wanted = number.to_bytes(32, "big")
+
+        def find() -> Mapping[Address, AccountOverride] | None:
+            result, touched = view.access_list(call, env, {})
+            if result.output == wanted:
+                return {}
+            places = ((at, slot) for at, slots in touched for slot in slots)
+            for at, slot in places:
+                change = {at: AccountOverride(state_diff={slot: number})}
+                if view.call(call, env, change).output == wanted:
+                    return change
+            return None
+
+        change = await self._chain.blocking(find)
+        if change is None:
+            raise server_error(f"0x{token.hex()} keeps no such number in one slot")
+        if change:
+            await self._chain.edit(change)
+
+    async def _edit(self, at: Address, change: AccountOverride) -> None:
+        await self._chain.edit({at: change})
+
+    # -- the environment
+
+    async def set_coinbase(self, raw: Any) -> None:
+        self._set(coinbase=Params(raw, 1).address(0))
+
+    async def set_chain_id(self, raw: Any) -> None:
+        chain_id = Params(raw, 1).quantity(0, MAX_CHAIN_ID)
+        await self._chain.set_chain_id(chain_id)
+
+    async def set_block_gas_limit(self, raw: Any) -> bool:
+        await self._chain.set_gas_limit(Params(raw, 1).quantity(0, MAX_GAS_LIMIT))
+        return True
+
+    async def set_next_base_fee(self, raw: Any) -> None:
+        self._set(next_base_fee=Params(raw, 1).quantity(0, 2**128 - 1))
+
+    async def set_prev_randao(self, raw: Any) -> None:
+        number = parse_slot(Params(raw, 1).required(0), "prevRandao")
+        self._set(next_prev_randao=Hash32(number.to_bytes(32, "big")))
+
+    async def set_min_gas_price(self, raw: Any) -> None:
+        """No effect, as in anvil: there is no minimum gas price since EIP-1559."""
+        Params(raw, 1).quantity(0)
+        raise server_error(
+            "anvil_setMinGasPrice is not supported when EIP-1559 is active: use "
+            "anvil_setNextBlockBaseFeePerGas"
+        )
+
+    async def set_logging(self, raw: Any) -> None:
+        params = Params(raw, 1)
+        params.required(0)
+        self.is_logging = params.flag(0)
+
+    def _set(self, **changes: Any) -> None:
+        self._chain.environment = replace(self._chain.environment, **changes)
+
+    # -- who sends, what waits
+
+    async def impersonate(self, raw: Any) -> None:
+        self._chain.impersonated |= {Params(raw, 1).address(0)}
+
+    async def stop_impersonating(self, raw: Any) -> None:
+        self._chain.impersonated -= {Params(raw, 1).address(0)}
+
+    async def auto_impersonate(self, raw: Any) -> None:
+        params = Params(raw, 1)
+        params.required(0)
+        self._chain.impersonates_all = params.flag(0)
+
+    async def drop_transaction(self, raw: Any) -> str | None:
+        """The hash if it was pending, else null."""
+        dropped = self._chain.forget([Params(raw, 1).hash(0)])
+        return hex_data(dropped[0]) if dropped else None
+
+    async def has_dropped_transaction(self, raw: Any) -> bool:
+        """As in Hardhat, whose network-helpers expect a boolean."""
+        return await self.drop_transaction(raw) is not None
+
+    async def drop_all(self, raw: Any) -> None:
+        Params(raw, 0)
+        self._chain.forget([e.info.hash for e in self._chain.pool_content()])
+
+    async def drop_of_sender(self, raw: Any) -> None:
+        sender = Params(raw, 1).address(0)
+        content = self._chain.pool_content()
+        self._chain.forget([e.info.hash for e in content if e.info.sender == sender])
+
+    # -- the whole
+
+    async def dump_state(self, raw: Any) -> str:
+        """The accounts of the newest state, in anvil's format."""
+        Params(raw, 1)
+        try:
+            return hex_data(await self._chain.blocking(lambda: dump_state(self._chain)))
+        except DumpTooLarge as error:
+            raise server_error(str(error)) from None
+
+    async def load_state(self, raw: Any) -> bool:
+        """Merge the accounts of a dump (also anvil's) into the newest state."""
+        data = Params(raw, 1).data(0)
+        try:
+            dump = await asyncio.to_thread(load_state, data)
+        except ValueError as error:
+            raise invalid_params(f"not a state dump: {error}") from None
+        await lay_over(self._chain, dump)
+        return True
+
+    async def metadata(self, raw: Any) -> dict[str, Any]:
+        Params(raw, 0)
+        head = self._chain.head
+        return {
+            "clientVersion": self._chain.client_version,
+            "chainId": self._chain.chain_id,
+            "instanceId": hex_data(self._chain.genesis.digest),
+            "latestBlockNumber": head.number,
+            "latestBlockHash": hex_data(head.digest),
+            "forkedNetwork": self._forked_network(),
+            "snapshots": {
+                hex(number): [kept.height, self._hash_at(kept.height)]
+                for number, kept in self._snapshots.kept.items()
+            },
+        }
+
+    def _forked_network(self) -> dict[str, Any] | None:
+        forked, chain = self._chain.forked, self._chain
+        if forked is None:
+            return None
+        return {
+            "chainId": chain.first.chain_id,
+            "forkBlockNumber": forked.number,
+            "forkBlockHash": hex_data(forked.digest),
+        }
+
+    def _hash_at(self, height: int) -> str:
+        sealed = self._chain.sealed.at(height)
+        return hex_data(sealed.block.digest) if sealed else "0x"
+
+    async def node_info(self, raw: Any) -> dict[str, Any]:
+        Params(raw, 0)
+        head = self._chain.head
+        base_fee = self._chain.rules.base_fee_after(head)
+        return {
+            "currentBlockNumber": hex(head.number),
+            "currentBlockTimestamp": head.timestamp,
+            "currentBlockHash": hex_data(head.digest),
+            "hardFork": self._chain.genesis.consensus.rules.fork.label.title(),
+            "transactionOrder": "fees",
+            "environment": {
+                "baseFee": hex(base_fee),
+                "chainId": self._chain.chain_id,
+                "gasLimit": hex(self._chain.environment.gas_limit),
+                "gasPrice": hex(base_fee),
+            },
+            "forkConfig": self._fork_config(),
+        }
+
+    def _fork_config(self) -> dict[str, Any]:
+        forked = self._chain.forked
+        if forked is None:
+            return {"forkUrl": None, "forkBlockNumber": None}
+        return {"forkUrl": self.fork_url, "forkBlockNumber": forked.number}
+
+
+OpenFork = Callable[[ForkSettings], Awaitable[ForkBase]]
+
+
+class Resetting:
+    """`anvil_reset`: back to the first block, or on from a block of another chain.
+
+        {"forking": {"jsonRpcUrl": URL, "blockNumber": N}}
+
+    `transactionHash` instead of a number forks at a transaction. Without a URL it is
+    the chain that is forked now; with neither its newest block, or where the fork was
+    opened.
+    """
+
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        settings: ForkSettings | None,
+        open_fork: OpenFork,
+    ) -> None:
+        self._chain, self._snapshots = snapshots.chain, snapshots
+        self._settings = settings
+        self._open = open_fork
+        self.on_forked = Topic[ForkSettings]()
+        self.is_kept = False
+        """In a directory, which has the steps from one first block."""
+        self.plain: Callable[[], ForkBase] | None = None
+        """Makes the base that a reset without `forking` leads to from a fork, as it
+        does in Hardhat; None stays on the fork."""
+
+    async def __call__(self, raw: Any) -> None:
+        forking = Params(raw, 1).object(0, optional=True).get("forking")
+        if not forking:
+            if self.plain and self._chain.forked and not self.is_kept:
+                await self._snapshots.move_to(self.plain())
+            else:
+                await self._snapshots.reset()
+            return
+        if not isinstance(forking, dict):
+            raise invalid_params("forking is {jsonRpcUrl, blockNumber}")
+        if self.is_kept:
+            raise server_error("a chain with --dir stays with its first block")
+        wanted = self._wanted(forking)
+        try:
+            base = await self._open(wanted)
+        except (RemoteFailed, ForkRefused) as error:
+            raise server_error(str(error)) from None
+        await self._snapshots.move_to(base)
+        self._settings = wanted
+        self.on_forked.publish(wanted)
+
+    def _wanted(self, forking: dict[str, Any]) -> ForkSettings:
+        known, url = self._settings, forking.get("jsonRpcUrl")
+        number, transaction = forking.get("blockNumber"), forking.get("transactionHash")
+        start: dict[str, Any] = {}
+        if number is not None:
+            start["block"] = parse_quantity(number, "block", MAX_UINT64)
+        if transaction is not None:
+            start["transaction_hash"] = str(transaction)
+        if url is None and known is None:
+            raise invalid_params("forking needs a jsonRpcUrl: this chain is no fork")
+        try:
+            if url is None and known is not None:
+                return known.starting(start) if start else known
+            url, named = parse_fork_url(str(url))
+            start = start or {"block": named}
+            if known is not None and known.url == url:
+                return known.starting(start)
+            return ForkSettings(url, **start)
+        except ForkRefused as error:
+            raise invalid_params(str(error)) from None

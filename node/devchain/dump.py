@@ -1,0 +1,194 @@
+"""Reads and writes state dumps in anvil's format: gzipped JSON of accounts and
+environment.
+
+`accounts` is address -> {nonce, balance, code, storage}. Dumps of `anvil --dump-state`
+and `anvil_dumpState` can be loaded, gzipped or not. Of their blocks, only the number
+and time of the newest are used, since they belong to another genesis.
+
+Dumps and loads have the same limits, which bound the memory that a dump takes when
+unpacked and parsed; so every dump written here can be loaded.
+"""
+
+import gzip
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import orjson
+
+from chandlery.common.documents import parse_json, read_bytes
+from chandlery.common.showing import shown_error
+from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.execution.executor import AccountOverride
+from chandlery.node.primitives.types import Address, address
+from chandlery.node.rpc.params import MAX_UINT64, MAX_UINT256
+
+GZIP_MAGIC = b"\x1f\x8b"
+PACKING_LEVEL = 1
+"""Higher ones take three times as long to save a twentieth."""
+MAX_DUMP_BYTES = 256_000_000
+"""Size of the unpacked JSON: two million accounts or slots."""
+MAX_PACKED_BYTES = 125_000_000
+"""In a request it is twice that, as hexadecimal digits."""
+SPARE_VALUES = 1_000_000
+BYTES_A_VALUE = 16
+"""Least size of a value in the JSON, on average, beyond so many: an empty list has two
+bytes there and takes seventy in memory."""
+MAX_TIME = 2**43
+MAX_BLOCKS_TO_DUMP = 10_000
+
+
+class DumpTooLarge(Exception):
+    """The state exceeds the limits of a dump; the text says what to do instead."""
+
+
+class StateFileError(Exception):
+    """A file with a state cannot be read or written; the text says why."""
+
+    exit_code = 2
+
+
+def dump_state(chain: MiningChain) -> bytes:
+    """The newest state. Raises DumpTooLarge."""
+    head, rules = chain.head, chain.rules
+    # Genesis accounts that were deleted must be deleted where this is loaded, too.
+    first = {} if chain.forked else chain.genesis.alloc
+    emptied = dict.fromkeys(first, GenesisAccount())
+    document = {
+        "block": {
+            "number": hex(head.number),
+            "beneficiary": "0x" + chain.environment.coinbase.hex(),
+            "timestamp": hex(head.timestamp),
+            "gas_limit": chain.environment.gas_limit,
+            "basefee": min(rules.base_fee_after(head), MAX_UINT64),
+            "difficulty": "0x0",
+            "prevrandao": "0x" + head.prev_randao.hex(),
+            "blob_excess_gas_and_price": {"excess_blob_gas": 0, "blob_gasprice": 1},
+        },
+        "accounts": {
+            "0x" + at.hex(): {
+                "nonce": account.nonce,
+                "balance": hex(account.balance),
+                "code": "0x" + account.code.hex(),
+                "storage": {
+                    f"0x{slot:064x}": f"0x{value:064x}"
+                    for slot, value in account.storage.items()
+                },
+            }
+            for at, account in {**emptied, **chain.executor.dump()}.items()
+        },
+        "best_block_number": head.number,
+        "blocks": [],
+        "transactions": [],
+        "historical_states": None,
+    }
+    text = orjson.dumps(document)
+    packed = gzip.compress(text, PACKING_LEVEL)
+    if len(text) > MAX_DUMP_BYTES or len(packed) > MAX_PACKED_BYTES:
+        raise DumpTooLarge(
+            f"the state is too large for a dump ({len(text):,} bytes of JSON, at most "
+            f"{MAX_DUMP_BYTES:,}): keep the chain with `chandlery dev --dir DIR`"
+        )
+    return packed
+
+
+class Dump(NamedTuple):
+    """A parsed dump: the accounts as changes, the height and the time of its chain."""
+
+    accounts: dict[Address, AccountOverride]
+    height: int
+    timestamp_s: int
+
+
+async def lay_over(chain: MiningChain, dump: Dump) -> None:
+    """Merge the accounts of a dump into the newest state, at the dump's height: empty
+    blocks are mined to reach it, if it is not too far. The clock advances to the dump's
+    time if that is later."""
+    missing = dump.height - chain.head.number
+    if 0 < missing <= MAX_BLOCKS_TO_DUMP:
+        await chain.mine(missing, is_empty=True)
+    await chain.lay_over(dump.accounts)
+    if dump.timestamp_s >= chain.next_env().timestamp:
+        chain.clock.set_time(dump.timestamp_s + 1)
+
+
+async def load_file(chain: MiningChain, path: Path) -> None:
+    """Lay the accounts of a file over the state. Raises StateFileError."""
+    try:
+        dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
+    except ValueError as error:
+        raise StateFileError(f"{path} is no state dump: {error}") from None
+    await lay_over(chain, dump)
+
+
+async def dump_file(chain: MiningChain, path: Path) -> None:
+    """Write the accounts as anvil reads them: JSON that is not packed. A file that is
+    there is whole at every moment. Raises StateFileError."""
+    beside = path.with_name(f"{path.name}.new")
+    try:
+        packed = await chain.blocking(lambda: dump_state(chain))
+        beside.write_bytes(gzip.decompress(packed))
+        beside.replace(path)
+    except (OSError, DumpTooLarge) as error:
+        raise StateFileError(f"{path} is not written: {error}") from None
+
+
+def load_state(data: bytes) -> Dump:
+    """Read a dump. Raises ValueError."""
+    document = parse_json(_unpack(data), "its JSON")
+    if not isinstance(document, dict) or not isinstance(document.get("accounts"), dict):
+        raise ValueError("it has no accounts")
+    block = document.get("block")
+    if not isinstance(block, dict):
+        block = {}
+    height = document.get("best_block_number")
+    if height is None:  # older dumps of anvil
+        height = block.get("number", 0)
+    try:
+        return Dump(
+            {
+                address(bytes.fromhex(at.removeprefix("0x"))): _account(account)
+                for at, account in document["accounts"].items()
+            },
+            _int(height),
+            _int(block.get("timestamp", 0), MAX_TIME),
+        )
+    except (KeyError, TypeError, AttributeError) as error:
+        raise ValueError(
+            f"an account or its block is malformed: {shown_error(error)}"
+        ) from None
+
+
+def _account(account: Mapping[str, Any]) -> AccountOverride:
+    storage = account.get("storage") or {}
+    return AccountOverride(
+        balance=_int(account["balance"]),
+        nonce=_int(account["nonce"], MAX_UINT64 - 1),
+        code=bytes.fromhex((account.get("code") or "0x").removeprefix("0x")),
+        state_diff={_int(slot): _int(value) for slot, value in storage.items()},
+    )
+
+
+def _int(value: str | int, most: int = MAX_UINT256) -> int:
+    number = value if isinstance(value, int) else int(value, 0)
+    if not 0 <= number <= most:
+        raise ValueError("a number is out of range")
+    return number
+
+
+def _unpack(data: bytes) -> bytes:
+    text = data
+    if data.startswith(GZIP_MAGIC):
+        unpacker = zlib.decompressobj(wbits=31)
+        try:
+            text = unpacker.decompress(data, MAX_DUMP_BYTES + 1)
+        except zlib.error as error:
+            raise ValueError(f"it cannot be unpacked: {error}") from None
+    if len(text) > MAX_DUMP_BYTES:
+        raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
+    values = sum(map(text.count, (b",", b"[", b"{")))
+    if values > SPARE_VALUES + len(text) // BYTES_A_VALUE:
+        raise ValueError(f"{values:,} values in {len(text):,} bytes are no accounts")
+    return text

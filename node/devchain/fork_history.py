@@ -1,0 +1,291 @@
+"""Answers for what happened before the fork, from the origin.
+
+Each method is wrapped: if it asks for a block, transaction or state from before the
+fork, the node of the origin answers it, once for all runs. Everything else goes to the
+chain's own method.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+
+from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork_client import Failure
+from chandlery.node.devchain.fork_origin import Origin
+from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.rpc.dispatch import Dispatcher, Handler
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
+from chandlery.node.rpc.methods.logs import MAX_FILTERS
+from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
+
+Ask = Callable[[str, list[Any]], Awaitable[Any]]
+"""The origin."""
+
+TOO_WIDE = ("range", "limit", "too many", "too large", "more than", "exceed", "timeout")
+"""Words of nodes that give only some logs at once."""
+JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
+OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
+"""These tell one block more: the next."""
+
+
+async def logs_before(
+    ask: Ask, forked: int, request: Mapping[str, Any], head: int
+) -> tuple[list[Any], bool]:
+    """Logs of eth_getLogs up to the forked block, and whether these are all. `head` is
+    the newest block, which a request means that names none."""
+    if request.get("blockHash") is not None:
+        return await ask("eth_getLogs", [dict(request)]), True
+    first, last = (
+        _height(request.get(name), head) for name in ("fromBlock", "toBlock")
+    )
+    if first > forked or last < first:
+        return [], False
+    criteria = {k: v for k, v in request.items() if k in ("address", "topics")}
+    return await _logs(ask, criteria, first, min(last, forked)), last <= forked
+
+
+def _height(value: Any, head: int) -> int:
+    """The height of a block that is named by its number or a tag."""
+    block_id = parse_block_id("latest" if value is None else value, "block")
+    if block_id.number is not None:
+        return block_id.number
+    if block_id.tag == "earliest":
+        return 0
+    return head + (block_id.tag == "pending")
+
+
+async def _logs(ask: Ask, criteria: dict[str, Any], first: int, last: int) -> list[Any]:
+    """Hosted nodes give only so many at once: those are asked for two halves."""
+    request = {**criteria, "fromBlock": hex(first), "toBlock": hex(last)}
+    try:
+        found: list[Any] = await ask("eth_getLogs", [request])
+        return found
+    except RpcError as error:
+        said = error.message.lower()
+        is_too_wide = error.code == LIMIT_EXCEEDED or any(w in said for w in TOO_WIDE)
+        if not is_too_wide or first == last:
+            raise
+    middle = (first + last) // 2
+    lower = await _logs(ask, criteria, first, middle)
+    return lower + await _logs(ask, criteria, middle + 1, last)
+
+
+async def fee_history(
+    ask: Ask, heights: tuple[int, int], params: list[Any], handler: Handler
+) -> Any:
+    """eth_feeHistory; `heights` are those of the forked block and of the newest."""
+    forked, head = heights
+    count, newest, rest = parse_quantity(params[0], "argument 0"), params[1], params[2:]
+    last = _height(newest, head)
+    here = max(last - forked, 0)
+    if count <= here or last > head + 1:
+        return await handler(params)
+    before = await ask(
+        "eth_feeHistory", [hex(count - here), hex(min(last, forked)), *rest]
+    )
+    if not here:
+        return before
+    own = await handler([hex(here), *params[1:]])
+    joined = {"oldestBlock": before["oldestBlock"]}
+    for name in own.keys() & {*JOINED}:
+        joined[name] = (before.get(name) or []) + own[name]
+    for name in own.keys() & {*OVERLAPPING}:
+        joined[name] = (before.get(name) or [])[:-1] + own[name]
+    return joined
+
+
+OF_BLOCKS = {
+    "eth_getBlockByNumber": 0,
+    "eth_getBlockByHash": 0,
+    "eth_getBlockTransactionCountByNumber": 0,
+    "eth_getBlockTransactionCountByHash": 0,
+    "eth_getUncleCountByBlockNumber": 0,
+    "eth_getUncleCountByBlockHash": 0,
+    "eth_getUncleByBlockNumberAndIndex": 0,
+    "eth_getUncleByBlockHashAndIndex": 0,
+    "eth_getTransactionByBlockNumberAndIndex": 0,
+    "eth_getTransactionByBlockHashAndIndex": 0,
+    "eth_getRawTransactionByBlockNumberAndIndex": 0,
+    "eth_getRawTransactionByBlockHashAndIndex": 0,
+    "eth_getBlockReceipts": 0,
+    "eth_getProof": 2,
+    "debug_getRawBlock": 0,
+    "debug_getRawHeader": 0,
+    "debug_getRawReceipts": 0,
+    "debug_traceBlockByNumber": 0,
+    "debug_traceBlockByHash": 0,
+    "trace_block": 0,
+    "trace_replayBlockTransactions": 0,
+}
+"""Where each names its block. The forked one is the origin's, too."""
+OF_STATE = {
+    "eth_getBalance": 1,
+    "eth_getTransactionCount": 1,
+    "eth_getCode": 1,
+    "eth_getStorageAt": 2,
+    "eth_getStorageValues": 1,
+    "eth_call": 1,
+    "eth_estimateGas": 1,
+    "eth_createAccessList": 1,
+    "eth_simulateV1": 1,
+    "debug_traceCall": 1,
+}
+"""Where each names the block of a state; that of the forked block may have been edited
+here."""
+BLOCKS = ("eth_getBlockByNumber", "eth_getBlockByHash")
+READS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode", "eth_getStorageAt")
+OF_TRANSACTIONS = frozenset(
+    {
+        "eth_getTransactionByHash",
+        "eth_getTransactionReceipt",
+        "eth_getRawTransactionByHash",
+        "debug_getRawTransaction",
+        "debug_traceTransaction",
+        "trace_transaction",
+        "trace_replayTransaction",
+    }
+)
+HERE = object()
+"""Not from before the fork."""
+
+
+class ForkHistory:
+    """Wraps the methods of one dev chain; without a fork they are as they were."""
+
+    def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
+        self._chain = chain
+        self._filters: dict[str, Mapping[str, Any]] = {}
+        chain.on_closing.append(self._stop_waiting)
+        handlers = dispatcher.handlers(dispatcher.methods)
+        dispatcher.extend(
+            {
+                name: partial(self._answer, name, handler)
+                for name, handler in handlers.items()
+            }
+        )
+
+    def _stop_waiting(self) -> None:
+        executor = self._chain.executor
+        if isinstance(executor, FetchingExecutor):
+            executor.origin.client.close()
+
+    async def _answer(self, name: str, handler: Handler, raw: Any) -> Any:
+        executor = self._chain.executor
+        if not isinstance(executor, FetchingExecutor):
+            return await handler(raw)
+        try:
+            params = list(raw) if isinstance(raw, list) else []
+            found = await self._from_origin(executor.origin, name, params, handler)
+            if found is HERE:
+                found = await handler(raw)
+                if executor.number_ahead and name in BLOCKS and found:
+                    below = int(found["number"], 16) + executor.number_ahead
+                    found = {**found, "l1BlockNumber": hex(below)}
+            if name == "eth_newFilter":
+                self._remember(found, params[0])
+            return found
+        except RemoteFailed as error:
+            raise server_error(str(error)) from None
+
+    def _remember(self, name: str, request: Mapping[str, Any]) -> None:
+        """The request of a filter, which may name blocks from before the fork."""
+        self._filters[name] = request
+        if len(self._filters) > MAX_FILTERS:
+            del self._filters[next(iter(self._filters))]
+
+    # -- before the fork
+
+    async def _from_origin(
+        self, origin: Origin, name: str, params: list[Any], handler: Handler
+    ) -> Any:
+        """The answer, or HERE."""
+        if name in OF_TRANSACTIONS and params:
+            return await self._transaction(origin, name, params)
+        ask, head = partial(_ask, origin), self._chain.head.number
+        if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
+            if await self._is_own(origin, params[0].get("blockHash")):
+                return HERE
+            found, is_all = await logs_before(ask, origin.number, params[0], head)
+            if is_all or not found:
+                return found if is_all else HERE
+            # The chain itself has none of the forked block's logs.
+            own = {**params[0], "fromBlock": hex(origin.number)}
+            return found + await handler([own])
+        if name == "eth_getFilterLogs" and params and params[0] in self._filters:
+            own_logs = await handler(params)
+            request = self._filters[params[0]]
+            found, _ = await logs_before(ask, origin.number, request, head)
+            return found + own_logs
+        if name == "eth_feeHistory" and len(params) > 1:
+            heights = origin.number, head
+            return await fee_history(ask, heights, params, handler)
+        is_of_block = name in OF_BLOCKS
+        at = OF_BLOCKS.get(name, OF_STATE.get(name))
+        if at is None or len(params) <= at:
+            return HERE
+        number = await self._number(origin, params[at])
+        if number is None or number > origin.number - (not is_of_block):
+            return HERE
+        if not isinstance(params[at], dict) and len(str(params[at])) != 66:
+            params = [*params[:at], hex(number), *params[at + 1 :]]
+        if name not in READS:
+            return await _ask(origin, name, params)
+        [answer] = await asyncio.to_thread(origin.ask, [(name, params)])
+        if isinstance(answer, Failure):
+            raise origin.no_state(answer, number)
+        return answer
+
+    async def _number(self, origin: Origin, value: Any) -> int | None:
+        """The height of a block that a request names; None for those that are to come
+        or not of the origin."""
+        try:
+            block_id: BlockId = parse_block_id(value, "block")
+        except RpcError:
+            return None  # the chain's own method says what is wrong
+        if block_id.number is not None:
+            return block_id.number
+        if block_id.digest is None:
+            if block_id.tag == "pending":
+                return None
+            head = self._chain.head.number
+            return 0 if block_id.tag == "earliest" else head
+        own = self._chain.number_of(block_id.digest)
+        if own is not None:
+            return own
+        digest = "0x" + block_id.digest.hex()
+        block = await _ask(origin, "eth_getBlockByHash", [digest, False])
+        return int(block["number"], 16) if isinstance(block, Mapping) else None
+
+    async def _is_own(self, origin: Origin, digest: Any) -> bool:
+        """True for the hash of a block that was made here."""
+        number = None if digest is None else await self._number(origin, digest)
+        return number is not None and number > origin.number
+
+    async def _transaction(self, origin: Origin, name: str, params: list[Any]) -> Any:
+        wanted = params[0]
+        if not isinstance(wanted, str) or len(wanted) != 66:
+            return HERE
+        try:
+            digest = parse_block_id(wanted, "hash").digest
+        except RpcError:
+            return HERE
+        chain = self._chain
+        if digest is None or chain.locate(digest) or chain.pooled(digest):
+            return HERE
+        found = await _ask(origin, "eth_getTransactionByHash", [wanted])
+        number = found.get("blockNumber") if isinstance(found, Mapping) else None
+        if number is None or int(number, 16) > origin.number:
+            return HERE  # it is not from before the fork
+        if name == "eth_getTransactionByHash":
+            return found
+        return await _ask(origin, name, params)
+
+
+async def _ask(origin: Origin, method: str, params: list[Any]) -> Any:
+    """The origin's answer. Raises RpcError and RemoteFailed."""
+    [answer] = await asyncio.to_thread(origin.ask, [(method, params)])
+    if isinstance(answer, Failure):
+        raise RpcError(answer.code, answer.message, answer.data)
+    return answer

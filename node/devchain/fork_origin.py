@@ -1,0 +1,630 @@
+"""The chain that is forked: one block of it, its state, and what lies before.
+
+    origin = Origin.open(Client(ForkSettings("http://127.0.0.1:8545", block=7)))
+    known = origin.fetch(missing)
+
+Every answer about the forked block and those before it is asked for once and kept on
+disk, so that the next run needs no network. Methods block: call them on a thread.
+"""
+
+import contextlib
+import hashlib
+import logging
+import sqlite3
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from chandlery.common.documents import cache_folder
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.block import Header
+from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
+from chandlery.node.devchain.chain import Sealed
+from chandlery.node.devchain.fork_client import (
+    Failure,
+    NodeUnreachable,
+    OriginClient,
+    Question,
+    has_restarted,
+)
+from chandlery.node.devchain.history import remade
+from chandlery.node.execution.dev import (
+    MARK,
+    DevExecutor,
+    Known,
+    Missing,
+    RemoteAccount,
+    RemoteFailed,
+)
+from chandlery.node.execution.executor import BlockInvalid
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS answers (
+  block INTEGER, question TEXT, answer TEXT NOT NULL, PRIMARY KEY (block, question)
+) WITHOUT ROWID;
+"""
+WAIT_S = 10.0
+
+log = logging.getLogger("chandlery.dev")
+
+
+def folder_of_caches() -> Path:
+    """Where the files of all forks are."""
+    return cache_folder("forks")
+
+
+def file_of(url: str) -> Path:
+    """The file of a node's answers."""
+    name = hashlib.sha256(url.encode()).hexdigest()[:32]
+    return folder_of_caches() / f"{name}.sqlite"
+
+
+class Cache:
+    """A node's answers about blocks that are made, which never change, on disk.
+
+    There is one SQLite file for each URL, named by the URL's hash, since it may hold a
+    key. Several processes may share it. A cache that cannot be used is done without;
+    None as the path keeps nothing.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._lock = threading.Lock()
+        self._db: sqlite3.Connection | None = None
+        self.path = path
+        self.written_s = 0.0
+        """When something was last written to it before now; 0 if never."""
+        if path is None:
+            return
+        for name in (path, path.with_name(path.name + "-wal")):
+            if name.exists():
+                self.written_s = max(self.written_s, name.stat().st_mtime)
+        try:
+            self._db = _opened(path)
+        except sqlite3.DatabaseError as error:
+            if isinstance(error, sqlite3.OperationalError):
+                self._give_up(error)
+                return
+            path.unlink()  # no database: a cache is made anew
+            self._db = _opened(path)
+        except OSError as error:
+            self._give_up(error)
+
+    def close(self) -> None:
+        """Release the file."""
+        with self._lock:
+            if self._db is not None:
+                self._db.close()
+            self._db = None
+
+    def find(self, block: int, questions: Sequence[Question]) -> list[bytes | None]:
+        """The JSON of each answer, None for those that are not known."""
+        query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
+        found: list[bytes | None] = []
+        for question in questions:
+            rows = self._rows(query, (block, _key(question)))
+            found.append(rows[0][0].encode() if rows else None)
+        return found
+
+    def put(self, block: int, answers: Iterable[tuple[Question, Any]]) -> None:
+        """Keep answers."""
+        rows = [
+            (block, _key(question), orjson.dumps(answer).decode())
+            for question, answer in answers
+        ]
+        with self._lock:
+            if self._db is None or not rows:
+                return
+            try:
+                with self._db:
+                    insert = "INSERT OR REPLACE INTO answers VALUES (?, ?, ?)"
+                    self._db.executemany(insert, rows)
+            except sqlite3.Error as error:
+                self._give_up(error)
+
+    def all(self, block: int, methods: Iterable[str]) -> Iterator[tuple[Question, Any]]:
+        """Everything that these methods told about a block."""
+        query = (
+            "SELECT question, answer FROM answers "
+            "WHERE block = ? AND question BETWEEN ? AND ?"
+        )
+        for name in methods:  # a range of the key: logs and traces may be large
+            start = f'["{name}"'
+            for question, answer in self._rows(query, (block, start, start + "~")):
+                method, params = orjson.loads(question)
+                yield (method, params), orjson.loads(answer)
+
+    def newest(self) -> int | None:
+        """The highest block that something is known about."""
+        [(block,)] = self._rows("SELECT max(block) FROM answers", ()) or [(None,)]
+        return block if block is not None and block >= 0 else None
+
+    def forget(self) -> None:
+        """Remove everything."""
+        with self._lock:
+            if self._db is not None:
+                with self._db:
+                    self._db.execute("DELETE FROM answers")
+
+    def _rows(self, query: str, values: tuple[Any, ...]) -> list[Any]:
+        with self._lock:
+            if self._db is None:
+                return []
+            try:
+                return self._db.execute(query, values).fetchall()
+            except sqlite3.Error as error:
+                self._give_up(error)
+                return []
+
+    def _give_up(self, error: Exception) -> None:
+        log.warning("fork: nothing is kept on disk: %s: %s", self.path, error)
+        if self._db is not None:
+            self._db.close()
+        self._db = None
+
+
+def _opened(path: Path) -> sqlite3.Connection:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    db = sqlite3.connect(path, timeout=WAIT_S, check_same_thread=False)
+    try:
+        db.execute("PRAGMA journal_mode = WAL")
+        db.execute("PRAGMA synchronous = NORMAL")
+        db.executescript(SCHEMA)
+    except sqlite3.Error:
+        db.close()
+        raise
+    return db
+
+
+def _key(question: Question) -> str:
+    return orjson.dumps(question, option=orjson.OPT_SORT_KEYS).decode()
+
+
+BLOB = 3
+FEES: dict[int, Sequence[str]] = {
+    LEGACY: ("gasPrice",),
+    ACCESS_LIST: ("gasPrice",),
+    DYNAMIC_FEE: ("maxPriorityFeePerGas", "maxFeePerGas"),
+    SET_CODE: ("maxPriorityFeePerGas", "maxFeePerGas"),
+}
+"""What each type that can run here offers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """A block of the origin up to one of its transactions, so that a fork can begin
+    there: they run again after the block before, at their block's time, price and
+    coinbase. The new block has them with their hashes and receipts."""
+
+    header: Header
+    """Stands in for the origin's."""
+    transactions: tuple[bytes, ...]
+
+    def run(self, executor: DevExecutor, parent: Header) -> Sealed:
+        """Make the block, and commit it. Blocks. Raises RemoteFailed."""
+        try:
+            return remade(executor, parent, self.header, self.transactions)
+        except BlockInvalid as error:
+            raise RemoteFailed(
+                "the transactions up to the one to fork at do not run here "
+                f"({error}): fork its block with --fork-block, or choose the "
+                "--hardfork of its time"
+            ) from None
+
+
+def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
+    """Transactions that can run here, from a node's JSON. Raises RemoteFailed if the
+    last one cannot, and KeyError, TypeError and ValueError for what no node tells."""
+    *before, last = transactions
+    kind = _kind(last)
+    if kind not in FEES:
+        raise RemoteFailed(
+            f"the transaction to fork at is of type {kind:#x}, which cannot run here: "
+            "name the one before it, or fork its block with --fork-block"
+        )
+    raws = []
+    for tx in (*before, last):
+        kind = _kind(tx)
+        if kind in FEES:
+            raws.append(encoded(tx, kind))
+            if keccak256(raws[-1]) != _bytes(tx["hash"]):
+                raise ValueError(f"transaction {tx['hash']} has another hash")
+        elif kind == BLOB:  # all of it but what it says of blobs
+            log.warning("fork: %s runs without its blobs", tx["hash"])
+            sender = _bytes(tx["from"]).lstrip(b"\0")
+            raws.append(_typed(tx, DYNAMIC_FEE, [b"", sender, MARK]))
+        else:
+            log.warning("fork: %s of type %#x is left out", tx["hash"], kind)
+    return tuple(raws)
+
+
+def _kind(tx: Mapping[str, Any]) -> int:
+    """Old nodes name none."""
+    return _int(tx.get("type") or "0x0")
+
+
+def encoded(tx: Mapping[str, Any], kind: int) -> bytes:
+    """A transaction as it was sent, from its JSON. Raises KeyError, TypeError and
+    ValueError."""
+    signature = [_integer(tx["r"]), _integer(tx["s"])]
+    if kind == LEGACY:
+        return rlp.encode([*_common(tx, kind), _integer(tx["v"]), *signature])
+    parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]  # older nodes: v
+    return _typed(tx, kind, [_integer(parity), *signature])
+
+
+def _typed(tx: Mapping[str, Any], kind: int, signature: list[rlp.Item]) -> bytes:
+    access: list[rlp.Item] = [
+        [_bytes(entry["address"]), [_bytes(key) for key in entry["storageKeys"]]]
+        for entry in tx.get("accessList") or ()
+    ]
+    fields: list[rlp.Item] = [_integer(tx["chainId"]), *_common(tx, kind), access]
+    if kind == SET_CODE:
+        fields.append([_authorization(each) for each in tx["authorizationList"]])
+    return bytes([kind]) + rlp.encode([*fields, *signature])
+
+
+def _common(tx: Mapping[str, Any], kind: int) -> list[rlp.Item]:
+    """What all types have, in the same order."""
+    fees = [_integer(tx[name]) for name in FEES[kind]]
+    to = _bytes(tx.get("to") or "0x")
+    value, data = _integer(tx["value"]), _bytes(tx["input"])
+    return [_integer(tx["nonce"]), *fees, _integer(tx["gas"]), to, value, data]
+
+
+def _authorization(given: Mapping[str, Any]) -> list[rlp.Item]:
+    parity = given.get("yParity", given.get("v"))
+    return [
+        _integer(given["chainId"]),
+        _bytes(given["address"]),
+        _integer(given["nonce"]),
+        _integer(parity),
+        _integer(given["r"]),
+        _integer(given["s"]),
+    ]
+
+
+def _int(text: Any) -> int:
+    return int(text, 16)
+
+
+def _integer(text: Any) -> bytes:
+    return rlp.from_int(_int(text))
+
+
+def _bytes(text: str) -> bytes:
+    return bytes.fromhex(text[2:])
+
+
+ANY_BLOCK = -1
+"""Where the cache keeps what is true of the whole chain."""
+DEFAULT_BASE_FEE = 10**9
+"""Base fee of the first block after one that had none."""
+MAX_UINT64 = 2**64 - 1
+LATEST = "latest"
+
+
+class Origin:
+    """The forked block, its state and its past; make it with `open`."""
+
+    def __init__(self, client: OriginClient, cache: Cache) -> None:
+        self.client = client
+        self._cache = cache
+        self._is_certain = False
+        """Whether the node was asked for the block that was forked."""
+        self._replay: Replay | None = None
+        self.chain_id = self.number_ahead = 0
+        self.header = stand_in({"hash": "0x" + "00" * 32})
+
+    @classmethod
+    def open(cls, client: OriginClient) -> "Origin":
+        """Find the block. Raises RemoteFailed."""
+        settings = client.settings
+        cache = Cache(file_of(settings.url) if settings.caches else None)
+        origin = cls(client, cache)
+        try:
+            number = settings.block
+            if settings.transaction_hash is not None:
+                number = origin._find_replay(settings.transaction_hash)
+            elif number is None:
+                number = origin._newest()
+            elif origin._may_be_another():
+                origin._look_again(number)
+            origin.header = origin._find(number)
+            origin.chain_id = settings.chain_id or origin._find_chain_id()
+        except BaseException:
+            origin.close()
+            raise
+        return origin
+
+    def close(self) -> None:
+        """Release connection and cache."""
+        self.client.close()
+        self._cache.close()
+
+    @property
+    def number(self) -> int:
+        """The height of the forked block."""
+        return self.header.number
+
+    def _newest(self) -> int:
+        """The node's newest block, or that of the cache if there is no node."""
+        try:
+            [block] = self.client.ask([("eth_getBlockByNumber", [LATEST, False])])
+        except NodeUnreachable as error:
+            kept = self._cache.newest()
+            if kept is None:
+                raise
+            log.warning("fork: %s; going on offline at block %d", error, kept)
+            return kept
+        if isinstance(block, Failure) or not isinstance(block, Mapping):
+            raise self._strange("eth_getBlockByNumber", block)
+        with self._reading("eth_getBlockByNumber", block):
+            number = int(block["number"], 16)
+        self._is_certain = True
+        self._keep_if_new(number, block)
+        return number
+
+    def _may_be_another(self) -> bool:
+        """Whether the server began anew since its answers were kept."""
+        since_s = self._cache.written_s
+        return since_s > 0 and has_restarted(self.client.settings.url, since_s)
+
+    def _look_again(self, number: int) -> None:
+        """The chain may be another one than when its answers were kept."""
+        with contextlib.suppress(NodeUnreachable):
+            [block] = self.client.ask([_block_question(number)])
+            if isinstance(block, Mapping):
+                with self._reading("eth_getBlockByNumber", block):
+                    self._keep_if_new(number, block)
+                self._is_certain = True
+            else:
+                self._cache.forget()
+
+    def _keep_if_new(self, number: int, block: Mapping[str, Any]) -> None:
+        """A chain that began anew has another block at this height."""
+        question = _block_question(number)
+        [known] = self._cache.find(number, [question])
+        if known is not None and block["hash"].encode() not in known:
+            self._cache.forget()
+        self._cache.put(number, [(question, block)])
+
+    def _find(self, number: int) -> Header:
+        question = _block_question(number)
+        [block] = self.ask([question], number)
+        if block is None:
+            raise RemoteFailed(
+                f"the chain at {self.client.shown} has no block {number}: name one "
+                "that is made with --fork-block, or leave it out for the newest"
+            )
+        if isinstance(block, Failure):
+            raise self.no_state(block, number)
+        with self._reading("eth_getBlockByNumber", block):
+            if self._replay is None:
+                self.number_ahead = _number_ahead(block)
+            return stand_in(block)
+
+    def _find_replay(self, transaction: str) -> int:
+        """Find what leads to a transaction; returns the height before its block."""
+        if self._may_be_another():
+            self._cache.forget()
+        question: Question = "eth_getTransactionByHash", [transaction]
+        [kept] = self._cache.find(ANY_BLOCK, [question])
+        [found] = [orjson.loads(kept)] if kept else self.client.ask([question])
+        if isinstance(found, Failure):
+            raise self._strange(question[0], found)
+        if found is None or found.get("blockHash") is None:
+            raise RemoteFailed(
+                f"the chain at {self.client.shown} has no block with the transaction "
+                f"{transaction}: is it of another chain, or still waiting?"
+            )
+        self._cache.put(ANY_BLOCK, [(question, found)])
+        question = "eth_getBlockByHash", [found["blockHash"], True]
+        [block] = self.ask([question], ANY_BLOCK)
+        with self._reading(question[0], block):
+            end = [tx["hash"] for tx in block["transactions"]].index(found["hash"]) + 1
+            fee = block.get("baseFeePerGas") or "0x0"
+            theirs = stand_in({**block, "baseFeePerGas": fee})
+            self.number_ahead = _number_ahead(block)
+            self._replay = Replay(theirs, encoded_all(block["transactions"][:end]))
+        return theirs.number - 1
+
+    def replayed(self, executor: DevExecutor) -> Sealed | None:
+        """The block up to the transaction that is to be forked at; None without one.
+        The executor is left with the origin's chain id. Raises RemoteFailed."""
+        if self._replay is None:
+            return None
+        if self._replay.header.parent_hash != self.header.digest:
+            self._cache.forget()
+            raise RemoteFailed(
+                f"the chain at {self.client.shown} has replaced the block of the "
+                "transaction to fork at: start the fork again"
+            )
+        executor.set_chain_id(self.chain_id)
+        return self._replay.run(executor, self.header)
+
+    def _find_chain_id(self) -> int:
+        [answer] = self.ask([("eth_chainId", [])], ANY_BLOCK)
+        with self._reading("eth_chainId", answer):
+            return int(answer, 16)
+
+    def ask(self, questions: Sequence[Question], block: int | None = None) -> list[Any]:
+        """Answers, from the cache where they are there: results, and Failures, which
+        are not kept. All must be about blocks that never change. Raises
+        RemoteFailed."""
+        about = self.number if block is None else block
+        # Earlier releases kept a null, which says that a node has pruned the state.
+        found = self._cache.find(about, questions)
+        kept = [None if answer == b"null" else answer for answer in found]
+        wanted = [q for q, known in zip(questions, kept, strict=True) if known is None]
+        if not wanted:
+            return [orjson.loads(known or b"") for known in kept]
+        answers = self._ask_node(wanted)
+        fresh = zip(wanted, answers, strict=True)
+        self._cache.put(about, [pair for pair in fresh if _is_final(pair[1])])
+        rest = iter(answers)
+        return [next(rest) if known is None else orjson.loads(known) for known in kept]
+
+    def _ask_node(self, questions: Sequence[Question]) -> list[Any]:
+        """The first time also whether the chain is still the one that was kept."""
+        if self._is_certain or not self.number:
+            return self.client.ask(questions)
+        block, *answers = self.client.ask([_block_question(self.number), *questions])
+        digest = "0x" + self.header.digest.hex()
+        if isinstance(block, Mapping) and block.get("hash") != digest:
+            self._cache.forget()
+            raise RemoteFailed(
+                f"the chain at {self.client.shown} is not the one that was kept on "
+                f"disk: its block {self.number} has another hash. What was kept is "
+                "removed now: start the fork again"
+            )
+        self._is_certain = True
+        return answers
+
+    # -- state
+
+    def fetch(self, missing: Missing) -> Known:
+        """What an executor lacks. Raises RemoteFailed."""
+        at_block = hex(self.number)
+        questions: list[Question] = []
+        for at in missing.accounts:
+            questions += _account_questions(at, at_block)
+        for at, slot in missing.slots:
+            place = ["0x" + at.hex(), f"0x{slot:064x}", at_block]
+            questions.append(("eth_getStorageAt", place))
+        questions += [_block_question(number) for number in missing.digests]
+        answers = self.ask(questions)
+        for answer in answers:
+            if isinstance(answer, Failure):
+                raise self.no_state(answer, self.number)
+            if answer is None:  # so does Besu say it
+                raise self.no_state(Failure(0, "its answer is null"), self.number)
+        return self._known(zip(questions, answers, strict=True))
+
+    def remembered(self) -> Known:
+        """Everything that is known of the state from earlier runs."""
+        return self._known(self._cache.all(self.number, STATE_METHODS))
+
+    def _known(self, answers: Any) -> Known:
+        parts: dict[Address, dict[str, str]] = {}
+        slots: dict[tuple[Address, int], int] = {}
+        digests: dict[int, Hash32] = {}
+        at_block = hex(self.number)
+        for (method, params), answer in answers:
+            if answer is None:
+                continue
+            with self._reading(method, answer):
+                if method in ACCOUNT_METHODS and params[1] == at_block:
+                    parts.setdefault(_address(params[0]), {})[method] = answer
+                elif method == "eth_getStorageAt" and params[2] == at_block:
+                    place = _address(params[0]), int(params[1], 16)
+                    slots[place] = _number(answer)
+                elif method == "eth_getBlockByNumber":
+                    digests[int(params[0], 16)] = _hash(answer["hash"])
+        accounts = {}
+        for at, found in parts.items():
+            if len(found) == len(ACCOUNT_METHODS):
+                with self._reading(ACCOUNT_METHODS[0], found):
+                    accounts[at] = _account(found)
+        return Known(accounts, slots, digests)
+
+    # -- what may go wrong
+
+    def no_state(self, failure: Failure, number: int) -> RemoteFailed:
+        """What to say of a node that has no old states."""
+        return RemoteFailed(
+            f"{self.client.shown} does not tell the state of block {number} "
+            f"({failure.message}): forking it takes an archive node, or a newer "
+            "--fork-block"
+        )
+
+    def _strange(self, method: str, answer: object) -> RemoteFailed:
+        said = answer.message if isinstance(answer, Failure) else repr(answer)
+        return RemoteFailed(
+            f"{self.client.shown} does not answer as an Ethereum node does: {method} "
+            f"gave {said:.80}"
+        )
+
+    @contextlib.contextmanager
+    def _reading(self, method: str, answer: object) -> Iterator[None]:
+        try:
+            yield
+        except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
+            raise self._strange(method, answer) from None
+
+
+def _is_final(answer: Any) -> bool:
+    """False for what may be answered otherwise later, or by another node."""
+    return answer is not None and not isinstance(answer, Failure)
+
+
+ACCOUNT_METHODS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
+STATE_METHODS = (*ACCOUNT_METHODS, "eth_getStorageAt", "eth_getBlockByNumber")
+
+
+def _account_questions(at: Address, block: str) -> list[Question]:
+    return [(method, ["0x" + at.hex(), block]) for method in ACCOUNT_METHODS]
+
+
+def _account(found: Mapping[str, str]) -> RemoteAccount:
+    balance, nonce, code = (found[method] for method in ACCOUNT_METHODS)
+    return RemoteAccount(_number(nonce), _number(balance), bytes.fromhex(code[2:]))
+
+
+def _block_question(number: int) -> Question:
+    return "eth_getBlockByNumber", [hex(number), False]
+
+
+def _address(text: str) -> Address:
+    return Address(bytes.fromhex(text[2:]))
+
+
+def _number(text: str) -> int:
+    """Some nodes write nothing as 0x."""
+    return 0 if text == "0x" else int(text, 16)
+
+
+def _hash(text: str) -> Hash32:
+    raw = bytes.fromhex(text[2:])
+    if len(raw) != 32:
+        raise ValueError("a hash has 32 bytes")
+    return Hash32(raw)
+
+
+def _number_ahead(block: Mapping[str, Any]) -> int:
+    """On Arbitrum contracts see the number of a block of the chain below."""
+    below = block.get("l1BlockNumber")
+    return 0 if below is None else int(below, 16) - int(block["number"], 16)
+
+
+def stand_in(block: Mapping[str, Any]) -> Header:
+    """A header with the hash of a block of another chain, whose own fields may be
+    others. Raises KeyError, TypeError and ValueError."""
+
+    def number(name: str, default: int = 0) -> int:
+        value = block.get(name)
+        return default if value is None else min(int(value, 16), MAX_UINT64)
+
+    header = Header(
+        parent_hash=_hash(block.get("parentHash") or "0x" + "00" * 32),
+        coinbase=_address(block.get("miner") or "0x" + "00" * 20),
+        state_root=ZERO_HASH,
+        transactions_root=EMPTY_TRIE_ROOT,
+        receipts_root=EMPTY_TRIE_ROOT,
+        logs_bloom=bytes(256),
+        number=number("number"),
+        gas_limit=number("gasLimit"),
+        gas_used=number("gasUsed"),
+        timestamp=number("timestamp"),
+        extra_data=b"",
+        prev_randao=_hash(block.get("mixHash") or "0x" + "00" * 32),
+        base_fee_per_gas=number("baseFeePerGas", DEFAULT_BASE_FEE),
+    )
+    object.__setattr__(header, "digest", _hash(block["hash"]))
+    return header

@@ -1,0 +1,235 @@
+"""Persists a dev chain as a journal: one JSON line per step, replayed on restart.
+
+The first line is the genesis, and the block that was forked, if one was; then follow
+blocks, edits and changes of the chain id in order, and "rewind" lines that undo steps.
+Lines are written after each step but not synced: the journal survives the process, not
+necessarily the machine. Settings for future blocks (coinbase, time, gas limit, base
+fee) are not persisted.
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import Unreadable, parse_json
+from chandlery.common.showing import shown_error
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
+from chandlery.node.chain.hardforks import HARDFORKS
+from chandlery.node.devchain.chain import MiningChain, Step, numbered
+from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
+from chandlery.node.execution.executor import (
+    AccountOverride,
+    BlockInvalid,
+    ExecutorFailed,
+)
+from chandlery.node.primitives.types import Address, address
+from chandlery.node.rpc.params import MAX_UINT64
+
+FILE_NAME = "devchain.jsonl"
+REFUSALS = (
+    BlockInvalid,
+    ExecutorFailed,
+    AttributeError,
+    LookupError,
+    OverflowError,
+    TypeError,
+    ValueError,
+)
+"""What a step raises that this chain never made."""
+
+
+class JournalError(Exception):
+    """The directory cannot be used; the text says what to do."""
+
+    exit_code = 4
+
+
+class Journal:
+    """Open it and restore the chain; afterwards every step is written."""
+
+    def __init__(self, path: Path, steps: list[dict[str, Any]]) -> None:
+        self._path = path
+        self._steps = steps
+        self.genesis: Genesis | None = None
+        if steps:
+            try:
+                self.genesis = parse_genesis(
+                    json.dumps(steps[0]["genesis"]), forks=HARDFORKS
+                )
+                if "number" in steps[0]:
+                    self.genesis = numbered(self.genesis, _count(steps[0]["number"]))
+            except (KeyError, ValueError, GenesisError) as error:
+                raise _damaged(path, f"it has no genesis: {error}") from None
+
+    @classmethod
+    def open(cls, directory: Path) -> "Journal":
+        """Read an existing journal. Raises JournalError."""
+        path = directory / FILE_NAME
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            data = path.read_bytes() if path.exists() else b""
+            *complete, rest = data.split(b"\n")
+            if rest:
+                with path.open("r+b") as file:  # a crash left a partial last line
+                    file.truncate(len(data) - len(rest))
+        except OSError as error:
+            raise JournalError(f"{directory} cannot be used: {error}") from None
+        try:
+            steps = [
+                parse_json(line, f"line {at}") for at, line in enumerate(complete, 1)
+            ]
+        except Unreadable as error:
+            raise _damaged(path, str(error)) from None
+        if not all(isinstance(step, dict) for step in steps):
+            raise _damaged(path, "a line is no JSON object")
+        return cls(path, steps)
+
+    def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
+        """Settings for the fork that the chain was begun as, if it was one. Raises
+        ForkRefused."""
+        if not self._steps:
+            return asked
+        place, forked = self._path.parent, self._steps[0].get("forked")
+        if forked is None and asked is not None:
+            raise ForkRefused(f"the chain in {place} is no fork: name a new directory")
+        if forked is None:
+            return None
+        number = forked["number"]
+        if asked is None:
+            raise ForkRefused(
+                f"the chain in {place} is a fork from block {number}: name its "
+                "--fork-url"
+            )
+        transaction = forked.get("transaction")
+        kept = asked.starting(
+            {"transaction_hash": transaction} if transaction else {"block": number}
+        )
+        if asked not in (kept, asked.starting({})):
+            where = f"transaction {transaction}" if transaction else f"block {number}"
+            raise ForkRefused(
+                f"the chain in {place} is a fork from {where}: leave out --fork-block "
+                "and --fork-transaction-hash, or name a new directory"
+            )
+        return kept
+
+    @property
+    def number_ahead(self) -> int | None:
+        """What contracts saw beyond the height of a kept fork's blocks
+        (`ForkedExecutor`); earlier releases wrote none. None for a new chain."""
+        if not self._steps:
+            return None
+        return int(self._steps[0].get("forked", {}).get("number_ahead", 0))
+
+    def restore(self, chain: MiningChain) -> None:
+        """Replay all steps, then record new ones. Raises JournalError."""
+        first = _first(chain)
+        if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
+            raise JournalError(
+                f"the chain in {self._path.parent} is a fork of another chain than "
+                "that of --fork-url"
+            )
+        for at, step in enumerate(self._steps[1:], 2):
+            try:
+                _redo(chain, step)
+            except REFUSALS as error:
+                raise _damaged(self._path, f"line {at}: {shown_error(error)}") from None
+        self._steps = []
+        file = self._path.open("a", buffering=1)
+        if self.genesis is None:
+            file.write(json.dumps(first) + "\n")
+
+        def write(step: Step) -> None:
+            file.write(json.dumps(_encode(step)) + "\n")
+
+        chain.on_step.subscribe(write)
+        chain.on_close.append(file.close)
+
+
+def _first(chain: MiningChain) -> dict[str, Any]:
+    """The first line."""
+    line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
+    if chain.genesis.header.number:
+        line["number"] = chain.genesis.header.number
+    if chain.forked is not None:
+        block: dict[str, Any] = {
+            "number": chain.forked.number,
+            "hash": chain.forked.digest.hex(),
+        }
+        begun = chain.sealed.at(chain.first.height)
+        if begun is not None and begun.hashes:  # at a transaction
+            block["transaction"] = f"0x{begun.hashes[-1].hex()}"
+        ahead = getattr(chain.executor, "number_ahead", 0)  # forks have it
+        if ahead:
+            block["number_ahead"] = ahead
+        line["forked"] = block
+    return line
+
+
+def _forked_hash(first: Mapping[str, Any]) -> Any:
+    return first.get("forked", {}).get("hash")
+
+
+def _redo(chain: MiningChain, step: Mapping[str, Any]) -> None:
+    if "block" in step:
+        chain.redo(("block", Block.decode(bytes.fromhex(step["block"]))))
+    elif "edit" in step:
+        edit = {_address(k): _change(v) for k, v in step["edit"].items()}
+        chain.redo(("edit", edit))
+    elif "chain_id" in step:
+        chain.redo(("chain_id", _count(step["chain_id"])))
+    else:
+        chain.redo(("rewind", (_count(step["height"]), _count(step["rewind"]))))
+
+
+def _encode(step: Step) -> dict[str, Any]:
+    kind, content = step
+    if kind == "block":
+        return {"block": content.encode().hex()}
+    if kind == "edit":
+        return {"edit": {at.hex(): _change_json(c) for at, c in content.items()}}
+    if kind == "chain_id":
+        return {"chain_id": content}
+    height, mark = content
+    return {"rewind": mark, "height": height}
+
+
+def _change_json(change: AccountOverride) -> dict[str, Any]:
+    answer: dict[str, Any] = {}
+    if change.balance is not None:
+        answer["balance"] = hex(change.balance)
+    if change.nonce is not None:
+        answer["nonce"] = change.nonce
+    if change.code is not None:
+        answer["code"] = change.code.hex()
+    if change.state_diff:
+        answer["slots"] = {hex(k): hex(v) for k, v in change.state_diff.items()}
+    return answer
+
+
+def _change(data: Mapping[str, Any]) -> AccountOverride:
+    code = data.get("code")
+    return AccountOverride(
+        balance=int(data["balance"], 16) if "balance" in data else None,
+        nonce=_count(data["nonce"]) if "nonce" in data else None,
+        code=None if code is None else bytes.fromhex(code),
+        state_diff={int(k, 16): int(v, 16) for k, v in data.get("slots", {}).items()},
+    )
+
+
+def _address(text: str) -> Address:
+    return address(bytes.fromhex(text))
+
+
+def _count(number: object) -> int:
+    if not isinstance(number, int) or not 0 <= number <= MAX_UINT64:
+        raise ValueError(f"{number!r:.40} is no count")
+    return number
+
+
+def _damaged(path: Path, why: str) -> JournalError:
+    return JournalError(
+        f"{path} is damaged ({why}): name another directory, or delete the file to "
+        "begin a new chain"
+    )

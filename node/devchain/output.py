@@ -1,0 +1,399 @@
+"""What a dev chain logs: transactions, what contracts print, and why they fail."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from typing import Any, NamedTuple
+
+from chandlery.node.chain.block import Block, decode_receipt, gas_used_each
+from chandlery.node.chain.transaction import decode_transaction
+from chandlery.node.devchain.chain import MiningChain, Step
+from chandlery.node.devchain.cheats import CheatMethods
+from chandlery.node.devchain.sources.interfaces import Interface, address_of
+from chandlery.node.devchain.sources.project import Sources, last_counters
+from chandlery.node.devchain.traces import NAME, Contracts, printed, tree_lines
+from chandlery.node.driver.heads import BlockAndReceipts, Topic
+from chandlery.node.execution.calls import revert_reason
+from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
+from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.rpc.dispatch import Handler, Methods
+from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError
+from chandlery.node.rpc.formats import contract_address
+from chandlery.node.rpc.params import Params
+
+CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
+PLAIN_STEPS = TracerConfig("", {"disableStack": True, "disableStorage": True})
+
+
+Trace = Callable[[Mapping[str, Any]], Awaitable[Any]]
+"""From the options of debug_traceCall to its answer."""
+
+
+class Explained(NamedTuple):
+    """One transaction; `failure` is empty if it succeeded."""
+
+    printed: list[str]
+    failure: str = ""
+    line: str | None = None
+    """Where it began to fail, if the source is known."""
+
+
+class Traced(NamedTuple):
+    """What ran: a transaction, or a call that is in no block."""
+
+    digest: Hash32
+    """The block whose state has the contracts."""
+    calls: Mapping[str, Any]
+    """The answer of callTracer."""
+    steps: Sequence[Mapping[str, Any]] | None
+    """The struct logger's steps, if they were asked for and are not too many."""
+    is_transaction: bool
+
+
+class Explainer:
+    """Traces blocks; `prints` says whether any contract of the chain may print."""
+
+    def __init__(self, chain: MiningChain, sources: Sources) -> None:
+        self._chain = chain
+        self._sources = sources
+        self._on_traced: Callable[[Traced], None] | None = None
+        self._needs_steps = False
+        codes = (account.code for account in chain.genesis.alloc.values())
+        self.prints = any(NAME in code for code in codes)
+        for sealed in chain.sealed:
+            self._look(("block", sealed.block))
+        chain.on_step.subscribe(self._look)
+
+    def follow(self, call: Callable[[Traced], None], with_steps: bool) -> None:
+        """Tell of everything that runs from now on, which takes a trace each."""
+        self._on_traced, self._needs_steps = call, with_steps
+
+    @property
+    def traces_all(self) -> bool:
+        """True if also what succeeds has to be explained."""
+        return self.prints or self._on_traced is not None
+
+    @property
+    def knows_sources(self) -> bool:
+        """True if source lines can be given."""
+        return bool(self._sources)
+
+    def _look(self, step: Step) -> None:
+        """Code that prints contains the console's address, and so does code that
+        deploys it. Without any, blocks need no traces."""
+        kind, content = step
+        if self.prints:
+            return
+        if kind == "block":
+            self.prints = any(NAME in raw for raw in content.transactions)
+        elif kind == "edit":
+            self.prints = any(NAME in (c.code or b"") for c in content.values())
+
+    async def explain(self, block: Block) -> list[Explained]:
+        """Explain each transaction; empty if the block no longer exists or takes too
+        long to trace."""
+        chain, encoded = self._chain, block.encode()
+        try:
+            view = chain.view(block.header.parent_hash)
+            traces = await chain.blocking(
+                lambda: view.trace_block(encoded, CALL_TRACER)
+            )
+            steps: list[Any] = [None] * len(traces)
+            if self._needs_steps or (
+                self._sources and any(trace.get("error") for trace in traces)
+            ):
+                steps = await chain.blocking(
+                    lambda: _steps_of(view, encoded, len(traces))
+                )
+        except (UnknownState, ValueError):
+            return []
+        return [
+            self._explained(block.digest, trace, ran, is_transaction=True)
+            for trace, ran in zip(traces, steps, strict=True)
+        ]
+
+    async def explain_call(self, trace: Trace) -> Explained:
+        """Explain a call; `trace` runs it again. Raises RpcError."""
+        tree, steps = await trace({"tracer": CALL_TRACER.name}), None
+        if self._needs_steps or (tree.get("error") and self._sources):
+            with contextlib.suppress(RpcError):  # there are too many
+                steps = await trace(PLAIN_STEPS.options)
+        return self._explained(self._chain.head.digest, tree, steps)
+
+    def _explained(
+        self,
+        digest: Hash32,
+        trace: Mapping[str, Any],
+        steps: Any,
+        is_transaction: bool = False,
+    ) -> Explained:
+        """`digest` is the block whose state contains the contracts."""
+        if self._on_traced is not None:
+            ran = steps["structLogs"] if steps else None
+            self._on_traced(Traced(digest, trace, ran, is_transaction))
+        lines = list(printed(trace))
+        if not trace.get("error"):
+            return Explained(lines)
+        failure = failure_of(trace, self._sources.errors)
+        return Explained(lines, failure, self._line(digest, trace, steps))
+
+    def _line(self, digest: Hash32, trace: Mapping[str, Any], steps: Any) -> str | None:
+        if steps is None:
+            return None
+        try:
+            view = self._chain.view(digest)
+        except UnknownState:
+            return None
+        return failing_line(self._sources, trace, steps["structLogs"], view.code)
+
+
+def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
+    """The struct logger's answer for each transaction; None for one that runs too
+    long."""
+    try:
+        return view.trace_block(block, PLAIN_STEPS)
+    except ValueError:
+        if count == 1:
+            return [None]
+    found: list[Any] = []
+    for at in range(count):
+        try:
+            found += view.trace_block(block, PLAIN_STEPS, at)
+        except ValueError:
+            found.append(None)
+    return found
+
+
+def origin_of(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
+    """The call in which a failure began, and its depth below the top: a caller that
+    fails with its last call's words only passes them on."""
+    where, depth = trace, 0
+    while where.get("calls"):
+        last = where["calls"][-1]
+        if not last.get("error") or last.get("output") != where.get("output"):
+            break
+        where, depth = last, depth + 1
+    return where, depth
+
+
+def failing_line(
+    sources: Sources,
+    trace: Mapping[str, Any],
+    steps: Sequence[Mapping[str, Any]],
+    code_of: Callable[[Address], bytes],
+) -> str | None:
+    """The source line at which a traced call began to fail, from the steps of the
+    struct logger."""
+    where, depth = origin_of(trace)
+    counters = last_counters(steps, depth)
+    if not counters:
+        return None
+    output = bytes.fromhex(str(where.get("output", "0x"))[2:])
+    if where["type"].startswith("CREATE"):
+        made = sources.creating(bytes.fromhex(where["input"][2:]))
+        return made.describe(counters, output) if made else None
+    return sources.line_of(code_of(address_of(where["to"])), counters, output)
+
+
+def failure_of(trace: Mapping[str, Any], errors: Interface | None = None) -> str:
+    """Why a traced call failed: the decoded reason, and the contract where it began."""
+    where, _ = origin_of(trace)
+    output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
+    known = errors.error(output) if errors else None
+    reason = revert_reason(output) or known or _selector(output)
+    text = f"{trace['error']}: {reason}" if reason else str(trace["error"])
+    return f"{text} (in {where.get('to', 'a creation')})"
+
+
+def _selector(output: bytes) -> str:
+    """A custom error: its selector and undecoded arguments."""
+    return f"custom error 0x{output[:4].hex()} {output[4:].hex()}" if output else ""
+
+
+log = logging.getLogger("chandlery.dev")
+
+
+def print_traces(chain: MiningChain, explainer: Explainer, sources: Sources) -> None:
+    """Log the tree of calls of every transaction from now on, as `chandlery trace`
+    shows one."""
+
+    def show(traced: Traced) -> None:
+        if not traced.is_transaction:
+            return
+        try:
+            view = chain.view(traced.digest)
+        except UnknownState:
+            return
+        codes = {at: view.code(at) for at in set(_called(traced.calls))}
+        contracts = Contracts(sources, codes, {})
+        lines = tree_lines(traced.calls, contracts, lambda _, text: text)
+        log.info("%s", "\n".join(f"  {line}" for line in lines))
+
+    explainer.follow(show, with_steps=False)
+
+
+def _called(call: Mapping[str, Any]) -> Iterator[Address]:
+    if call.get("to"):
+        yield address_of(call["to"])
+    for inner in call.get("calls", ()):
+        yield from _called(inner)
+
+
+WRITE_EVERY_S = 0.02
+"""Lines of one moment are one record: each costs more than all that is said in it, a
+sixth of a transaction."""
+
+
+class ChainLog:
+    """Logs the chain's events while logging is enabled. Topic of `on_explained`
+    always receive the contracts' output."""
+
+    def __init__(
+        self, chain: MiningChain, cheats: CheatMethods, sources: Sources
+    ) -> None:
+        self._chain = chain
+        self._cheats = cheats
+        self.explainer = Explainer(chain, sources)
+        self.on_explained = Topic[tuple[str, Explained]]()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._lines: list[str] = []
+        self._stop = chain.heads.subscribe(self._on_head)
+
+    def stop(self) -> None:
+        """Write buffered lines and stop."""
+        self._stop()
+        self._write()
+        for task in self._tasks:
+            task.cancel()
+
+    async def settled(self) -> None:
+        """Return once everything that happened is explained."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def tell(self, source: str, explained: Explained) -> None:
+        """Log what something printed, and why it failed; `source` names it."""
+        self.on_explained.publish((source, explained))
+        if not self._is_logged:
+            return
+        self._say(*(f"    {text}" for text in explained.printed))
+        if explained.failure:
+            self._say(f"  {source}: {explained.failure}")
+        if explained.line:
+            self._say(f"    {explained.line}")
+
+    @property
+    def _is_logged(self) -> bool:
+        return self._cheats.is_logging and log.isEnabledFor(logging.INFO)
+
+    def _on_head(self, head: BlockAndReceipts) -> None:
+        if not self._is_logged:
+            if self.explainer.traces_all and head.block.transactions:
+                hashes = self._chain.sealed[-1].hashes
+                self._spawn(self._explain(head, hashes))
+            return
+        block, header = head.block, head.block.header
+        receipts = [decode_receipt(raw) for raw in head.receipts]
+        lines = [
+            f"block {header.number}: {len(receipts)} transactions, {header.gas_used} "
+            f"gas, base fee {header.base_fee_per_gas} wei"
+        ]
+        sealed = self._chain.sealed[-1]
+        for at, gas in enumerate(gas_used_each(receipts)):
+            tx, sender = decode_transaction(block.transactions[at]), sealed.senders[at]
+            target = tx.to or contract_address(sender, tx.nonce)
+            lines.append(
+                f"  0x{sealed.hashes[at].hex()} "
+                f"{'ok' if receipts[at].succeeded else 'FAILED'}: 0x{sender.hex()} "
+                f"{'->' if tx.to else 'creates'} 0x{target.hex()}, {gas} gas"
+            )
+        self._say(*lines)
+        has_failed = any(not receipt.succeeded for receipt in receipts)
+        if receipts and (has_failed or self.explainer.traces_all):
+            self._spawn(self._explain(head, sealed.hashes))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _explain(self, head: BlockAndReceipts, hashes: Sequence[Hash32]) -> None:
+        found: Iterable[Explained] = await self.explainer.explain(head.block)
+        for transaction, explained in zip(hashes, found, strict=False):
+            self.tell(f"0x{transaction.hex()}", explained)
+
+    def _say(self, *lines: str) -> None:
+        if lines and not self._lines:
+            asyncio.get_running_loop().call_later(WRITE_EVERY_S, self._write)
+        self._lines += lines
+
+    def _write(self) -> None:
+        if self._lines:
+            log.info("%s", "\n".join(self._lines))
+            self._lines.clear()
+
+
+CALL, SEND, TRACE = "eth_call", "eth_sendTransaction", "debug_traceCall"
+EXPLAINED = (CALL, "eth_estimateGas", SEND)
+
+
+class ExplainedCalls:
+    """Wraps methods that run a call, and logs its output. Their results are
+    unchanged."""
+
+    def __init__(
+        self, report: ChainLog, methods: Mapping[str, Handler], sender: str
+    ) -> None:
+        """`methods` has the methods to wrap, and the one that traces a call; `sender`
+        is the default sender of transactions."""
+        self._report = report
+        self._methods = methods
+        self._sender = sender
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        return {name: self._explained(name) for name in EXPLAINED}
+
+    def _explained(self, name: str) -> Handler:
+        handler, explainer = self._methods[name], self._report.explainer
+
+        async def run(raw: Any) -> Any:
+            try:
+                answer = await handler(raw)
+            except RpcError as error:
+                has_words = explainer.traces_all or explainer.knows_sources
+                if error.code == EXECUTION_REVERTED and has_words:
+                    await self._tell(name, raw)
+                raise
+            if name == CALL and explainer.traces_all:
+                await self._tell(name, raw)
+            return answer
+
+        return run
+
+    async def _tell(self, name: str, raw: Any) -> None:
+        params = Params(raw, 4)
+        request = params.object(0)
+        if name == SEND:
+            request = {"from": self._sender, **request}
+        overrides = {
+            "stateOverrides": params.raw(2),
+            "blockOverrides": params.raw(3),
+        }
+        block = params.raw(1) or ("latest" if name == CALL else "pending")
+        with contextlib.suppress(RpcError):  # it takes too long to trace
+            explained = await self._report.explainer.explain_call(
+                lambda options: self._methods[TRACE](
+                    [request, block, {**overrides, **options}]
+                )
+            )
+            self._report.tell(name, explained)

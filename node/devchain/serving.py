@@ -1,0 +1,119 @@
+"""Runs a dev chain with a JSON-RPC server until a signal, and prints its accounts."""
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+import sys
+from pathlib import Path
+
+import uvloop
+
+from chandlery.common.showing import shown_url
+from chandlery.node.config import PREFIX
+from chandlery.node.devchain.accounts import (
+    MNEMONIC,
+)
+from chandlery.node.devchain.dump import dump_file, load_file
+from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.execution.select import slowness
+from chandlery.node.primitives.keccak import to_checksum_address
+
+TOKEN_VARIABLE = f"{PREFIX}RPC_TOKEN"
+NOISY = ("eth", "aiohttp", "asyncio")
+GC_THRESHOLDS = (20_000, 20, 50)
+"""A chain only grows: to look for garbage among its blocks as often as Python does by
+itself costs a tenth of every transaction."""
+
+
+def run_dev(
+    settings: DevSettings,
+    quiet: bool,
+    load: Path | None = None,
+    dump: Path | None = None,
+) -> int:
+    """Serve until SIGINT or SIGTERM; returns the exit code. `load` and `dump` are
+    anvil's files of accounts, for the beginning and the end."""
+    level = logging.WARNING if quiet else logging.INFO
+    logging.basicConfig(level=level, format="%(message)s", stream=sys.stdout)
+    for name in NOISY:
+        logging.getLogger(name).setLevel(logging.WARNING)
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    uvloop.run(_run(settings, load, dump))
+    return 0
+
+
+async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> None:
+    node = await DevNode.open(settings)
+    if load is not None:
+        await load_file(node.chain, load)
+    try:
+        stopped = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        # Before anything is printed, because a reader of the URL may stop the chain at
+        # once.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, stopped.set)
+        url = await node.serve()
+        print(banner(node, settings, url), flush=True)
+        await stopped.wait()
+        if dump is not None:
+            await dump_file(node.chain, dump)
+    finally:
+        await node.close()
+
+
+def banner(node: DevNode, settings: DevSettings, url: str) -> str:
+    """The information for developers: accounts, keys, URL, settings. User-provided keys
+    and tokens from the environment are not shown."""
+    lines = ["Accounts (everyone knows their keys: never send real value to them)"]
+    is_own = settings.mnemonic != MNEMONIC
+    if is_own:
+        lines = ["Accounts of your mnemonic"]
+    for at, key in enumerate(node.keys):
+        address = to_checksum_address(key.address)
+        lines.append(f"({at}) {address} ({settings.balance // 10**18} ETH)")
+    if is_own:
+        lines.append("")
+    else:
+        lines.append("\nPrivate keys")
+        lines += [f"({at}) 0x{key.secret.hex()}" for at, key in enumerate(node.keys)]
+        lines.append(f"\nMnemonic:  {MNEMONIC}")
+    lines += [
+        f"Chain id:  {node.chain.chain_id}",
+        f"Executor:  {node.chain.executor.name}{_remark(settings)}",
+        f"Hardfork:  {node.chain.genesis.consensus.rules.fork.label}",
+        f"Sealing:   {_sealing(settings)}",
+        f"Height:    {node.chain.head.number}",
+        *_fork_lines(settings),
+        *_token_lines(settings),
+        f"\nListening on {url}",
+    ]
+    return "\n".join(lines)
+
+
+def _fork_lines(settings: DevSettings) -> list[str]:
+    fork = settings.fork
+    return [f"Fork of:   {shown_url(fork.url)}"] if fork else []
+
+
+def _token_lines(settings: DevSettings) -> list[str]:
+    """The header that clients must send, if the chain is reachable from other
+    machines."""
+    token = settings.rpc.token
+    if token and token == os.environ.get(TOKEN_VARIABLE):
+        token = f"that of {TOKEN_VARIABLE}"
+    return [f"Token:     {token} (Authorization: Bearer TOKEN)"] if token else []
+
+
+def _remark(settings: DevSettings) -> str:
+    remark = slowness(settings.executor)
+    return f" ({remark})" if remark else ""
+
+
+def _sealing(settings: DevSettings) -> str:
+    if settings.block_time_s:
+        return f"every {settings.block_time_s:g} s"
+    return "at once" if settings.automine else "when evm_mine asks for it"

@@ -1,0 +1,387 @@
+"""The contracts with known sources, and those of a project's folder by name.
+
+    sources = Sources.read([Path("out")])     # files that compilers wrote
+    sources.line_of(code, counters)           # where a contract failed
+    vault = Project(Path()).find("Vault")     # whatever compiled it
+
+Vyper's sources are compiled when they are asked for. Of Solidity there have to be
+artifacts, as Foundry and Hardhat write them; if a source was changed since, that is
+told: no old contract runs in its place.
+"""
+
+import os
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import Unreadable, did_you_mean, read_json
+from chandlery.common.showing import shown_error
+from chandlery.node.devchain.sources.interfaces import Interface
+from chandlery.node.devchain.sources.solidity import (
+    MAX_DEPTH,
+    MAX_FILE_BYTES,
+    artifact_contract,
+    is_solidity,
+    solidity_contracts,
+)
+from chandlery.node.devchain.sources.source_map import (
+    Compiled,
+    SourceMap,
+    SourcesError,
+)
+from chandlery.node.devchain.sources.vyper import (
+    compile_vyper,
+    vyper_contracts,
+)
+from chandlery.node.primitives.keccak import keccak256
+
+LAST_STEPS = 1000
+"""Before a failure, of which the last statement is looked for."""
+KNOWN_CODES = 1_000
+ABOUT_OTHERS = frozenset({"source_id_to_path", "buildInfo"})
+"""In files of Foundry and Hardhat that lie among artifacts and name others."""
+MAX_ARTIFACTS = 20_000
+"""Most JSON files that are looked at in one folder."""
+HOW = (
+    "make one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
+    "--standard-json`, or name the folder that Hardhat (artifacts) or Foundry (out) "
+    "writes"
+)
+
+
+class Sources:
+    """The contracts with known sources."""
+
+    def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
+        self._contracts: dict[tuple[str, str, str], Compiled] = {}
+        self._errors: Interface | None = None
+        self.of = lru_cache(KNOWN_CODES)(self._of)
+        """The contract with this code, if it is known."""
+        self.add(map(Compiled.of, maps))
+
+    def __bool__(self) -> bool:
+        return bool(self._contracts)
+
+    @classmethod
+    def read(cls, paths: Sequence[Path]) -> "Sources":
+        """Read compilers' output: files, and folders of them. Raises SourcesError."""
+        found = cls()
+        for path in paths:
+            found.add(contracts_in(path))
+        return found
+
+    def add(self, contracts: Iterable[Compiled]) -> None:
+        """Know more contracts. Of two records of one contract the richer one stays."""
+        for made in contracts:
+            key = made.path, made.name, made.runtime
+            known = self._contracts.get(key)
+            if known is None or known.files < made.files:
+                self._contracts[key] = made
+        self.of.cache_clear()
+        self._errors = None
+
+    @property
+    def contracts(self) -> Sequence[Compiled]:
+        """All, in the order of reading."""
+        return list(self._contracts.values())
+
+    @property
+    def maps(self) -> list[SourceMap]:
+        """The lines of all, which are drawn for it."""
+        return [made.map for made in self.contracts]
+
+    def statements(self) -> Iterator[tuple[str, int]]:
+        """(path, line) of all that can run, also more than once."""
+        for known in self.maps:
+            for made in (known, known.creation):
+                yield from made.statements().values() if made else ()
+
+    def title_of(self, known: SourceMap) -> str:
+        """What reports call a contract: with its file where there are several of the
+        name."""
+        paths = {made.path for made in self.contracts if made.name == known.name}
+        return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
+
+    @property
+    def errors(self) -> Interface:
+        """The custom errors of all."""
+        if self._errors is None:
+            entries = [entry for made in self.contracts for entry in made.abi]
+            self._errors = Interface(entries)
+        return self._errors
+
+    def creating(self, code: bytes) -> SourceMap | None:
+        """The map of a creation's code, which arguments may follow."""
+        made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
+        return _longest([known for known in made if known])
+
+    def line_of(
+        self, code: bytes, counters: Sequence[int], output: bytes = b""
+    ) -> str | None:
+        """The source line of a contract's last instructions, given newest first, and of
+        what it answered."""
+        known = self.of(code)
+        return known.describe(counters, output) if known else None
+
+    def _of(self, code: bytes) -> SourceMap | None:
+        return _longest([made.map for made in self.contracts if made.runs(code)])
+
+
+def _longest(maps: Sequence[SourceMap]) -> SourceMap | None:
+    return max(maps, key=lambda known: len(known.runtime), default=None)
+
+
+def contracts_in(path: Path) -> Iterator[Compiled]:
+    """Contracts that a compiler's output tells of: a file, or a folder of artifacts as
+    Hardhat and Foundry leave it, in which other files are passed over. Raises
+    SourcesError."""
+    if not path.is_dir():
+        yield from read_contracts(path)
+        return
+    files = sorted(path.rglob("*.json"))
+    if len(files) > MAX_ARTIFACTS:
+        raise SourcesError(
+            f"{path} has {len(files):,} JSON files: name the folder of the artifacts"
+        )
+    for file in files:
+        try:
+            yield from read_contracts(file)
+        except SourcesError:
+            continue
+
+
+def read_contracts(path: Path) -> list[Compiled]:
+    """The contracts of one file. Raises SourcesError."""
+    try:
+        document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
+        if is_solidity(document):
+            return solidity_contracts(document, path)
+        if isinstance(document, dict) and "deployedBytecode" in document:
+            return [artifact_contract(document, path)]
+        if isinstance(document, dict) and not ABOUT_OTHERS.isdisjoint(document):
+            return []
+        interface = _interface(document)
+        if interface:
+            known = SourceMap(str(path), b"", {}, {}, (), name=path.stem, abi=interface)
+            return [Compiled.of(known)]
+        return vyper_contracts(document, path)
+    except Unreadable as error:
+        raise SourcesError(f"{error}; {HOW}") from None
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        what = f"{path} is not a compiler's output ({shown_error(error)})"
+        raise SourcesError(f"{what}: {HOW}") from None
+
+
+def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
+    """The entries of a file that has nothing but an interface."""
+    if isinstance(document, dict):
+        document = document.get("abi")
+    if not isinstance(document, list):
+        return ()
+    return tuple(
+        entry for entry in document if isinstance(entry, dict) and "type" in entry
+    )
+
+
+def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
+    """The program counters before a failure `depth` calls below the top (from the
+    struct logger's steps), newest first."""
+    found: list[int] = []
+    for step in reversed(steps):
+        if step["depth"] == depth + 1:
+            found.append(int(step["pc"]))
+        elif found and step["depth"] <= depth:
+            break  # the call began here
+        if len(found) == LAST_STEPS:
+            break
+    return found
+
+
+PASSED_OVER = frozenset({"node_modules", "site-packages", "__pycache__", "venv"})
+"""So is what begins with a dot."""
+MAX_FILES = 100_000
+KINDS = (".vy", ".vyi", ".sol", ".json")
+ROOTS = (
+    "foundry.toml",
+    "hardhat.config.ts",
+    "hardhat.config.js",
+    "hardhat.config.cjs",
+    "hardhat.config.mjs",
+    "pyproject.toml",
+    ".git",
+)
+"""What tells that a folder is a project's own."""
+HOW_TO_COMPILE = {
+    "foundry.toml": "forge build",
+    "hardhat.config.": "npx hardhat compile",
+    "": "solc --combined-json abi,bin,bin-runtime,srcmap,srcmap-runtime {} > {}",
+}
+WITH_FILE = re.compile(r"(?P<path>.+\.(?:sol|vy))(?::(?P<own>\w+))?")
+"""How a contract is named together with its file."""
+LIBRARY = re.compile(r"__(.{36})__")
+
+
+class Project:
+    """The contracts of a folder."""
+
+    def __init__(self, root: Path, sources: Sources | None = None) -> None:
+        """`sources` has contracts that are known already, and learns of others."""
+        self.root = root
+        self.sources = Sources() if sources is None else sources
+        self._files: dict[str, list[Path]] = {}
+
+    def find(self, name: str) -> Compiled:
+        """A contract by its name, such as "Vault", "src/Vault.sol:Vault" or
+        "src/Vault.vy". Raises SourcesError."""
+        named = WITH_FILE.fullmatch(name)
+        path = named["path"] if named else ""
+        own = (named and named["own"]) or Path(path or name).stem
+        found = {made.full_name: made for made in self._candidates(path, own)}
+        exact = f"{os.path.normpath(path)}:{own}"
+        found = {exact: found[exact]} if exact in found else found
+        if not found:
+            raise SourcesError(self._missing(path, own))
+        if len(found) > 1:
+            names = " or ".join(sorted(found))
+            raise SourcesError(
+                f"there are several contracts called {own}: name {names}"
+            )
+        [made] = found.values()
+        changed = made.changed()
+        if changed:
+            raise SourcesError(
+                f"{', '.join(changed)} was changed since {own} was compiled: "
+                f"{self._how_to_compile(made.path)}"
+            )
+        self.sources.add([made])
+        return made
+
+    def libraries_of(self, made: Compiled) -> dict[str, Compiled]:
+        """Placeholder -> library, of what a contract is not linked with yet."""
+        found = {}
+        for place in set(LIBRARY.findall(made.creation)):
+            found[f"__{place}__"] = self._library(place, made)
+        return found
+
+    def _library(self, place: str, user: Compiled) -> Compiled:
+        """Its name is hashed since Solidity 0.5, and cut off before."""
+        for known in self._all_compiled():
+            digest = f"${keccak256(known.full_name.encode()).hex()[:34]}$"
+            if place in (digest, known.full_name[:36].ljust(36, "_")):
+                return known
+        raise SourcesError(f"{user.name} needs a library that is not in {self.root}")
+
+    def _all_compiled(self) -> Iterator[Compiled]:
+        yield from self.sources.contracts
+        for paths in self._index().values():
+            for path in paths:
+                if path.suffix == ".json":
+                    yield from _read(path)
+
+    def _candidates(self, path: str, own: str) -> Iterator[Compiled]:
+        """From the freshest source to the oldest."""
+        for again in (False, True):
+            files = self._index(again)
+            sources = [at for at in files.get(f"{own}.vy", ()) if _is_at(path, at)]
+            modules = [
+                at for each in files.values() for at in each if at.suffix != ".json"
+            ]
+            for source in sources:
+                vyper = [at for at in modules if at.suffix in (".vy", ".vyi")]
+                yield from compile_vyper(source, self.root, vyper)
+            if sources:
+                return
+            outputs = list(files.get(f"{own}.json", ()))
+            if again:  # a compiler's output may be called as anybody likes
+                outputs += filter(_is_output, chain.from_iterable(files.values()))
+            known = [*self.sources.contracts, *chain.from_iterable(map(_read, outputs))]
+            named = [at for at in known if at.name == own and _is_at(path, at.path)]
+            fitting = [made for made in named if made.creation] or named
+            if fitting:
+                yield from fitting
+                return
+
+    def _index(self, again: bool = False) -> dict[str, list[Path]]:
+        """Name -> files, of those that may tell of contracts."""
+        if self._files and not again:
+            return self._files
+        self._files, count = {}, 0
+        for folder, folders, names in os.walk(self.root):
+            folders[:] = [
+                at for at in folders if at[0] != "." and at not in PASSED_OVER
+            ]
+            count += len(names)
+            if count > MAX_FILES:
+                break
+            for name in names:
+                if name.endswith(KINDS):
+                    self._files.setdefault(name, []).append(Path(folder, name))
+        return self._files
+
+    def _missing(self, path: str, own: str) -> str:
+        found = chain.from_iterable(self._index().values())
+        files = [Path(os.path.relpath(at, self.root)) for at in found]
+        sources = [at for at in files if _is_own(at)]
+        known = [at for at in sources if at.stem == own]
+        fitting = [at for at in known if _is_at(path, at)]
+        if known and not fitting:
+            there = ", ".join(map(str, known))
+            return f"the file that was named has no {own}; there is {there}"
+        made = {at.stem for at in files if _is_artifact(at)}
+        waiting = fitting or [at for at in sources if at.suffix == ".sol" and not made]
+        if waiting:
+            how = self._how_to_compile(str(waiting[0]))
+            return f"{waiting[0]} is not compiled yet: {how}"
+        names = made | {at.stem for at in sources}
+        hint = did_you_mean(own, names) if names else "it has no contract at all"
+        return f"there is no contract called {own} in {self.root.absolute()}; {hint}"
+
+    def _how_to_compile(self, path: str) -> str:
+        names = " ".join(os.listdir(self.root))
+        files = map(shlex.quote, (path, f"{Path(path).stem}.json"))
+        return next(
+            f"run `{how.format(*files)}`"
+            for sign, how in HOW_TO_COMPILE.items()
+            if sign in names
+        )
+
+
+def _is_at(wanted: str, path: str | Path) -> bool:
+    """Whether a file is the one that somebody named, if anybody did."""
+    parts = Path(wanted).parts
+    return not parts or Path(path).parts[-len(parts) :] == parts
+
+
+def _is_own(path: Path) -> bool:
+    """Whether it is a source, and no dependency."""
+    return path.suffix in (".vy", ".sol") and "lib" not in path.parts
+
+
+def _is_artifact(path: Path) -> bool:
+    """Whether it is one of Foundry or Hardhat: in a folder called as its source."""
+    return path.suffix == ".json" and path.parent.suffix == ".sol"
+
+
+def _is_output(path: Path) -> bool:
+    """Whether a compiler that was run by hand may have written it."""
+    is_tools = path.parent.name in ("build-info", "cache") or _is_artifact(path)
+    return path.suffix == ".json" and not is_tools
+
+
+def _read(path: Path) -> list[Compiled]:
+    try:
+        return read_contracts(path)
+    except SourcesError:  # somebody else's file
+        return []
+
+
+def project_root(start: Path) -> Path:
+    """The nearest folder at or above this one that is a project's own, else this."""
+    for folder in (start, *start.absolute().parents):
+        if any((folder / name).exists() for name in ROOTS):
+            return folder
+    return start

@@ -1,0 +1,917 @@
+"""Reads the output of solc, and of the tools that keep it.
+
+| file | from |
+|---|---|
+| `{"contracts": .., "sourceList": ..}` | `solc --combined-json` |
+| `{"contracts": .., "sources": ..}` | `solc --standard-json` |
+| `{"input": .., "output": ..}` | the build-info of Hardhat 2 and Foundry |
+| `{"input": ..}`, `{"output": ..}` | that of Hardhat 3, in two files |
+
+Source: "Source Mappings" of the Solidity documentation.
+"""
+
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from chandlery.common.documents import Unreadable, parse_json, read_bytes, read_json
+from chandlery.node.devchain.sources.interfaces import Interface
+from chandlery.node.devchain.sources.source_map import (
+    CHOICE,
+    JUMPI,
+    MAX_PARENTS,
+    Compiled,
+    SourceFile,
+    SourceMap,
+    find_source,
+)
+from chandlery.node.execution.calls import PANIC, revert_reason
+from chandlery.node.primitives.keccak import keccak256
+
+# Code of Solidity whose position in the source means nothing. The optimizer keeps one
+# of several equal ends of a function, and with it the position of one of them: the last
+# steps of every `require` may have the line of another function. And the compiler's own
+# helpers contain constants with the line of one of their callers.
+#
+# Code is shared if it can only fail and several places jump to it, if several calls
+# return to it, or if nothing but shared code leads there. Calls of functions are marked
+# in source maps, and are none of these. Source: libevmasm, BlockDeduplicator.
+
+JUMP, JUMPDEST, ISZERO = 0x56, 0x5B, 0x15
+FAILS = frozenset({0xFD, 0xFE})
+ENDS = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILS})
+"""What never goes on to the next instruction."""
+PUSH1, PUSH32 = 0x60, 0x7F
+INTO, BACK = "i", "o"
+"""How source maps mark jumps into functions, and back."""
+
+
+class Instruction(NamedTuple):
+    """One, with the number that it pushes, if it does."""
+
+    at: int
+    opcode: int
+    size: int
+    pushed: int
+
+
+@dataclass(slots=True)
+class _Block:
+    """Instructions that run one after the other, and how others lead there."""
+
+    counters: list[int] = field(default_factory=list)
+    last: int = 0
+    target: int | None = None
+    """Where it always goes on, if that is written in the code."""
+    jumps: list[int] = field(default_factory=list)
+    """Program counters of those that jump here, or go on here."""
+    returns: list[int] = field(default_factory=list)
+    """Program counters of calls whose function returns here."""
+
+
+def instructions_of(code: bytes) -> Iterator[Instruction]:
+    """All instructions, also what stands behind the code and is none."""
+    at = 0
+    while at < len(code):
+        opcode = code[at]
+        size = opcode - PUSH1 + 1 if PUSH1 <= opcode <= PUSH32 else 0
+        pushed = int.from_bytes(code[at + 1 : at + 1 + size], "big")
+        yield Instruction(at, opcode, size, pushed)
+        at += 1 + size
+
+
+def unclear_counters(
+    instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
+) -> frozenset[int]:
+    """Program counters that several statements share, and those of the compiler's own
+    functions. `jumps` has the source map's mark of each instruction, and `helpers`
+    those that have the position of a whole contract."""
+    blocks, entries = _blocks(instructions, jumps)
+    unclear, is_helper = set(), False
+    for at, *_ in instructions:
+        is_helper = at in helpers if at in entries else is_helper
+        if is_helper:
+            unclear.add(at)
+    for block in blocks.values():
+        if block.last in FAILS and block.counters[-1] in helpers:
+            unclear.update(block.counters)
+    shared = {
+        start
+        for start, block in blocks.items()
+        if len(block.returns) > 1
+        or (len(block.jumps + block.returns) > 1 and _fails(start, blocks))
+    }
+    while shared:
+        unclear.update(at for start in shared for at in blocks[start].counters)
+        shared = {
+            start
+            for start, block in blocks.items()
+            if (block.jumps or block.returns)
+            and start not in unclear
+            and unclear.issuperset((*block.jumps, *block.returns))
+        }
+    return frozenset(unclear)
+
+
+def _fails(start: int | None, blocks: dict[int, _Block]) -> bool:
+    """Whether nothing but a failure can follow."""
+    seen = set()
+    while start in blocks and start not in seen:
+        seen.add(start)
+        if blocks[start].last in FAILS:
+            return True
+        start = blocks[start].target
+    return False
+
+
+def _blocks(
+    instructions: Sequence[Instruction], jumps: Sequence[str]
+) -> tuple[dict[int, _Block], set[int]]:
+    """Blocks by their start, and where functions begin."""
+    starts = {each.at for each in instructions if each.opcode == JUMPDEST}
+    blocks: dict[int, _Block] = defaultdict(_Block)
+    entries = set()
+    start = 0
+    for number, (at, opcode, _, _) in enumerate(instructions):
+        before = instructions[number - 1] if number else None
+        if before and (opcode == JUMPDEST or before.opcode in {JUMPI, *ENDS}):
+            if before.opcode not in ENDS:
+                blocks[at].jumps.append(before.at)
+                blocks[start].target = None if before.opcode == JUMPI else at
+            start = at
+        blocks[start].counters.append(at)
+        blocks[start].last = opcode
+        if before is None or not before.size or before.pushed not in starts:
+            continue
+        if opcode not in (JUMP, JUMPI):
+            blocks[before.pushed].returns.append(before.at)
+        elif number < len(jumps) and jumps[number] == INTO:
+            entries.add(before.pushed)
+        else:
+            blocks[before.pushed].jumps.append(before.at)
+            blocks[start].target = before.pushed if opcode == JUMP else None
+    return blocks, entries
+
+
+MAX_FILE_BYTES = 256 * 1024 * 1024
+MAX_DEPTH = 500
+"""Build files hold syntax trees."""
+HARDHAT_PROJECT = "project/"
+"""Hardhat 3 compiles a project's own files below a folder of this name."""
+PUSH20 = 0x73
+"""Zeros that this or PUSH32 push are a gap for a library's address or an immutable."""
+PLACEHOLDER = re.compile(r"__.{36}__")
+"""Stands in the code for a library that is not linked yet."""
+TOKEN = re.compile(
+    rb"//[^\n]*|/\*.*?\*/"  # comments and texts, in which braces mean nothing
+    rb"|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
+    rb"|\b(?:function|modifier|constructor|receive|fallback)\b|[{};]",
+    re.DOTALL,
+)
+END = re.compile(
+    rb"//[^\n]*|/\*.*?\*/|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'|[(){};]", re.DOTALL
+)
+"""What ends a statement, if it is in no parentheses."""
+BLANK = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+CONTRACT = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
+IGNORED = (b"/", b'"', b"'")
+
+
+class MappedCode(NamedTuple):
+    """Code as hex, and its compressed source map."""
+
+    hex: str
+    positions: str
+
+
+class _Source:
+    """A file whose positions are counted in bytes."""
+
+    def __init__(self, path: str, content: bytes) -> None:
+        text = content.decode(errors="replace")
+        self.file = SourceFile(path, tuple(text.split("\n")))
+        self.content = content
+        self._starts = [0, *(at.end() for at in re.finditer(rb"\n", content))]
+        self._bodies = list(_bodies(content))
+
+    def line_at(self, position: int) -> int:
+        """The line of a position, from 1 on."""
+        return bisect_right(self._starts, position)
+
+    def column_of(self, position: int) -> int:
+        """The column of a position in its line, in bytes."""
+        return position - self._starts[self.line_at(position) - 1]
+
+    def shown_from(self, position: int) -> str:
+        """The first characters there."""
+        return self.content[position : position + 10].decode(errors="replace")
+
+    @cached_property
+    def _ends(self) -> list[int]:
+        ends, depth = [0], 0
+        for token in END.finditer(self.content):
+            depth += (token[0] == b"(") - (token[0] == b")")
+            if not depth and token[0] in (b"{", b"}", b";"):
+                ends.append(token.end())
+        return [*ends, len(self.content)]
+
+    def statement_at(self, position: int) -> tuple[int, int]:
+        """Where the statement around a position begins and ends."""
+        at = min(bisect_right(self._ends, position), len(self._ends) - 1)
+        begun = BLANK.match(self.content, self._ends[at - 1])
+        return begun.end() if begun else position, self._ends[at]
+
+    def has_both(self, first: int, second: int) -> bool:
+        """Whether two positions are in the same function."""
+        at, other = (bisect_right(self._bodies, (each, 0)) for each in (first, second))
+        return at == other
+
+    def statements(self) -> Iterator[tuple[int, int]]:
+        """Start and end of each, in functions."""
+        for end in self._ends[1:]:
+            start, end = self.statement_at(end - 1)
+            if self.is_inside(start, 0):
+                yield start, end
+
+    def is_contract(self, start: int) -> bool:
+        """Whether a contract is defined at a position."""
+        return CONTRACT.match(self.content, start) is not None
+
+    def is_inside(self, start: int, length: int) -> bool:
+        """Whether a range is within the body of a function."""
+        at = bisect_right(self._bodies, (start, 0)) - 1
+        return at >= 0 and start + length < self._bodies[at][1]
+
+
+class SourceFiles:
+    """The sources of one compilation by the compiler's numbers, each read when it is
+    first asked for."""
+
+    def __init__(
+        self,
+        paths: Mapping[int, str],
+        near: Path,
+        given: Mapping[str, Any] | None = None,
+        hashes: Mapping[str, Any] | None = None,
+    ) -> None:
+        """`given` has contents by path, and `hashes` what the metadata tell of them: a
+        file that was changed since gives no lines."""
+        self._paths = paths
+        self._near = near
+        self._given = given or {}
+        self._hashes = hashes or {}
+        self._found: dict[int, _Source | None] = {}
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+    def get(self, number: int) -> _Source | None:
+        """The file with this number, where it can be read."""
+        if number not in self._found:
+            path = self._paths.get(number)
+            content = None if path is None else self._content(path)
+            known = None if path is None or content is None else _Source(path, content)
+            self._found[number] = known
+        return self._found[number]
+
+    def changed(self) -> list[str]:
+        """Sources whose file is another one now than when it was compiled."""
+        known = [path for path in self._paths.values() if find_source(path, self._near)]
+        return [path for path in known if self._from_disk(path) is None]
+
+    def _content(self, path: str) -> bytes | None:
+        given = self._given.get(path, {}).get("content")
+        return given.encode() if isinstance(given, str) else self._from_disk(path)
+
+    def _from_disk(self, path: str) -> bytes | None:
+        """What the file has, if it is what was compiled."""
+        at = find_source(path, self._near)
+        if at is None:
+            return None
+        try:
+            raw = read_bytes(at)
+        except Unreadable:
+            return None
+        wanted = self._hashes.get(path, {}).get("keccak256")
+        given = self._given.get(path, {}).get("content")
+        if isinstance(given, str):
+            wanted = f"0x{keccak256(given.encode()).hex()}"
+        for content in (
+            raw,
+            raw.replace(b"\r\n", b"\n"),
+        ):  # Foundry compiles the latter
+            if wanted is None or f"0x{keccak256(content).hex()}" == wanted:
+                return content
+        return None
+
+
+PUSH0 = 0x5F
+REFUSING = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
+TRUTH = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
+REASONS = {
+    0x01: re.compile(rb"\bassert\b"),
+    0x11: re.compile(rb"[-+*]"),
+    0x12: re.compile(rb"[/%]|mod\b"),
+    0x32: re.compile(rb"\["),
+}
+"""What stands in statements that panic, by the code of the panic."""
+FUNCTION = re.compile(rb"(?:function|modifier)\s+(\w+)")
+
+
+class SourceRange(NamedTuple):
+    """What an instruction is for: bytes of a file."""
+
+    start: int
+    length: int
+    file: int
+
+    def holds(self, other: "SourceRange") -> bool:
+        """Whether the other one is a part of it."""
+        rest = self.start + self.length - other.start - other.length
+        return self.file == other.file and self.start <= other.start and rest >= 0
+
+
+class Placed(NamedTuple):
+    """An instruction with what the source map says of it."""
+
+    code: Instruction
+    place: SourceRange
+    jump: str
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it pushes a number."""
+        return PUSH0 <= self.code.opcode <= PUSH32
+
+
+def has_gone_on(earlier: Sequence[Placed], label: Placed) -> bool:
+    """Whether what ran before a label stands before it, and did not jump there."""
+    if not earlier:
+        return False
+    last = earlier[0].code
+    is_jump = last.opcode in (JUMP, JUMPI)
+    return not is_jump and last.at + 1 + last.size == label.code.at
+
+
+class _Unclear(Exception):
+    """Several statements may be meant."""
+
+
+class _Failures:
+    """Finds the statement that failed, from what the call answered and from its last
+    instructions. Where several may be meant, it finds none.
+
+    Each instruction has a place in the source, but not always its own:
+
+    - A number has the place where it is written, whatever it is pushed for.
+    - The compiler's own functions have that of a whole contract. What calls one has a
+      place; where the optimizer put one into a statement, what it compares has.
+    - Of equal ends of several statements the optimizer keeps one, with its place. Who
+      jumps there does so from a place of its own.
+    """
+
+    def __init__(
+        self,
+        code: Iterable[Placed],
+        files: SourceFiles,
+        abi: Sequence[Mapping[str, Any]],
+    ) -> None:
+        self._code = {each.code.at: each for each in code}
+        self._files = files
+        self._abi = abi
+        self._told: dict[re.Pattern[bytes], list[SourceRange]] = {}
+
+    def find(
+        self, counters: Sequence[int], output: bytes
+    ) -> tuple[SourceFile, int] | None:
+        """File and line; `counters` are newest first."""
+        if not self._code.keys() >= set(counters):
+            return None
+        said = self._said(output)
+        found: SourceRange | None
+        try:
+            found = self._ran(counters)
+        except _Unclear:
+            found = said[0] if len(said) == 1 else None
+        if found and self._statement(found) not in said and self._demand(found) in said:
+            found = self._demand(found)
+        source = self._files.get(found.file) if found else None
+        if found is None or source is None:
+            return None
+        statement = self._statement(found)
+        if said and (
+            statement not in said or self._has_rival(counters, statement, said)
+        ):
+            return None
+        return source.file, source.line_at(found.start)
+
+    def _has_rival(
+        self, counters: Sequence[int], found: SourceRange, said: Sequence[SourceRange]
+    ) -> bool:
+        """Whether the last decision was that of another statement which says the same:
+        both may end in one place."""
+        steps = [self._code[at] for at in counters]
+        decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
+        compared = self._compared(steps, next(decisions, len(steps)))
+        rival = compared and self._statement(compared)
+        return rival != found and rival in said
+
+    # -- places
+
+    def _text(self, place: SourceRange) -> bytes:
+        source = self._files.get(place.file)
+        end = place.start + place.length
+        return source.content[place.start : end] if source else b""
+
+    def _is_known(self, place: SourceRange) -> bool:
+        """Whether it is a function, or a part of one."""
+        source = self._files.get(place.file)
+        return source is not None and not source.is_contract(place.start)
+
+    def _is_inside(self, place: SourceRange) -> bool:
+        """Whether it is in the body of a function."""
+        source = self._files.get(place.file)
+        return source is not None and source.is_inside(place.start, place.length)
+
+    def _are_apart(self, step: Placed, other: SourceRange | None) -> bool:
+        """Whether an instruction is for another function than a place is in."""
+        if other is None or step.place.file != other.file:
+            return other is not None
+        source = self._files.get(other.file)
+        return source is None or not source.has_both(step.place.start, other.start)
+
+    def _statement(self, place: SourceRange) -> SourceRange:
+        """The whole one that a place is in."""
+        source = self._files.get(place.file)
+        if source is None:
+            return place
+        start, end = source.statement_at(place.start)
+        return SourceRange(start, end - start, place.file)
+
+    # -- what it said
+
+    def _said(self, output: bytes) -> list[SourceRange]:
+        """The statements that may have said it."""
+        words = self._words(output)
+        if words is None:
+            return []
+        if words not in self._told:
+            known = self._statements
+            self._told[words] = [at for at in known if words.search(self._text(at))]
+        return self._told[words]
+
+    @cached_property
+    def _statements(self) -> Sequence[SourceRange]:
+        """All of the files that any of the code is for: the optimizer leaves some of
+        them without any code."""
+        return [
+            SourceRange(start, end - start, number)
+            for number in {each.place.file for each in self._code.values()}
+            if (source := self._files.get(number))
+            for start, end in source.statements()
+        ]
+
+    def _words(self, output: bytes) -> re.Pattern[bytes] | None:
+        """What stands in every statement that fails with this."""
+        if output.startswith(PANIC):
+            return REASONS.get(int.from_bytes(output[len(PANIC) :], "big"))
+        reason = revert_reason(output)
+        error = None if reason else self._errors.error_parts(output)
+        if not reason and not error:
+            return None
+        words = rf"\b{error[0]}\s*[({{]" if error else re.escape(f'"{reason}"')
+        return re.compile(words.encode())
+
+    @cached_property
+    def _errors(self) -> Interface:
+        return Interface(self._abi)
+
+    # -- what ran
+
+    def _ran(self, counters: Sequence[int]) -> SourceRange:
+        """What ran last in the innermost function of the source. Raises _Unclear."""
+        for steps, call in self._functions(counters):
+            entry = steps[-1].place
+            if call is None:
+                return self._last(steps)
+            if self._is_known(entry):
+                if not self._is_call_of(call.place, entry):
+                    raise _Unclear  # of equal functions there is one
+                return self._last(steps)
+        raise _Unclear
+
+    def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
+        """Whether it names the function, or is where a modifier goes on with it."""
+        name = FUNCTION.match(self._text(function))
+        asked = self._text(self._statement(call))
+        is_named = name is None or name[1] in asked or asked == b"_;"
+        return is_named or not self._is_inside(call)
+
+    def _functions(
+        self, counters: Sequence[int]
+    ) -> Iterator[tuple[list[Placed], Placed | None]]:
+        """The functions that had not ended, innermost first: their instructions, newest
+        first, and what called them."""
+        steps: list[Placed] = []
+        ended = 0
+        for at in counters:
+            step = self._code[at]
+            if step.jump == BACK:
+                ended += 1
+            elif ended:
+                ended -= step.jump == INTO
+            else:
+                if step.jump == INTO and steps:
+                    yield steps, step
+                    steps = []
+                steps.append(step)
+        yield steps, None
+
+    def _last(self, steps: Sequence[Placed]) -> SourceRange:
+        """What a function did last. Raises _Unclear."""
+        found, is_near = None, steps[0].code.opcode in FAILS
+        for at, step in enumerate(steps):
+            is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
+            found = found or self._own(steps, at)
+            if is_near and self._is_own(step) and self._are_apart(step, found):
+                raise _Unclear  # the optimizer keeps one of equal refusals
+            if found and step.code.opcode == JUMPDEST:
+                found = self._before_jump(steps, at, found)
+        if found is None:
+            raise _Unclear
+        return found
+
+    def _is_own(self, step: Placed) -> bool:
+        """Whether an instruction has the place of the statement that it is for."""
+        return self._is_inside(step.place) and not step.is_constant
+
+    def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
+        """The place of an instruction, if it tells the statement. Raises _Unclear if
+        something was decided there for a statement that it does not tell."""
+        step = steps[at]
+        if self._is_own(step):
+            return step.place
+        if step.jump == INTO and self._is_known(step.place):
+            return step.place
+        if step.code.opcode != JUMPI:
+            return None
+        if compared := self._compared(steps, at):
+            return compared
+        raise _Unclear
+
+    def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
+        """The place of what a JUMPI decides by, if a statement may fail for it."""
+        for each in steps[at + 2 :]:  # before the number of where to jump
+            if each.code.opcode != ISZERO or self._is_inside(each.place):
+                if self._is_refusal(each):
+                    return each.place
+                return self._demand(each.place) if self._is_own(each) else None
+        return None
+
+    def _demand(self, place: SourceRange) -> SourceRange | None:
+        """The `require(ok)` behind the `bool ok = ...` that a place is in, if nothing
+        else uses that."""
+        whole, source = self._statement(place), self._files.get(place.file)
+        name = TRUTH.match(self._text(whole))
+        if name is None or source is None:
+            return None
+        word = re.escape(name[1])
+        uses = [
+            at
+            for at in self._statements
+            if at.file == whole.file
+            and at != whole
+            and source.has_both(at.start, whole.start)
+            and re.search(rb"\b%b\b" % word, self._text(at))
+        ]
+        demand = re.compile(rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % word)
+        return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
+
+    def _is_refusal(self, step: Placed) -> bool:
+        """Whether it compares what a statement fails for, or a function as a whole."""
+        if step.is_constant or not self._is_known(step.place):
+            return False
+        whole = self._statement(step.place)
+        before = self._text(whole)[: step.place.start - whole.start]
+        is_inside = self._is_inside(step.place)
+        return not is_inside or REFUSING.search(before) is not None
+
+    def _before_jump(
+        self, steps: Sequence[Placed], at: int, found: SourceRange
+    ) -> SourceRange | None:
+        """What was found behind a label, or the other statement that jumped there; None
+        if that one has no place. Raises _Unclear if it went on to a further one."""
+        label, *earlier = steps[at:]
+        if self._has_one_way(label):
+            return found
+        pushed = (each for each in earlier if each.code.size)
+        named = (each for each in pushed if each.code.pushed == label.code.at)
+        jumper = label if has_gone_on(earlier, label) else next(named, label)
+        if not self._is_known(label.place):
+            jumpers = self._jumpers[label.code.at]
+            if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:at]):
+                return None  # they fail there, each for itself
+            known = [each for each in jumpers if self._is_inside(each.place)]
+            is_other = jumper in known and self._are_apart(jumper, found)
+            if is_other or len({self._statement(each.place) for each in known}) > 1:
+                raise _Unclear
+            return found
+        whole = self._statement(label.place)
+        is_loop = self._text(whole).startswith(b"for")
+        is_own = is_loop or whole == self._statement(jumper.place)
+        is_around = self._is_known(jumper.place) and jumper.place.holds(label.place)
+        if is_own or is_around or label.place.holds(jumper.place):
+            return found
+        if whole != self._statement(found):
+            raise _Unclear
+        return jumper.place if self._is_known(jumper.place) else None
+
+    def _has_one_way(self, label: Placed) -> bool:
+        """Whether one place alone leads there: then nothing was joined at it."""
+        before = self._code.get(label.code.at - 1)
+        is_apart = before is not None and before.code.opcode in ENDS
+        return is_apart and len(self._jumpers[label.code.at]) == 1
+
+    @cached_property
+    def _jumpers(self) -> Mapping[int, Sequence[Placed]]:
+        """Label -> what pushes it."""
+        found = defaultdict(list)
+        for each in self._code.values():
+            if each.code.size:
+                found[each.code.pushed].append(each)
+        return found
+
+
+def is_solidity(document: object) -> bool:
+    """Whether it is one of the files above."""
+    names = ({"contracts"}, {"output"}, {"input"})
+    return isinstance(document, dict) and any(n <= document.keys() for n in names)
+
+
+def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+    """The contracts of a document read from the file `near`. Raises ValueError,
+    LookupError, TypeError and AttributeError for another document."""
+    if "output" in document or "input" in document:
+        return _build_info(document, near)
+    if "sourceList" not in document:
+        return _standard(document, {}, near)
+    files = SourceFiles(dict(enumerate(document["sourceList"])), near)
+    contracts = []
+    for full_name, entry in document["contracts"].items():
+        path, _, name = full_name.rpartition(":")
+        creation = MappedCode(entry.get("bin", ""), entry.get("srcmap", ""))
+        runtime = MappedCode(
+            entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
+        )
+        abi = abi_of(entry)
+        contracts.append(compiled(path, name, abi, files, creation, runtime))
+    return contracts
+
+
+def _build_info(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+    """Hardhat 3 has what went into the compiler and what came out in two files."""
+    name = near.name.removesuffix(".json").removesuffix(".output")
+    asked = document if "input" in document else _beside(near, f"{name}.json")
+    told = document if "output" in document else _beside(near, f"{name}.output.json")
+    if "output" not in told:
+        return []
+    given = asked.get("input", {}).get("sources", {})
+    names = {own: name for name, own in asked.get("userSourceNameMap", {}).items()}
+    return _standard(told["output"], given, near, names)
+
+
+def _beside(near: Path, name: str) -> Mapping[str, Any]:
+    path = near.with_name(name)
+    found = read_json(path, MAX_FILE_BYTES, MAX_DEPTH) if path.exists() else {}
+    return found if isinstance(found, dict) else {}
+
+
+def _standard(
+    output: Mapping[str, Any],
+    given: Mapping[str, Any],
+    near: Path,
+    names: Mapping[str, str] | None = None,
+) -> list[Compiled]:
+    """`names` has what the user calls a file, where the compiler had another name."""
+
+    def shown(path: str) -> str:
+        return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT))
+
+    sources = output.get("sources", {})
+    paths = {entry["id"]: shown(path) for path, entry in sources.items()}
+    files = SourceFiles(
+        paths, near, {shown(path): entry for path, entry in given.items()}
+    )
+    contracts = []
+    for path, entries in output["contracts"].items():
+        for name, entry in entries.items():
+            evm = entry.get("evm", {})
+            codes = (
+                code_of(evm.get(kind)) for kind in ("bytecode", "deployedBytecode")
+            )
+            contracts.append(compiled(shown(path), name, abi_of(entry), files, *codes))
+    return contracts
+
+
+def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
+    """The interface of a contract's entry."""
+    abi = entry.get("abi", ())
+    if isinstance(abi, str):  # of --combined-json up to Solidity 0.7
+        abi = parse_json(abi, "an interface")
+    return tuple(abi)
+
+
+def code_of(entry: object) -> MappedCode:
+    """The code of an entry, with its source map where it has one."""
+    if isinstance(entry, str):
+        return MappedCode(entry, "")
+    if not isinstance(entry, dict):
+        return MappedCode("", "")
+    return MappedCode(entry.get("object", ""), entry.get("sourceMap", ""))
+
+
+def compiled(
+    path: str,
+    name: str,
+    abi: tuple[Mapping[str, Any], ...],
+    files: SourceFiles,
+    creation: MappedCode,
+    runtime: MappedCode,
+) -> Compiled:
+    """One contract. Raises ValueError for code that is none."""
+    for code in (creation, runtime):
+        bytes.fromhex(_without_placeholders(code.hex))
+
+    def draw() -> SourceMap:
+        known = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
+        made = _source_map(known, creation, files)
+        return replace(_source_map(known, runtime, files), creation=made)
+
+    made, ran = (code.hex.removeprefix("0x") for code in (creation, runtime))
+    return Compiled(path, name, abi, made, ran, draw, len(files), files.changed)
+
+
+def _without_placeholders(code: str) -> str:
+    return PLACEHOLDER.sub("0" * 40, code.removeprefix("0x"))
+
+
+def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
+    runtime = bytes.fromhex(_without_placeholders(code.hex))
+    instructions = list(instructions_of(runtime))
+    # Behind the code stand data, which have no position.
+    positions = zip(instructions, _positions(code.positions), strict=False)
+    placed = [Placed(each, place, mark) for each, (place, mark) in positions]
+    lines, places, headers, helpers = {}, {}, set(), set()
+    branches, pushed = {}, 0
+    for (at, opcode, _, number_pushed), (start, length, number), _ in placed:
+        target, pushed = pushed, number_pushed
+        source = files.get(number)
+        if source is None:
+            continue
+        lines[at] = source.line_at(start)
+        places[at] = source.file
+        if opcode == JUMPI and CHOICE.match(source.shown_from(start)):
+            branches[at] = source.column_of(start), target
+        if not source.is_inside(start, length):
+            headers.add(at)
+            if source.is_contract(start):
+                helpers.add(at)
+    jumps = [jump for *_, jump in placed]
+    for at in unclear_counters(instructions, jumps, helpers) | helpers:
+        lines.pop(at, None)
+        branches.pop(at, None)
+        headers.discard(at)
+    return replace(
+        known,
+        runtime=runtime,
+        lines=lines,
+        files=places,
+        headers=frozenset(headers),
+        find_failure=_Failures(placed, files, known.abi).find,
+        branches={at: found for at, found in branches.items() if at not in headers},
+        gaps=tuple(
+            (each.at + 1, each.at + 1 + each.size)
+            for each in instructions
+            if each.opcode in (PUSH20, PUSH32) and not each.pushed
+        ),
+    )
+
+
+def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
+    """Place and jump of each instruction; what is left out is as before."""
+    fields = ["0", "0", "-1", "-"]
+    for entry in text.split(";") if text else ():
+        for at, value in enumerate(entry.split(":")[:4]):
+            if value:
+                fields[at] = value
+        yield SourceRange(int(fields[0]), int(fields[1]), int(fields[2])), fields[3]
+
+
+def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
+    """(start, end) of the braces of each function, in order: of functions themselves an
+    optimizer leaves no position."""
+    start = depth = 0
+    is_head = False
+    for token in TOKEN.finditer(content):
+        text = token[0]
+        if text.startswith(IGNORED):
+            continue
+        if depth:
+            depth += (text == b"{") - (text == b"}")
+            if not depth:
+                yield start, token.end()
+        elif text == b"{" and is_head:
+            start, depth, is_head = token.start(), 1, False
+        else:
+            is_head = text not in (b"{", b"}", b";")
+
+
+# The artifact of one contract, as Hardhat and Foundry write one for each, has no
+# sources and, from Hardhat, no lines. Those are in files beside it, which are read when
+# a line is asked for: Hardhat's build-info, and Foundry's index, which names the files
+# that the artifact only numbers.
+
+BUILD_INFO = "build-info"
+KEPT_BUILDS = 4
+
+
+def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
+    """The contract of an artifact read from the file `near`. Raises ValueError,
+    LookupError, TypeError and AttributeError for another document."""
+    metadata = document.get("metadata")
+    metadata = metadata if isinstance(metadata, dict) else {}
+    target = metadata.get("settings", {}).get("compilationTarget", {})
+    path = document.get("sourceName") or next(iter(target), near.stem)
+    name = document.get("contractName") or target.get(path, near.stem)
+    codes = [code_of(document.get(kind)) for kind in ("bytecode", "deployedBytecode")]
+    if str(document.get("_format", "")).startswith("hh"):
+        return _hardhats(
+            document,
+            near,
+            compiled(path, name, abi_of(document), SourceFiles({}, near), *codes),
+        )
+    hashes = metadata.get("sources", {})
+    numbers = _numbers(document.get("id", 0), path, hashes, near)
+    files = SourceFiles(numbers, near, hashes=hashes)
+    return compiled(path, name, abi_of(document), files, *codes)
+
+
+def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:
+    """An artifact whose lines are in the build-info."""
+
+    def whole() -> Compiled:
+        for path in _builds_of(document, near):
+            if path.is_file():
+                for known in _built(path, path.stat().st_mtime_ns):
+                    if known.full_name == made.full_name:
+                        return known
+        return made
+
+    return replace(
+        made, draw=lambda: whole().map, files=0, changed=lambda: whole().changed()
+    )
+
+
+def _builds_of(document: Mapping[str, Any], near: Path) -> Iterator[Path]:
+    """The build-info that an artifact is from: named in it by Hardhat 3, and by Hardhat
+    2 in a file beside it."""
+    if "buildInfoId" in document:
+        for folder in near.absolute().parents[:MAX_PARENTS]:
+            yield folder / BUILD_INFO / f"{document['buildInfoId']}.output.json"
+    beside = near.with_name(f"{near.stem}.dbg.json")
+    if beside.exists():
+        # Resolved, since sources are looked for in the folders above.
+        yield (near.parent / str(read_json(beside).get("buildInfo", ""))).resolve()
+
+
+@lru_cache(KEPT_BUILDS)
+def _built(path: Path, _changed: int) -> list[Compiled]:
+    return solidity_contracts(read_json(path, MAX_FILE_BYTES, MAX_DEPTH), path)
+
+
+def _numbers(
+    own: int, path: str, hashes: Mapping[str, Any], near: Path
+) -> Mapping[int, str]:
+    """Number -> path of the files that were compiled together with one, from Foundry's
+    index; where several may be meant, of that one alone."""
+    found = []
+    for folder in near.absolute().parents[:MAX_PARENTS]:
+        for index in (folder / BUILD_INFO).glob("*.json"):
+            paths = _index(index, index.stat().st_mtime_ns)
+            if paths.get(own) == path and hashes.keys() <= set(paths.values()):
+                found.append({n: at for n, at in paths.items() if at in hashes})
+    return found[0] if found and all(at == found[0] for at in found) else {own: path}
+
+
+@lru_cache(KEPT_BUILDS)
+def _index(path: Path, _changed: int) -> Mapping[int, str]:
+    try:
+        document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
+        return {int(n): at for n, at in document["source_id_to_path"].items()}
+    except (Unreadable, LookupError, TypeError, AttributeError, ValueError):
+        return {}

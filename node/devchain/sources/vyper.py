@@ -1,0 +1,339 @@
+"""Reads the output of `vyper -f combined_json`.
+
+For each contract it has the code and, by program counter, lines and kinds of failure.
+Lines may be those of imported modules, which are only numbered there: in the order in
+which the compiler reads them. Source: vyper semantics/analysis/imports.py.
+"""
+
+import hashlib
+import importlib.metadata
+import importlib.util
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import (
+    Unreadable,
+    cache_folder,
+    parse_json,
+    read_json,
+    read_text,
+)
+from chandlery.node.devchain.sources.solidity import instructions_of
+from chandlery.node.devchain.sources.source_map import (
+    CHOICE,
+    JUMPI,
+    MIN_CODE_BYTES,
+    Compiled,
+    SourceFile,
+    SourceMap,
+    SourcesError,
+    find_source,
+)
+
+IMPORT = re.compile(
+    r"^(?:import[ \t]+(?P<whole>[\w.]+)"
+    r"|from[ \t]+(?P<dots>\.*)(?P<module>[\w.]*)[ \t]+import[ \t]+\(?\s*(?P<name>\w+))",
+    re.MULTILINE,
+)
+BUILTIN = ("ethereum.ercs", "math")
+"""Modules whose name begins so belong to the compiler, and have no number."""
+SUFFIXES = (".vy", ".vyi", ".json")
+
+Span = tuple[int, int, int]
+"""File, line, and the last line of a definition at the top of a module, else 0."""
+
+
+def is_vyper_entry(entry: object) -> bool:
+    """Whether it is what combined_json says of one contract."""
+    return isinstance(entry, dict) and "bytecode_runtime" in entry
+
+
+def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
+    """The contracts of a document read from the file `near`. Raises ValueError,
+    LookupError, TypeError and AttributeError for another document."""
+    modules = _Modules(near)
+    found = []
+    for name, entry in document.items():
+        if name == "version":
+            continue
+        known = _source_map(name, entry, modules)
+        made = Compiled.of(known)
+        found.append(replace(made, creation=entry["bytecode"].removeprefix("0x")))
+    return found
+
+
+def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
+    """The files that went into a document, as far as they are found."""
+    modules = _Modules(near)
+    for name in document:
+        if name != "version":
+            modules.begin(name)
+    return modules.paths
+
+
+class _Modules:
+    """The files that the compiler read, by the numbers it gave them."""
+
+    def __init__(self, near: Path) -> None:
+        self._near = near
+        self._numbers: dict[Path, int] = {}
+        self._files: dict[int, SourceFile] = {}
+
+    def begin(self, name: str) -> int:
+        """The number of a contract's own file; its imports follow it."""
+        found = find_source(name, self._near)
+        if found is None:
+            return self._add(Path(name), SourceFile(name))
+        return self._read(found, name, found.parent)
+
+    @property
+    def paths(self) -> list[Path]:
+        """All that were found."""
+        return [path for path in self._numbers if path.is_file()]
+
+    def get(self, number: int) -> SourceFile | None:
+        """The file with this number, if it was found."""
+        return self._files.get(number)
+
+    def _add(self, path: Path, file: SourceFile) -> int:
+        number = self._numbers.setdefault(path, len(self._numbers))
+        self._files.setdefault(number, file)
+        return number
+
+    def _read(self, path: Path, shown: str, top: Path) -> int:
+        resolved = path.resolve()
+        is_known = resolved in self._numbers
+        number = self._add(resolved, SourceFile(shown, _text(path)))
+        if not is_known and path.suffix != ".json":
+            text = "\n".join(self._files[number].text)
+            for module in _imports(text):
+                self._follow(path.parent, top, *module)
+        return number
+
+    def _follow(self, folder: Path, top: Path, dots: int, module: str) -> None:
+        below = module.replace(".", "/")
+        places = [top, Path(), *map(Path, sys.path)]
+        if dots:
+            places = [folder / ("../" * (dots - 1))]
+        for suffix in SUFFIXES:
+            for place in places:
+                path = place / (below + suffix)
+                if path.is_file():
+                    self._read(path, _relative(path), top)
+                    return
+
+
+def _imports(text: str) -> Iterator[tuple[int, str]]:
+    """(dots before it, module) of every import, in order."""
+    for found in IMPORT.finditer(text):
+        if found["whole"]:
+            dots, module = 0, found["whole"]
+        else:
+            dots = len(found["dots"])
+            module = ".".join(part for part in (found["module"], found["name"]) if part)
+        if dots or not module.startswith(BUILTIN):
+            yield dots, module
+
+
+def _relative(path: Path) -> str:
+    """The path as people would write it here."""
+    resolved, here = path.resolve(), Path.cwd()
+    return str(resolved.relative_to(here) if here in resolved.parents else resolved)
+
+
+def _source_map(name: str, entry: Mapping[str, Any], modules: _Modules) -> SourceMap:
+    own = modules.begin(name)
+    # Up to Vyper 0.3 there is one map, of the code that runs.
+    runtime = entry.get("source_map_runtime") or entry["source_map"]
+    creation = entry["source_map"] if "source_map_runtime" in entry else None
+    described: dict[str, Any] = {
+        "name": Path(name).stem,
+        "abi": tuple(entry.get("abi", ())),
+    }
+    made = None
+    if creation is not None:
+        made = _code_map(name, entry["bytecode"], creation, (own, modules), described)
+    code = entry["bytecode_runtime"]
+    if len(code) < 2 * MIN_CODE_BYTES:
+        raise ValueError(f"{name} has no runtime code")
+    described["creation"] = made
+    return _code_map(name, code, runtime, (own, modules), described)
+
+
+def _code_map(
+    name: str,
+    code: str,
+    positions: Mapping[str, Any],
+    modules: tuple[int, _Modules],
+    described: Mapping[str, Any],
+) -> SourceMap:
+    own, known = modules
+    places = {int(at): w for at, w in positions["pc_pos_map"].items() if w}
+    nodes = positions.get("pc_ast_map") or {}
+    numbers = {int(at): node[0] for at, node in nodes.items()}
+    lines, files = {}, {}
+    spans: dict[int, Span] = {}
+    for counter, (line, column, last_line, end) in places.items():
+        number = numbers.get(counter, own)
+        file = known.get(number)
+        if file is None or (
+            line == last_line and _is_name(file.text, line, column, end)
+        ):
+            continue
+        lines[counter] = int(line)
+        if number != own:
+            files[counter] = file
+        spans[counter] = (number, int(line), int(last_line) if column == 0 else 0)
+    raw = bytes.fromhex(code.removeprefix("0x"))
+    branches, pushed = {}, 0
+    for at, opcode, _, number in instructions_of(raw):
+        if opcode == JUMPI and at in lines:
+            line, column, *_ = places[at]
+            text = (files.get(at) or known.get(own) or SourceFile(name)).text
+            if CHOICE.match(text[line - 1][column:]):
+                branches[at] = column, pushed
+        pushed = number
+    return SourceMap(
+        path=name,
+        runtime=raw,
+        branches=branches,
+        lines=lines,
+        failures={int(at): str(w) for at, w in positions["error_map"].items()},
+        text=(known.get(own) or SourceFile(name)).text,
+        files=files,
+        headers=_headers(spans),
+        **described,
+    )
+
+
+def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
+    """Whether it is the name of a variable alone: the compiler gives the first reading
+    of one the place of the last."""
+    return line <= len(text) and text[line - 1][column:end].isidentifier()
+
+
+def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
+    """What stands for a module, a variable with the function that reads it, or a
+    function that has statements. One without, as `return self.x`, is its own."""
+    tops = {
+        (file, line, last) for file, line, last in spans.values() if last > line > 1
+    }
+    named = {(file, line) for file, line, _ in tops}
+    inside = {(file, line) for file, line, last in spans.values() if not last} - named
+    with_statements = {
+        (file, line)
+        for file, line, last in tops
+        if any((file, at) in inside for at in range(line + 1, last + 1))
+    }
+    return frozenset(
+        counter
+        for counter, (file, line, last) in spans.items()
+        if (last and not last > line > 1) or (file, line) in with_statements
+    )
+
+
+def _text(path: Path) -> tuple[str, ...]:
+    try:
+        return tuple(read_text(path).splitlines())
+    except Unreadable:
+        return ()
+
+
+# The installed compiler takes most of a second to start. What it said is kept until it,
+# the source, a module that the source imports or any module of the folder is another
+# one.
+
+TIMEOUT_S = 120
+MAX_DEPTH = 500
+MAX_BYTES = 64 * 1024 * 1024
+
+
+def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Compiled]:
+    """The contract in a file below `root`, whose other files are `modules`. Raises
+    SourcesError with the words of the compiler."""
+    name = os.path.relpath(source, root)
+    near = root.absolute() / "compiled.json"
+    read = {str(path.absolute()) for path in (source, *modules)}
+    kept = _file_of(source)
+    document = _kept(kept, read)
+    if document is None:
+        document = _compiled(name, root)
+        files = _digests(read | {str(path) for path in modules_of(document, near)})
+        _keep(kept, {"compiler": _version(), "files": files, "told": document})
+    return vyper_contracts(document, near)
+
+
+def _compiled(name: str, root: Path) -> dict[str, Any]:
+    command = [sys.executable, "-m", "vyper"]
+    if importlib.util.find_spec("vyper") is None:
+        program = shutil.which("vyper")
+        if program is None:
+            raise SourcesError(
+                f"{name} has to be compiled, and there is no Vyper compiler: "
+                "pip install vyper"
+            )
+        command = [program]
+    command += ["-f", "combined_json", name]
+    ended = subprocess.run(
+        command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S
+    )
+    if ended.returncode:
+        raise SourcesError(f"{name} cannot be compiled:\n{ended.stderr.strip()}")
+    found = parse_json(ended.stdout, f"what Vyper says of {name}", MAX_DEPTH)
+    return dict(found)
+
+
+def _version() -> str:
+    """A compiler on the PATH alone is known by its file."""
+    try:
+        return importlib.metadata.version("vyper")
+    except importlib.metadata.PackageNotFoundError:
+        program = Path(shutil.which("vyper") or "")
+        return f"{program} {program.stat().st_mtime_ns}" if program.name else ""
+
+
+def _file_of(source: Path) -> Path:
+    name = hashlib.sha256(str(source.absolute()).encode()).hexdigest()[:32]
+    return cache_folder("vyper") / f"{name}.json"
+
+
+def _digests(files: Iterable[str]) -> dict[str, str]:
+    found = {}
+    for name in sorted(files):
+        try:
+            found[name] = hashlib.sha256(Path(name).read_bytes()).hexdigest()
+        except OSError:
+            found[name] = ""
+    return found
+
+
+def _kept(path: Path, read: set[str]) -> dict[str, Any] | None:
+    """What the compiler said before, if it would say the same again."""
+    try:
+        known = read_json(path, MAX_BYTES, MAX_DEPTH)
+        files: Mapping[str, str] = known["files"]
+        is_same = known["compiler"] == _version() and read <= files.keys()
+        if is_same and files == _digests(files):
+            return dict(known["told"])
+    except (Unreadable, LookupError, TypeError, AttributeError):
+        pass
+    return None
+
+
+def _keep(path: Path, content: Mapping[str, Any]) -> None:
+    """Several processes may do so at once; a folder that is read-only keeps nothing."""
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        beside = path.with_name(f"{path.name}.{os.getpid()}")
+        beside.write_text(json.dumps(content))
+        beside.replace(path)
+    except OSError:
+        return

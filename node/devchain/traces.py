@@ -1,0 +1,327 @@
+"""Traces of transactions as text: the tree of calls, and what contracts print.
+
+    [64,310] Shop.buy(candle=3, amount=2) {1.5 ether} -> 7
+    |- [2,300] Oracle.price() static -> 5
+    '- emit Bought(buyer=0xf39F..., number=7)
+
+Both are read from the answer of geth's callTracer. Interfaces of contracts decode the
+tree; without one, data appear as hex.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import chain, product
+from typing import Any, NamedTuple
+
+from chandlery.node.devchain.sources.interfaces import (
+    Abi,
+    Interface,
+    address_of,
+    printable,
+    shown,
+)
+from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.source_map import SourceMap
+from chandlery.node.execution.calls import revert_reason
+from chandlery.node.primitives.keccak import keccak256, to_checksum_address
+from chandlery.node.primitives.types import Address
+
+# Solidity's `console.log` and Vyper's `print` call an address without a contract, with
+# the values as arguments. Sources: Hardhat's console.sol (the signatures), vyper
+# builtins/functions.py (Print).
+
+CONSOLE = "0x000000000000000000636f6e736f6c652e6c6f67"
+NAME = b"console.log"
+"""The address in ASCII: code that prints has it somewhere."""
+PRINTABLE = ("uint256", "string", "bool", "address")
+SINGLE = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
+MOST_VALUES = 4
+MAX_CHARACTERS = 10_000
+"""Longest line that is shown of what a contract prints."""
+_PLACE = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
+
+
+def printed(trace: Mapping[str, Any]) -> Iterator[str]:
+    """The output lines of a traced call (callTracer), in order."""
+    for call in trace.get("calls", ()):
+        if call.get("to") == CONSOLE:
+            yield line_of(bytes.fromhex(call["input"][2:]))[:MAX_CHARACTERS]
+        else:
+            yield from printed(call)
+
+
+def line_of(data: bytes) -> str:
+    """The values of one call as text; unknown signatures as hex."""
+    from eth_abi.abi import decode  # slow to import: a third of a dev chain's start
+    from eth_abi.exceptions import DecodingError, ParseError
+    from eth_abi.grammar import parse
+
+    types = _signatures().get(data[:4])
+    try:
+        if types is None:
+            raise DecodingError
+        values: Sequence[Any] = decode(types, data[4:])
+        if types == ("string", "bytes"):
+            kinds, encoded = values
+            inner = parse(kinds).components
+            values = decode([kind.to_type_str() for kind in inner], encoded)
+    except (DecodingError, ParseError, ValueError, UnicodeDecodeError, OverflowError):
+        return "0x" + data.hex()
+    return _formatted(values)
+
+
+@cache
+def _signatures() -> dict[bytes, tuple[str, ...]]:
+    """Selector -> the types of the values."""
+    known: list[tuple[str, ...]] = [(), ("string", "bytes"), ("string", "int256")]
+    known += [(kind,) for kind in SINGLE]
+    for count in range(1, MOST_VALUES + 1):
+        known += product(PRINTABLE, repeat=count)
+    names = {"uint256": "uint", "int256": "int"}
+    selectors = {}
+    for types in known:
+        for spelt in (types, [names.get(kind, kind) for kind in types]):
+            # Older versions of Hardhat's file hash the short names of numbers.
+            selectors[keccak256(f"log({','.join(spelt)})".encode())[:4]] = types
+    return selectors
+
+
+def _formatted(values: Sequence[Any]) -> str:
+    """Values side by side; a first text may contain placeholders, as in JavaScript."""
+    if len(values) > 1 and isinstance(values[0], str):
+        rest = list(values[1:])
+
+        def fill(place: re.Match[str]) -> str:
+            if place[0] == "%%":
+                return "%"
+            return _filled(place, rest.pop(0)) if rest else place[0]
+
+        return " ".join([_PLACE.sub(fill, values[0]), *map(_text, rest)])
+    return " ".join(map(_text, values))
+
+
+def _filled(place: re.Match[str], value: Any) -> str:
+    """As Foundry does: %x is hexadecimal, %e scientific, %18e shifts the point."""
+    if type(value) is not int:
+        return _text(value)
+    if place[0] == "%x":
+        return hex(value)
+    digits = place["digits"]
+    if digits is None:
+        return str(value)
+    size = int(digits) if digits else len(str(abs(value))) - 1
+    whole, part = divmod(abs(value), 10**size)
+    shown = f"{whole}.{part:0{size}}".rstrip("0").rstrip(".") if part else str(whole)
+    return f"{'-' * (value < 0)}{shown}{'' if digits else f'e{size}'}"
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, bytes):
+        return "0x" + value.hex()
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, tuple):
+        return "(" + ", ".join(map(_text, value)) + ")"
+    return str(value)
+
+
+ETHER = 10**18
+SMALLEST_SHOWN_AS_ETHER = 10**12
+KINDS = {"STATICCALL": " static", "DELEGATECALL": " delegate", "CALLCODE": " callcode"}
+PRECOMPILES = (
+    *("", "ecrecover", "sha256", "ripemd160", "identity", "modexp", "ecadd", "ecmul"),
+    *("ecpairing", "blake2f", "point_evaluation", "bls12_g1add", "bls12_g1msm"),
+    *("bls12_g2add", "bls12_g2msm", "bls12_pairing", "bls12_map_fp_to_g1"),
+    "bls12_map_fp2_to_g2",
+)
+"""By their addresses, from 1 on."""
+
+Paint = Callable[[str, str], str]
+"""(what it is, text) -> the text as it is shown."""
+
+
+class _Branch(NamedTuple):
+    """An event or a call, where it happened."""
+
+    line: str
+    calls: Mapping[str, Any] | None = None
+
+
+class Contracts:
+    """Names and interfaces of the contracts in a trace, found by their code."""
+
+    def __init__(
+        self,
+        sources: Sources,
+        codes: Mapping[Address, bytes],
+        published: Mapping[str, Abi],
+    ) -> None:
+        """`published` are further interfaces, by name: they decode what no source
+        does."""
+        self._sources = sources
+        self.names: dict[Address, str] = {}
+        maps = {at: found for at, code in codes.items() if (found := sources.of(code))}
+        for at, found in maps.items():
+            taken = set(self.names.values())
+            numbered = (f"{found.name}#{n}" for n in range(2, len(maps) + 2))
+            names = chain([found.name], numbered)
+            self.names[at] = next(name for name in names if name not in taken)
+        self._own = {at: Interface(found.abi, self.name) for at, found in maps.items()}
+        known = (found.abi for found in sources.maps)
+        merged = [item for abi in (*known, *published.values()) for item in abi]
+        self._all = Interface(merged, self.name)
+
+    def name(self, at: Address) -> str:
+        """The contract's name, or the address itself."""
+        return self.names.get(at) or to_checksum_address(at)
+
+    def interfaces(self, at: Address | None) -> Iterator[Interface]:
+        """The contract's own, then what is known of others."""
+        if at in self._own:
+            yield self._own[at]
+        yield self._all
+
+    def creating(self, code: bytes) -> SourceMap | None:
+        """The contract that this code and its arguments create."""
+        return self._sources.creating(code)
+
+
+def tree_lines(
+    trace: Mapping[str, Any], contracts: Contracts, paint: Paint
+) -> Iterator[str]:
+    """The lines of a traced transaction."""
+    printer = _Printer(contracts, paint)
+    yield printer.call(trace)
+    yield from printer.below(trace, "")
+
+
+class _Printer:
+    def __init__(self, contracts: Contracts, paint: Paint) -> None:
+        self._contracts = contracts
+        self._paint = paint
+
+    def below(self, call: Mapping[str, Any], indent: str) -> Iterator[str]:
+        """What happened inside a call."""
+        branches = list(self._branches(call))
+        for at, branch in enumerate(branches, 1):
+            is_last = at == len(branches)
+            lead, rest = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
+            yield self._paint("tree", indent + lead) + branch.line
+            if branch.calls is not None:
+                yield from self.below(branch.calls, indent + rest)
+
+    def _branches(self, call: Mapping[str, Any]) -> Iterator[_Branch]:
+        """Events and calls in their order."""
+        calls: Sequence[Mapping[str, Any]] = call.get("calls") or ()
+        logs = [(_position(log, len(calls)), log) for log in call.get("logs") or ()]
+        for at in range(len(calls) + 1):
+            for position, log in logs:
+                if position == at:
+                    yield _Branch(self._event(log))
+            if at < len(calls):
+                yield _Branch(self.call(calls[at]), calls[at])
+
+    def call(self, call: Mapping[str, Any]) -> str:
+        """One call in a line: gas, function, value, result."""
+        data, output = _bytes(call.get("input")), _bytes(call.get("output"))
+        if call.get("to") == CONSOLE:
+            return self._paint("event", f"console.log {printable(line_of(data))}")
+        gas = self._paint("gas", f"[{_number(call.get('gasUsed')):,}]")
+        wei = _number(call.get("value"))
+        value = f" {{{amount(wei)}}}" if wei and call["type"] != "DELEGATECALL" else ""
+        if call["type"].startswith("CREATE"):
+            what, result = self._creation(call, data), f"{len(output):,} bytes of code"
+        else:
+            at = address_of(call["to"])
+            what, result = (
+                self._function(call, at, data),
+                self._answer(at, data, output),
+            )
+        line = f"{gas} {what}{KINDS.get(call['type'], '')}{value}"
+        if call.get("error"):
+            return f"{line} {self._paint('error', self.failure(call))}"
+        return f"{line} → {result}" if result else line
+
+    def failure(self, call: Mapping[str, Any]) -> str:
+        """Why a call failed."""
+        output = _bytes(call.get("output"))
+        at = address_of(call["to"]) if call.get("to") else None
+        reason = revert_reason(output) or self._first(at, "error", output)
+        text = printable(str(call["error"]))
+        if reason or output:
+            text += f": {printable(reason or shown(output))}"
+        return f"✗ {text}"
+
+    def _first(self, at: Address | None, method: str, *data: Any) -> str | None:
+        """What the first interface says that knows it."""
+        for interface in self._contracts.interfaces(at):
+            found: str | None = getattr(interface, method)(*data)
+            if found is not None:
+                return found
+        return None
+
+    def _creation(self, call: Mapping[str, Any], data: bytes) -> str:
+        known = self._contracts.creating(data)
+        at = address_of(call["to"]) if call.get("to") else None
+        name, values = "contract", None
+        if at in self._contracts.names:  # a copy of another one
+            name = self._contracts.names[at]
+        if known is not None:
+            interface = Interface(known.abi, self._contracts.name)
+            rest = data[len(known.runtime) :]
+            name, values = known.name, interface.values(interface.constructor, rest)
+        place = f" at {to_checksum_address(at)}" if at and not call.get("error") else ""
+        return f"new {self._paint('call', f'{name}({values or str()})')}{place}"
+
+    def _function(self, call: Mapping[str, Any], at: Address, data: bytes) -> str:
+        if call["type"] == "SELFDESTRUCT":
+            return f"selfdestruct, the rest to {self._contracts.name(at)}"
+        number = int.from_bytes(at, "big")
+        if 0 < number < len(PRECOMPILES):
+            return f"{PRECOMPILES[number]}({shown(data)})"
+        function = self._first(at, "call", data) or _undecoded(data)
+        name = self._contracts.name(at)
+        return self._paint("call", f"{name}.{function}" if function else name)
+
+    def _answer(self, at: Address, data: bytes, output: bytes) -> str:
+        found = self._first(at, "answer", data, output)
+        if found is None:
+            return shown(output) if output else ""
+        return found
+
+    def _event(self, log: Mapping[str, Any]) -> str:
+        topics = [_bytes(topic) for topic in log["topics"]]
+        data = _bytes(log.get("data"))
+        found = self._first(address_of(log["address"]), "event", topics, data)
+        if found is None:
+            found = f"({', '.join(map(shown, [*topics, data]))})"
+        return self._paint("event", f"emit {found}")
+
+
+def amount(wei: int) -> str:
+    """In ether, or in wei where that is hardly anything."""
+    if wei < SMALLEST_SHOWN_AS_ETHER:
+        return f"{wei:,} wei"
+    whole, rest = divmod(wei, ETHER)
+    return f"{whole:,}.{rest:018}".rstrip("0").rstrip(".") + " ether"
+
+
+def _undecoded(data: bytes) -> str:
+    if not data:
+        return ""
+    return f"0x{data[:4].hex()}({shown(data[4:]) if data[4:] else ''})"
+
+
+def _position(log: Mapping[str, Any], default: int) -> int:
+    """How many calls came before an event, where the node says it."""
+    found = log.get("position")
+    return default if found is None else _number(found)
+
+
+def _number(value: object) -> int:
+    return int(value, 16) if isinstance(value, str) else int(str(value or 0))
+
+
+def _bytes(text: str | None) -> bytes:
+    return bytes.fromhex((text or "0x")[2:])

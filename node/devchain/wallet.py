@@ -1,0 +1,388 @@
+"""Methods of the dev chain's accounts: signing, and sending with or without a
+signature.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import orjson
+
+from chandlery.common.documents import MAX_DEPTH, is_deeper, parse_json
+from chandlery.node.chain.transaction import (
+    BLOB,
+    DYNAMIC_FEE,
+    Transaction,
+    decode_transaction,
+)
+from chandlery.node.devchain.blobs import Sidecar
+from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.execution.dev import MARK_S
+from chandlery.node.execution.executor import TxError
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.rpc.call_arguments import HASHES
+from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.errors import RpcError, invalid_params, refused, server_error
+from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
+from chandlery.node.rpc.params import Params, parse_address
+from chandlery.node.rpc.signing import SenderLocks, encode_signed, fill, signing_payload
+
+MAX_TEXT_CHARACTERS = 1_000_000
+MAX_VALUES = 100_000
+MAX_TYPES_BYTES = 65_536
+DOMAIN = "EIP712Domain"
+DOMAIN_FIELDS = {
+    "name": "string",
+    "version": "string",
+    "chainId": "uint256",
+    "verifyingContract": "address",
+    "salt": "bytes32",
+}
+"""What the domain's type is made of where it is not given."""
+FALSE = ("", "0", "false", "False")
+
+_ARRAY = re.compile(r"(.+)\[(\d*)\]", re.DOTALL)
+_SIZED = re.compile(r"(uint|int|bytes)([1-9]\d{0,2})?")
+_NUMBER = re.compile(r"-?[0-9]+|0[xX][0-9a-fA-F]+")
+_ADDRESS = re.compile(r"0[xX][0-9a-fA-F]{40}")
+_HEX = re.compile(r"0[xX]([0-9a-fA-F]*)")
+
+Fields = list[tuple[str, str]]
+"""Name and type of each."""
+
+
+def digest_of(document: object) -> Hash32:
+    """The digest of typed data (EIP-712), given as an object or as JSON text, as
+    `eth_signTypedData_v4` has it. Raises ValueError.
+
+    Types and values are untrusted, may be recursive, and are limited by MAX_DEPTH,
+    MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms that wallets use:
+    numbers also as text, bytes also as text or a number. Numbers that JSON has rounded
+    are rejected, because the signature would be for another amount.
+    """
+    if isinstance(document, str):
+        if len(document) > MAX_TEXT_CHARACTERS:
+            raise ValueError(f"its text has over {MAX_TEXT_CHARACTERS:,} characters")
+        document = parse_json(document, "its text")
+    if not isinstance(document, dict):
+        raise ValueError("it is no object with types, primaryType, domain and message")
+    if is_deeper(document, MAX_DEPTH):
+        raise ValueError(
+            f"it is nested too deeply: at most {MAX_DEPTH} levels are read"
+        )
+    domain, primary = document.get("domain") or {}, document.get("primaryType")
+    encoder = _Encoder(_types_of(document, domain))
+    digest = b"\x19\x01" + encoder.hash_struct(DOMAIN, domain)
+    if primary != DOMAIN:
+        digest += encoder.hash_struct(primary, document.get("message"))
+    return keccak256(digest)
+
+
+def _types_of(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
+    given = document.get("types")
+    try:
+        if len(orjson.dumps(given)) > MAX_TYPES_BYTES:
+            raise ValueError(f"its types have over {MAX_TYPES_BYTES:,} bytes")
+        types = {
+            name: [(str(field["name"]), str(field["type"])) for field in fields]
+            for name, fields in given.items()  # type: ignore[union-attr]
+        }
+    except (AttributeError, KeyError, TypeError):
+        raise ValueError("its types are no lists of {name, type}") from None
+    if DOMAIN not in types and isinstance(domain, dict):
+        types[DOMAIN] = [pair for pair in DOMAIN_FIELDS.items() if pair[0] in domain]
+    return types
+
+
+class _Encoder:
+    """Hashes values of the given types."""
+
+    def __init__(self, types: dict[str, Fields]) -> None:
+        self._types = types
+        self._type_hashes: dict[str, bytes] = {}
+        self._left = MAX_VALUES
+
+    def hash_struct(self, name: Any, value: object) -> bytes:
+        """hashStruct of the standard; values without a field are ignored."""
+        if not isinstance(name, str) or name not in self._types:
+            raise ValueError("its primaryType is none of its types")
+        if not isinstance(value, dict):
+            raise ValueError(f"a value of the type {_short(name)} is no object")
+        words = [
+            self._word(kind, value.get(field), f"{_short(name)}.{_short(field)}")
+            for field, kind in self._types[name]
+        ]
+        return keccak256(self._type_hash(name) + b"".join(words))
+
+    def _word(self, kind: str, value: Any, at: str) -> bytes:
+        self._left -= 1
+        if self._left < 0:
+            raise ValueError(f"it has more than {MAX_VALUES:,} values")
+        array = _ARRAY.fullmatch(kind)
+        if array is not None:
+            if not isinstance(value, list) or int(array[2] or len(value)) != len(value):
+                raise ValueError(f"{at} is no list of the type's length")
+            return keccak256(b"".join(self._word(array[1], v, at) for v in value))
+        if kind in self._types:
+            return bytes(32) if value is None else self.hash_struct(kind, value)
+        if value is None:
+            raise ValueError(f"{at} has no value")
+        return _atomic(kind, value, at)
+
+    def _type_hash(self, name: str) -> bytes:
+        """The hash of the type, followed by the types it refers to, in alphabetical
+        order."""
+        known = self._type_hashes.get(name)
+        if known is None:
+            found, unseen = {name}, [name]
+            while unseen:
+                fields = self._types[unseen.pop()]
+                inner = {kind.partition("[")[0] for _, kind in fields}
+                new = (inner & self._types.keys()) - found
+                found |= new
+                unseen += new
+            order = [name, *sorted(found - {name})]
+            text = "".join(map(self._definition, order))
+            known = self._type_hashes[name] = keccak256(text.encode())
+        return known
+
+    def _definition(self, name: str) -> str:
+        return f"{name}({','.join(f'{kind} {at}' for at, kind in self._types[name])})"
+
+
+def _atomic(kind: str, value: Any, at: str) -> bytes:
+    """The 32-byte word of a value that is neither struct nor array."""
+    if kind == "bool":
+        return (value not in FALSE and bool(value)).to_bytes(32, "big")
+    if kind == "string":
+        text = value.encode() if isinstance(value, str) else _bytes_of(value, at)
+        return keccak256(text)
+    if kind == "address":
+        if not isinstance(value, str) or not _ADDRESS.fullmatch(value):
+            raise ValueError(f"{at} is no address")
+        return bytes.fromhex(value[2:]).rjust(32, b"\0")
+    sized = _SIZED.fullmatch(kind)
+    if sized is None:
+        raise ValueError(f"{at} has the type {_short(kind)}, which is not defined")
+    name, size = sized[1], int(sized[2] or 0)
+    if name == "bytes":
+        raw = _bytes_of(value, at)
+        if not size:
+            return keccak256(raw)
+        if len(raw) > size or size > 32:
+            raise ValueError(f"{at} does not fit into {kind}")
+        return raw.ljust(32, b"\0")
+    return _integer(name == "int", size or 256, value, at)
+
+
+def _integer(is_signed: bool, bits: int, value: Any, at: str) -> bytes:
+    if isinstance(value, str) and len(value) < 100 and _NUMBER.fullmatch(value):
+        value = int(value, 16 if value[:2] in ("0x", "0X") else 10)
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise ValueError(f"{at} is no whole number; large ones have to be text")
+    least, end = (-1 << bits - 1, 1 << bits - 1) if is_signed else (0, 1 << bits)
+    if bits > 256 or bits % 8 or not least <= value < end:
+        raise ValueError(
+            f"{at} does not fit into {'int' if is_signed else 'uint'}{bits}"
+        )
+    return value.to_bytes(32, "big", signed=is_signed)
+
+
+def _bytes_of(value: Any, at: str) -> bytes:
+    if isinstance(value, int) and value >= 0:
+        return value.to_bytes(max(1, (value.bit_length() + 7) // 8), "big")
+    if not isinstance(value, str):
+        raise ValueError(f"{at} is no text")
+    digits = _HEX.fullmatch(value)
+    if digits is None:
+        return value.encode()
+    return bytes.fromhex(digits[1].rjust(len(digits[1]) + len(digits[1]) % 2, "0"))
+
+
+def _short(name: str) -> str:
+    """A name, truncated for error messages."""
+    return name if len(name) <= 40 else name[:40] + "..."
+
+
+Encode = Callable[[Transaction, Address], bytes]
+"""From a whole transaction and its sender to what the pool takes."""
+
+PERSONAL_PREFIX = b"\x19Ethereum Signed Message:\n"
+
+
+class WalletMethods:
+    """eth_accounts, eth_sendTransaction and related methods, signatures."""
+
+    def __init__(
+        self, chain: MiningChain, keys: Sequence[PrivateKey], gas_cap: int
+    ) -> None:
+        self._chain = chain
+        self._keys = {key.address: key for key in keys}
+        self._gas_cap = gas_cap
+        self._turns = SenderLocks()
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        return {
+            "eth_accounts": self.accounts,
+            "personal_listAccounts": self.accounts,
+            "eth_requestAccounts": self.accounts,
+            "eth_sendTransaction": self.send,
+            "eth_sendUnsignedTransaction": self.send_unsigned,
+            "eth_signTransaction": self.sign_transaction,
+            "eth_sign": self.sign,
+            "personal_sign": self.personal_sign,
+            "eth_signTypedData_v4": self.sign_typed_data,
+            "eth_signTypedData": self.sign_typed_data,
+        }
+
+    async def accounts(self, raw: Any) -> list[str]:
+        Params(raw, 0)
+        return [hex_data(address) for address in self._keys]
+
+    async def send(self, raw: Any) -> str:
+        return _hash_of(await self.submit(Params(raw, 1).object(0)))
+
+    async def submit(self, request: Mapping[str, Any]) -> Hash32 | TxError:
+        """Send the transaction of a request, signed or from an impersonated account.
+        Raises RpcError."""
+        sender = parse_address(self._with_sender(request)["from"], "from")
+        if not self._is_impersonated(sender):
+            self._key(sender)  # unknown accounts are reported before funds or gas
+            has_blobs = request.get("blobs") is not None
+            if self._chain.has_blobs and request.get(HASHES) and not has_blobs:
+                raise invalid_params("blob transaction without its blobs")
+        return await self._submit(request, self._encode)
+
+    async def send_unsigned(self, raw: Any) -> str:
+        """Send from any account, without a signature."""
+        return _hash_of(await self._submit(Params(raw, 1).object(0), _marked))
+
+    async def sign_transaction(self, raw: Any) -> str | dict[str, Any]:
+        """{raw, tx} as in geth and as expected by web3.py, or only the raw transaction
+        as in anvil. The next nonce is filled in but not consumed."""
+        request = self._with_sender(Params(raw, 1).object(0))
+        sender = parse_address(request["from"], "from")
+        key = self._key(sender)
+        sidecar = await self._sidecar_of(request)
+        async with self._turns.of(sender):
+            _, tx = await fill(self._chain, _naming(request, sidecar), self._gas_cap)
+        signed = _signed(tx, key)
+        shown = transaction_json(decode_transaction(signed), sender, WAITING, None)
+        if sidecar is not None:
+            signed = sidecar.sent_with(signed)
+        if self._chain.compat == "anvil":
+            return hex_data(signed)
+        return {"raw": hex_data(signed), "tx": shown}
+
+    async def _submit(
+        self,
+        request: Mapping[str, Any],
+        encode: Encode,
+    ) -> Hash32 | TxError:
+        request = self._with_sender(request)
+        sender = parse_address(request["from"], "from")
+        request = _naming(request, await self._sidecar_of(request))
+        if request.get("nonce") is not None:
+            return await self._fill_and_submit(request, sender, encode)
+        # Held until the transaction is mined or pending, because the gas, outcome and
+        # nonce of the next one may depend on it.
+        async with self._turns.of(sender):
+            return await self._fill_and_submit(request, sender, encode)
+
+    async def _fill_and_submit(
+        self,
+        request: Mapping[str, Any],
+        sender: Address,
+        encode: Encode,
+    ) -> Hash32 | TxError:
+        _, tx = await fill(self._chain, request, self._gas_cap)
+        [answer] = await self._chain.submit_any([encode(tx, sender)])
+        return answer
+
+    async def _sidecar_of(self, request: Mapping[str, Any]) -> Sidecar | None:
+        """The blobs that come with a request, checked. Raises RpcError."""
+        if not self._chain.has_blobs or request.get("blobs") is None:
+            return None
+        return await asyncio.to_thread(Sidecar.of_request, request)
+
+    def _encode(self, tx: Transaction, sender: Address) -> bytes:
+        if self._is_impersonated(sender):
+            return _marked(tx, sender)
+        return _signed(tx, self._key(sender))
+
+    def _is_impersonated(self, sender: Address) -> bool:
+        chain = self._chain
+        return chain.impersonates_all or sender in chain.impersonated
+
+    async def sign(self, raw: Any) -> str:
+        params = Params(raw, 2)
+        return self._personal(params.address(0), params.data(1))
+
+    async def personal_sign(self, raw: Any) -> str:
+        params = Params(raw, 3)
+        return self._personal(params.address(1), params.data(0))
+
+    async def sign_typed_data(self, raw: Any) -> str:
+        """EIP-712; ethers and wallets send the object as text."""
+        params = Params(raw, 2)
+        key = self._key(params.address(0))
+        try:
+            digest = digest_of(params.required(1))
+        except ValueError as error:
+            raise invalid_params(f"invalid typed data: {error}") from None
+        return _signature(key, digest)
+
+    def _personal(self, at: Address, message: bytes) -> str:
+        prefixed = PERSONAL_PREFIX + str(len(message)).encode() + message
+        return _signature(self._key(at), keccak256(prefixed))
+
+    def _key(self, at: Address) -> PrivateKey:
+        key = self._keys.get(at)
+        if key is None:
+            raise RpcError(
+                -32602,
+                f"no signer available for 0x{at.hex()}: it is none of eth_accounts; "
+                "impersonate it, or sign and use eth_sendRawTransaction",
+            )
+        return key
+
+    def _with_sender(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        if request.get("from") is None:
+            return {**request, "from": hex_data(next(iter(self._keys)))}
+        return request
+
+
+def _naming(request: Mapping[str, Any], sidecar: Sidecar | None) -> Mapping[str, Any]:
+    """The request with the hashes of its blobs."""
+    if sidecar is None:
+        return request
+    return {**request, HASHES: list(map(hex_data, sidecar.hashes))}
+
+
+def _hash_of(answer: Hash32 | TxError) -> str:
+    if isinstance(answer, TxError):
+        raise refused(answer)
+    return hex_data(answer)
+
+
+def _signed(tx: Transaction, key: PrivateKey) -> bytes:
+    signature = key.sign(keccak256(signing_payload(tx)))
+    r, s = (int.from_bytes(signature[at : at + 32], "big") for at in (0, 32))
+    return encode_signed(tx, signature[64], r, s)
+
+
+def _marked(tx: Transaction, sender: Address) -> bytes:
+    if tx.authorizations:
+        raise server_error("an impersonated account cannot send authorizations")
+    plain = replace(tx, type=BLOB if tx.type == BLOB else DYNAMIC_FEE)
+    return encode_signed(plain, 0, int.from_bytes(sender, "big"), MARK_S)
+
+
+def _signature(key: PrivateKey, digest: Hash32) -> str:
+    signature = key.sign(digest)
+    return hex_data(signature[:64] + bytes((27 + signature[64],)))

@@ -1,0 +1,362 @@
+"""Blocks that are proven final, starting from the genesis file.
+
+A header counts when a quorum of the validators of its height signed it; these are known
+from genesis on, through every change of the set (`node.chain.proofs.finality`).
+Transactions and receipts must give the roots in the header.
+"""
+
+import threading
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+
+from chandlery.node.chain.block import Block, Header, Log, Receipt, encode_receipt
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.proofs import (
+    CertifiedHeader,
+    NotAccepted,
+    ProofInvalid,
+    SetChange,
+    set_changes,
+    verify_finality,
+)
+from chandlery.node.chain.validators import (
+    CertificateError,
+    CommitCertificate,
+    Secp256k1Verifier,
+    SigningDomain,
+    ValidatorSet,
+    digest_of,
+    validate_certificate,
+)
+from chandlery.node.devchain.fork_client import Question
+from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.gateway.nodes import Ask, Nodes, log
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, list_root
+from chandlery.node.primitives.types import Address, Hash32
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+TRANSACTION_GAS = 21_000
+"""Gas of the smallest transaction."""
+KEPT = 1_024
+"""Headers, and of those that were read whole, blocks."""
+FIELDS = {
+    "parentHash": "parent_hash",
+    "sha3Uncles": "ommers_hash",
+    "miner": "coinbase",
+    "stateRoot": "state_root",
+    "transactionsRoot": "transactions_root",
+    "receiptsRoot": "receipts_root",
+    "logsBloom": "logs_bloom",
+    "extraData": "extra_data",
+    "mixHash": "prev_randao",
+    "nonce": "nonce",
+    "withdrawalsRoot": "withdrawals_root",
+    "parentBeaconBlockRoot": "parent_beacon_block_root",
+    "requestsHash": "requests_hash",
+}
+NUMBERS = {
+    "difficulty": "difficulty",
+    "number": "number",
+    "gasLimit": "gas_limit",
+    "gasUsed": "gas_used",
+    "timestamp": "timestamp",
+    "baseFeePerGas": "base_fee_per_gas",
+    "blobGasUsed": "blob_gas_used",
+    "excessBlobGas": "excess_blob_gas",
+}
+
+
+class Recent(OrderedDict[K, V]):
+    """The newest KEPT values."""
+
+    def keep(self, key: K, value: V) -> V:
+        """Store one; the oldest goes."""
+        self[key] = value
+        if len(self) > KEPT:
+            self.popitem(last=False)
+        return value
+
+
+class ProvenChain:
+    """What was proven, and how to prove more. Methods block, but those that say so."""
+
+    def __init__(self, genesis: Genesis, nodes: Nodes) -> None:
+        self.genesis = genesis
+        self.nodes = nodes
+        self.head = genesis.header
+        self.unaccepted = ""
+        """Why all nodes are on a chain that goes on from this one, and not on this."""
+        self._turn = threading.Lock()
+        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self._spans: list[tuple[int, ValidatorSet]] = [(0, genesis.validators)]
+        """Who signs the heights above each."""
+        self.headers = Recent[int, Header]({0: genesis.header})
+        self.numbers = Recent[Hash32, int]({genesis.digest: 0})
+        self.blocks = Recent[int, Block]({0: Block(genesis.header, ())})
+        self.receipts = Recent[int, tuple[bytes, ...]]({0: ()})
+        self.certificates = Recent[int, bytes]()
+
+    def follow(self) -> bool:
+        """Look for a newer block on all nodes, so that one that stands still, or shows
+        an old state on purpose, delays nobody. True if there is one."""
+        before = self.head.number
+        questions: list[Question] = [("eth_blockNumber", [])]
+        told = {_height(found[0]) for found in self.nodes.each(questions)}
+        unaccepted = ""
+        for number in sorted(told - {0}, reverse=True):
+            if number <= self.head.number:
+                unaccepted = ""  # somebody is where the proven chain is
+                break
+            try:
+                self.header(number)
+                unaccepted = ""
+            except RemoteFailed as error:  # a number that nobody proves
+                if isinstance(error.__cause__, NotAccepted):
+                    unaccepted = str(error)
+        if unaccepted not in ("", self.unaccepted):
+            log.error(unaccepted)
+        self.unaccepted = unaccepted
+        return self.head.number > before
+
+    def is_shown(self) -> bool:
+        """Whether any node has this chain, if only its first block."""
+        question: Question = ("eth_getBlockByNumber", ["0x0", False])
+        wanted = "0x" + self.genesis.digest.hex()
+        told = [found[0] for found in self.nodes.each([question])]
+        return any(isinstance(b, Mapping) and b.get("hash") == wanted for b in told)
+
+    def header(self, number: int) -> Header:
+        """A final header. Raises RemoteFailed."""
+        known = self.headers.get(number) if number else self.genesis.header
+        if known is not None:
+            return known
+        return self._learn(*self.nodes.first(partial(self._certified, number)))
+
+    def _learn(self, header: Header, certificate: CommitCertificate) -> Header:
+        number = header.number
+        self.certificates.keep(number, certificate.encode())
+        self.numbers.keep(header.digest, number)
+        with self._turn:
+            if number > self.head.number:
+                # Who was shown a receipt reads the state after it.
+                self.head = header
+        return self.headers.keep(number, header)
+
+    def signers(self, number: int) -> ValidatorSet:
+        """Who signs a height, as far as it is known. Does not block."""
+        return [members for above, members in self._spans if above < max(1, number)][-1]
+
+    def _certified(self, number: int, ask: Ask) -> tuple[Header, CommitCertificate]:
+        header, certificate = _read(number, ask(_questions(number)))
+        self._check_signers(header, certificate, ask)
+        return header, certificate
+
+    def _check_signers(
+        self, header: Header, certificate: CommitCertificate, ask: Ask
+    ) -> None:
+        try:
+            verifier = Secp256k1Verifier()
+            signers = self.signers(header.number)
+            validate_certificate(certificate, signers, self._domain, verifier)
+        except CertificateError:
+            self._learn_signers(CertifiedHeader(header, certificate), ask)
+
+    def _learn_signers(self, block: CertifiedHeader, ask: Ask) -> None:
+        """Follow the changes of the validator set up to a block, as the node that gave
+        the block tells them. Raises ProofInvalid."""
+
+        def digest_after(height: int) -> bytes:
+            if not height:
+                return self.genesis.header.extra_data
+            [found] = ask([("qbft_getValidatorsByBlockNumber", [hex(height)])])
+            return digest_of(Address(bytes_of(member)) for member in found)
+
+        changes = []
+        for height in set_changes(digest_after, block.header.number):
+            members = ("qbft_getValidatorsByBlockNumber", [hex(height)])
+            changes.append(_change(height, ask([*_questions(height), members])))
+        verify_finality(block, changes, self.genesis)
+        later = [(c.block.header.number, ValidatorSet(c.validators)) for c in changes]
+        self._spans = [(0, self.genesis.validators), *later]
+
+    def block(self, number: int) -> Block:
+        """With its transactions. Raises RemoteFailed."""
+        known = self.blocks.get(number)
+        if known is not None:
+            return known
+        header = self.header(number)
+        if header.transactions_root == EMPTY_TRIE_ROOT:
+            return self.blocks.keep(number, Block(header, ()))
+
+        def prove(ask: Ask) -> Block:
+            at = hex(number)
+            [told] = ask([("eth_getBlockTransactionCountByNumber", [at])])
+            if not 0 < (count := int(told, 16)) <= header.gas_used // TRANSACTION_GAS:
+                raise ProofInvalid(f"block {number} cannot have {count} transactions")
+            return _whole(header, ask(_raw_questions(number, count)))
+
+        return self.blocks.keep(number, self.nodes.first(prove))
+
+    def receipts_of(self, number: int) -> tuple[bytes, ...]:
+        """RLP each. Raises RemoteFailed."""
+        known = self.receipts.get(number)
+        if known is not None:
+            return known
+        header = self.header(number)
+        if header.receipts_root == EMPTY_TRIE_ROOT:
+            return self.receipts.keep(number, ())
+
+        question = ("eth_getBlockReceipts", [hex(number)])
+        found = self.nodes.ask([question], lambda told: _receipts(header, told[0]))
+        return self.receipts.keep(number, found)
+
+    def certificate(self, number: int) -> bytes:
+        """The encoded certificate of a block above the genesis. Raises RemoteFailed."""
+        if number not in self.certificates:
+            self.headers.pop(number, None)
+            self.header(number)
+        return self.certificates[number]
+
+    def read_ahead(self, numbers: Sequence[int]) -> None:
+        """Fetch whole blocks in two rounds, for who reads them one after the other.
+        Raises RemoteFailed."""
+        for block, receipts in self.nodes.first(partial(self._read_all, numbers)):
+            self.blocks.keep(block.header.number, block)
+            self.receipts.keep(block.header.number, receipts)
+
+    def _read_all(
+        self, numbers: Sequence[int], ask: Ask
+    ) -> list[tuple[Block, tuple[bytes, ...]]]:
+        questions: list[Question] = []
+        for number in numbers:
+            questions += _questions(number)
+            questions.append(("eth_getBlockReceipts", [hex(number)]))
+        told = iter(ask(questions))
+        headers, receipts, wanted = [], [], list[Question]()
+        for number in numbers:
+            header, certificate = _read(number, (next(told), next(told)))
+            self._check_signers(header, certificate, ask)
+            headers.append(self._learn(header, certificate))
+            receipts.append(_receipts(header, next(told)))
+            wanted += _raw_questions(number, len(receipts[-1]))
+        raws = iter(ask(wanted) if wanted else ())
+        return [
+            (_whole(header, list(islice(raws, len(found)))), found)
+            for header, found in zip(headers, receipts, strict=True)
+        ]
+
+    def place_of(self, transaction: Hash32) -> tuple[int, int] | None:
+        """Height and position. That a transaction is in no block cannot be proven: it
+        takes every node to say so."""
+        question: Question = ("eth_getTransactionReceipt", ["0x" + transaction.hex()])
+        for found in self.nodes.each([question]):
+            if not isinstance(found[0], Mapping):
+                continue
+            try:
+                number = int(found[0]["blockNumber"], 16)
+                position = int(found[0]["transactionIndex"], 16)
+                if self.block(number).transaction_hashes()[position] == transaction:
+                    return number, position
+            except (RemoteFailed, LookupError, ValueError, TypeError):
+                continue  # another may know better
+        return None
+
+    def number_of(self, digest: Hash32) -> int | None:
+        """The height of a block; None if no node knows it."""
+        known = self.numbers.get(digest)
+        if known is not None:
+            return known
+        question: Question = ("eth_getBlockByHash", ["0x" + digest.hex(), False])
+        for found in self.nodes.each([question]):
+            if isinstance(found[0], Mapping):
+                number = _height(found[0].get("number"))
+                with suppress(RemoteFailed):
+                    if self.header(number).digest == digest:
+                        return number
+        return None
+
+
+def _height(text: Any) -> int:
+    """The height that a node names; 0 for what is none."""
+    try:
+        return int(text, 16)
+    except (TypeError, ValueError):
+        return 0
+
+
+def _questions(number: int) -> list[Question]:
+    at = hex(number)
+    return [("eth_getBlockByNumber", [at, False]), ("qbft_getCommitCertificate", [at])]
+
+
+def _raw_questions(number: int, count: int) -> list[Question]:
+    method = "eth_getRawTransactionByBlockNumberAndIndex"
+    return [(method, [hex(number), hex(place)]) for place in range(count)]
+
+
+def _whole(header: Header, answers: Sequence[Any]) -> Block:
+    raws = tuple(map(bytes_of, answers))
+    if list_root(raws) != header.transactions_root:
+        raise ProofInvalid(f"block {header.number} has other transactions")
+    return Block(header, raws)
+
+
+def _receipts(header: Header, rows: Sequence[Any]) -> tuple[bytes, ...]:
+    raws = tuple(encode_receipt(_receipt(row)) for row in rows)
+    if list_root(raws) != header.receipts_root:
+        raise ProofInvalid(f"block {header.number} has other receipts")
+    return raws
+
+
+def _read(number: int, answers: Sequence[Any]) -> tuple[Header, CommitCertificate]:
+    header = header_of(answers[0])
+    if header.number != number:
+        raise ProofInvalid(f"block {header.number} is not block {number}")
+    certificate = CommitCertificate.decode(bytes_of(answers[1]["raw"]))
+    if (certificate.height, certificate.digest) != (header.number, header.digest):
+        raise ProofInvalid(f"the certificate is not of block {header.number}")
+    return header, certificate
+
+
+def _change(height: int, answers: list[Any]) -> SetChange:
+    members = tuple(Address(bytes_of(member)) for member in answers[2])
+    return SetChange(CertifiedHeader(*_read(height, answers)), members)
+
+
+def header_of(block: Mapping[str, Any]) -> Header:
+    """A header from JSON; its hash is computed. Raises KeyError, ValueError."""
+    fields: dict[str, Any] = {
+        ours: bytes_of(block[name]) for name, ours in FIELDS.items()
+    }
+    fields |= {ours: int(block[name], 16) for name, ours in NUMBERS.items()}
+    return Header(**fields)
+
+
+def _receipt(row: Mapping[str, Any]) -> Receipt:
+    return Receipt(
+        type=int(row["type"], 16),
+        succeeded=int(row["status"], 16) == 1,
+        cumulative_gas=int(row["cumulativeGasUsed"], 16),
+        bloom=bytes_of(row["logsBloom"]),
+        logs=tuple(
+            Log(
+                Address(bytes_of(log["address"])),
+                tuple(Hash32(bytes_of(topic)) for topic in log["topics"]),
+                bytes_of(log["data"]),
+            )
+            for log in row["logs"]
+        ),
+    )
+
+
+def bytes_of(text: str) -> bytes:
+    """DATA of JSON-RPC. Raises ValueError, also for what is no text."""
+    if not isinstance(text, str):
+        raise ValueError("hexadecimal digits are needed")
+    return bytes.fromhex(text.removeprefix("0x"))

@@ -1,0 +1,498 @@
+"""A JSON-RPC endpoint on one's own machine that verifies what nodes answer.
+
+    gateway = await Gateway.open(genesis, urls, RpcConfig(port=8555))
+    ...
+    await gateway.close()
+
+Balances, nonces, code, storage, blocks, transactions, receipts and logs follow from
+signed headers: every account and slot is checked against the state root. Calls run
+here, by our own executor, on what was proven. A node that answers falsely is asked last
+from then on, and one that is gone is passed over.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from importlib.metadata import version
+from statistics import median_low
+from typing import Any, TypeVar, cast
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.block import Block, Header, HeaderRules
+from chandlery.node.chain.changes import (
+    NOTICE,
+    Change,
+    ReleaseTooOld,
+    Schedule,
+    read_changes,
+)
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis
+from chandlery.node.chain.hardforks import ForkAt, Hardfork
+from chandlery.node.chain.proofs import ProofInvalid
+from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.config import RpcConfig
+from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork_client import Failure, Question
+from chandlery.node.driver.heads import BlockAndReceipts
+from chandlery.node.execution.dev import (
+    ForkedExecutor,
+    Known,
+    Missing,
+    RemoteAccount,
+    RemoteFailed,
+)
+from chandlery.node.execution.executor import (
+    AccountOverride,
+    AccountProof,
+    BlockEnv,
+    Executor,
+    StateView,
+    TxError,
+    UnknownState,
+)
+from chandlery.node.execution.select import open_forked_executor
+from chandlery.node.gateway.chain import ProvenChain, bytes_of
+from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.primitives import trie
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+from chandlery.node.rpc.chain import Chain, Pending, PooledTransaction
+from chandlery.node.rpc.dispatch import Handler
+from chandlery.node.rpc.errors import server_error
+from chandlery.node.rpc.service import RpcService
+from chandlery.node.txpool.pool import TxPool
+from chandlery.node.txpool.queues import PoolLimits
+
+T = TypeVar("T")
+
+PERIOD_S = 0.5
+THREADS = 16
+STATES = 8
+"""States that are kept: of the newest blocks that were asked for."""
+KNOWN_ALREADY = "already known"
+AHEAD = 32
+"""Blocks that are fetched together for who reads one after the other."""
+TOLD_AT_ONCE = 64
+"""Blocks that listeners are told of after a pause; older ones are skipped."""
+EMPTY_CODE_HASH = keccak256(b"")
+READS = ("balance", "nonce", "code", "slot", "accounts")
+"""They are the same by all rules."""
+
+
+class Gateway:
+    """A running endpoint; create it with `open` on its event loop."""
+
+    def __init__(self, proven: ProvenChain, config: RpcConfig) -> None:
+        self.chain = proven
+        self._chain = GatewayChain(proven)
+        self.rpc = RpcService(self._chain, config)
+        dispatcher = self.rpc.dispatcher
+        handlers = dispatcher.handlers(dispatcher.methods)
+        dispatcher.extend(
+            {
+                name: partial(self._answer, handler)
+                for name, handler in handlers.items()
+                if name != "eth_sendRawTransaction"  # has no answer to prove
+            }
+        )
+        self._following = asyncio.create_task(self._chain.follow(PERIOD_S))
+
+    @classmethod
+    async def open(
+        cls, genesis: Genesis, urls: Sequence[str], config: RpcConfig
+    ) -> "Gateway":
+        """Find the newest block and listen. Raises RemoteFailed, RpcAddressTaken."""
+        chain = ProvenChain(genesis, Nodes(urls))
+        try:
+            await asyncio.to_thread(chain.follow)
+            if chain.unaccepted:
+                raise RemoteFailed(chain.unaccepted)
+            if not await asyncio.to_thread(chain.is_shown):
+                raise RemoteFailed(
+                    "no node shows a block that the validators of this genesis signed: "
+                    "is it the right genesis file, and do the nodes run?"
+                )
+            gateway = cls(chain, config)
+            await gateway.rpc.start()
+        except BaseException:
+            await asyncio.to_thread(chain.nodes.close)
+            raise
+        return gateway
+
+    async def _answer(self, handler: Handler, raw: Any) -> Any:
+        if self.chain.unaccepted:
+            raise server_error(self.chain.unaccepted)
+        try:
+            return await handler(raw)
+        except RemoteFailed as error:
+            raise server_error(str(error)) from None
+
+    async def close(self) -> None:
+        """Stop answering."""
+        self._following.cancel()
+        with suppress(asyncio.CancelledError):
+            await self._following
+        await self.rpc.stop()
+        await asyncio.to_thread(self._chain.close)
+        await asyncio.to_thread(self.chain.nodes.close)
+
+
+class GatewayChain(Chain):
+    """The proven chain as JSON-RPC reads it: on threads, which wait for the nodes."""
+
+    def __init__(self, proven: ProvenChain, executor: str = "auto") -> None:
+        super().__init__()
+        self._proven = proven
+        self._kind = executor
+        self.client_version = f"chandlery-gateway/v{version('chandlery')}"
+        genesis = proven.genesis
+        self._by_fork = {genesis.consensus.rules.fork: genesis}
+        self._decided: tuple[int, tuple[Change, ...]] = (0, ())
+        """Changes of the settings, and the first block whose state may have others."""
+        self._executor = self.open_executor(genesis.header, genesis.consensus)
+        self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
+        """Empty: what waits elsewhere cannot be proven."""
+        self._threads = ThreadPoolExecutor(THREADS, "gateway")
+        self._states: dict[Hash32, ProvenState] = {}
+
+    def open_executor(
+        self, header: Header, consensus: ConsensusConfig
+    ) -> ForkedExecutor:
+        """It knows nothing of the state yet: the root is zero, the hash stays."""
+        genesis = self._by_fork.get(consensus.rules.fork)
+        if genesis is None:
+            genesis = replace(self._proven.genesis, consensus=consensus)
+            self._by_fork[consensus.rules.fork] = genesis
+        first = replace(header, state_root=ZERO_HASH)
+        object.__setattr__(first, "digest", header.digest)
+        return open_forked_executor(self._kind, genesis, first)
+
+    def close(self) -> None:
+        """End reads under way."""
+        self._threads.shutdown(wait=True, cancel_futures=True)
+        for state in self._states.values():
+            state.close()
+        self._executor.close()
+
+    async def follow(self, period_s: float) -> None:
+        """Keep up with the chain, and tell listeners of each block."""
+        told = self._proven.head.number
+        while True:
+            await self.blocking(self._proven.follow)
+            newest = self._proven.head.number
+            first = max(told + 1, newest - TOLD_AT_ONCE)
+            with suppress(RemoteFailed):  # the rest is told when a node answers again
+                for number in range(first, newest + 1):
+                    whole = await self.blocking(partial(self._whole, number))
+                    self.heads.publish(whole)
+                    told = number
+            await asyncio.sleep(period_s)
+
+    def _whole(self, number: int) -> BlockAndReceipts:
+        return BlockAndReceipts(
+            self._proven.block(number), self._proven.receipts_of(number)
+        )
+
+    async def read(self, work: Callable[[], T]) -> T:
+        return await self.blocking(work)
+
+    async def blocking(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+    # -- the chain
+
+    @property
+    def chain_id(self) -> int:
+        return self._proven.genesis.chain_id
+
+    @property
+    def executor(self) -> Executor:
+        return self._executor
+
+    @property
+    def pool(self) -> TxPool:
+        return self._pool
+
+    @property
+    def rules(self) -> HeaderRules:
+        """The gas limit may have changed since the genesis."""
+        rules = self._proven.genesis.consensus.header_rules
+        return replace(rules, gas_limit=self.head.gas_limit)
+
+    @property
+    def forks(self) -> Sequence[ForkAt]:
+        """As the validators decided."""
+        changes = read_changes(self.state_after(self.head))
+        return Schedule(self._proven.genesis.consensus, changes).forks
+
+    def settings_at(
+        self, state: StateView, number: int, height: int
+    ) -> ConsensusConfig:
+        """The settings of a height as of the state after block `number`. A vote changes
+        nothing within NOTICE blocks: the state is read again after these, or while a
+        change waits. Raises RemoteFailed for those of a later release."""
+        until, changes = self._decided
+        if number >= until:
+            changes = read_changes(state)
+            waits = any(change.height > number for change in changes)
+            self._decided = number + (0 if waits else NOTICE), changes
+        try:
+            return Schedule(self._proven.genesis.consensus, changes).at(height)
+        except ReleaseTooOld as error:
+            raise RemoteFailed(str(error)) from None
+
+    @property
+    def head(self) -> Header:
+        return self._proven.head
+
+    def next_env(self) -> BlockEnv:
+        head = self.head
+        timestamp = max(head.timestamp, int(time.time()))
+        return BlockEnv.after(
+            head, self.rules, timestamp=timestamp, coinbase=head.coinbase
+        )
+
+    def block(self, number: int) -> Block | None:
+        head, blocks = self.head.number, self._proven.blocks
+        if number > head:
+            return None
+        if number - 1 in blocks and number not in blocks:  # as a search for logs reads
+            self._proven.read_ahead(range(number, min(number + AHEAD, head + 1)))
+        return self._proven.block(number)
+
+    def made(self, number: int) -> BlockAndReceipts | None:
+        return None if self.block(number) is None else self._whole(number)
+
+    def number_of(self, digest: Hash32) -> int | None:
+        return self._proven.number_of(digest)
+
+    def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+        return self._proven.place_of(transaction_hash)
+
+    def certificate(self, number: int) -> bytes | None:
+        is_made = 0 < number <= self.head.number
+        return self._proven.certificate(number) if is_made else None
+
+    def view(self, digest: Hash32) -> StateView:
+        number = self._proven.number_of(digest)
+        if number is None:
+            raise UnknownState(digest)
+        return self.state_after(self._proven.header(number))
+
+    def state_after(self, header: Header) -> StateView:
+        """Nobody is asked before it is read."""
+        state = self._states.get(header.digest)
+        if state is None:
+            state = ProvenState(self, self._proven, header)
+            self._states[header.digest] = state
+            if len(self._states) > STATES:
+                del self._states[next(iter(self._states))]
+        return cast("StateView", state)
+
+    def validators(self, number: int) -> tuple[Address, ...]:
+        return self._proven.signers(number + 1).addresses
+
+    def status(self) -> dict[str, Any]:
+        return {"syncing": None, "peers": [], "head": {"height": self.head.number}}
+
+    # -- what waits
+
+    async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+        """To every node, so that none can swallow them."""
+        if self._proven.unaccepted:
+            return [TxError(keccak256(r), None, self._proven.unaccepted) for r in raws]
+        questions: list[Question] = [
+            ("eth_sendRawTransaction", ["0x" + raw.hex()]) for raw in raws
+        ]
+        told = await self.blocking(lambda: list(self._proven.nodes.each(questions)))
+        return [
+            _fate(keccak256(raw), [found[at] for found in told])
+            for at, raw in enumerate(raws)
+        ]
+
+    def pooled(self, transaction_hash: Hash32) -> PooledTransaction | None:
+        question: Question = (
+            "eth_getRawTransactionByHash",
+            ["0x" + transaction_hash.hex()],
+        )
+        for found in self._proven.nodes.each([question]):
+            raw = b""
+            if isinstance(found[0], str):
+                raw = bytes.fromhex(found[0].removeprefix("0x"))
+            if raw and keccak256(raw) == transaction_hash:
+                [info] = self.executor.recover([raw])
+                if isinstance(info, TxInfo):
+                    return PooledTransaction(info, raw, executable=True)
+        return None
+
+    async def pending(self) -> Pending:
+        """The newest block: what waits elsewhere cannot be proven."""
+        head = await self.blocking(lambda: self._whole(self.head.number))
+        return Pending(head, self.state_after(head.header))
+
+    def next_nonce(self, sender: Address) -> int:
+        """The middle of what nodes tell: if it is too high, a transaction never moves.
+        All of them know what the gateway has sent."""
+        question: Question = (
+            "eth_getTransactionCount",
+            ["0x" + sender.hex(), "pending"],
+        )
+        told = [found[0] for found in self._proven.nodes.each([question])]
+        counts = [int(n, 16) for n in told if isinstance(n, str)] or [0]
+        known = self.state_after(self.head).nonce(sender)
+        return max(known, median_low(counts))
+
+
+def _fate(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
+    """Taken if any node took it, or has it already."""
+    refusals = [answer for answer in answers if isinstance(answer, Failure)]
+    if len(refusals) < len(answers) or not answers:
+        return digest if answers else TxError(digest, None, "no node answers")
+    said = next((r for r in refusals if KNOWN_ALREADY in r.message), None)
+    return digest if said else TxError(digest, None, refusals[0].message)
+
+
+class ProvenState:
+    """The `StateView` after a proven block. Blocks."""
+
+    def __init__(
+        self, chain: GatewayChain, proven: ProvenChain, header: Header
+    ) -> None:
+        self._chain, self._header = chain, header
+        self._first = proven.genesis.consensus
+        self._origin = ProvenOrigin(proven, header)
+        self._executors: dict[Hardfork, FetchingExecutor] = {}
+        """One, but where a hard fork begins with the next block."""
+
+    def close(self) -> None:
+        """Drop the executors."""
+        for executor in self._executors.values():
+            executor.close()
+
+    def _view(self, consensus: ConsensusConfig) -> StateView:
+        executor = self._executors.get(consensus.rules.fork)
+        if executor is None:
+            inner = self._chain.open_executor(self._header, consensus)
+            executor = FetchingExecutor(inner, self._origin)  # type: ignore[arg-type]
+            self._executors[consensus.rules.fork] = executor
+        return executor.view(self._header.digest)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        """Calls run by the rules of the block that they are for, or of the next one."""
+        if name in READS:
+            found: Callable[..., Any] = getattr(self._view(self._first), name)
+            return found
+
+        def run(*given: Any) -> Any:
+            number = self._header.number
+            envs = (value for value in given if isinstance(value, BlockEnv))
+            height = next((env.number for env in envs), number + 1)
+            state = cast("StateView", self)
+            view = self._view(self._chain.settings_at(state, number, height))
+            return getattr(view, name)(*given)
+
+        return run
+
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
+        """Checked, and passed on."""
+        return self._origin.prove({account: slots})[account][0]
+
+    def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
+        """The block's state root; with overrides it is not known here."""
+        return self._header.state_root if not overrides else ZERO_HASH
+
+
+def proven_account(
+    header: Header, account: Address, answer: Mapping[str, Any], code: bytes
+) -> AccountProof:
+    """What eth_getProof says, if it follows from the state root. Raises ProofInvalid
+    and what malformed answers cause."""
+    nodes = tuple(map(bytes_of, answer["accountProof"]))
+    raw = _proven(header.state_root, keccak256(account), nodes)
+    nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
+    if raw:
+        fields = rlp.to_list(rlp.decode(raw), 4)
+        nonce, balance = rlp.to_int(fields[0]), rlp.to_int(fields[1])
+        root = Hash32(rlp.to_bytes(fields[2], 32))
+        code_hash = Hash32(rlp.to_bytes(fields[3], 32))
+    if keccak256(code) != code_hash:
+        raise ProofInvalid(f"0x{account.hex()} has other code")
+    slots = []
+    for row in answer["storageProof"]:
+        slot, found = int(row["key"], 16), tuple(map(bytes_of, row["proof"]))
+        word = _proven(root, keccak256(slot.to_bytes(32, "big")), found)
+        slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, found))
+    return AccountProof(balance, nonce, code_hash, root, nodes, tuple(slots))
+
+
+def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
+    nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
+    try:
+        return trie.get(lambda digest: trie.split_node(nodes[digest]), root, key)
+    except KeyError:
+        raise ProofInvalid("the proof does not lead to the state root") from None
+
+
+class ProvenOrigin:
+    """What `FetchingExecutor` needs of a chain, with proofs. Blocks."""
+
+    def __init__(self, chain: ProvenChain, header: Header) -> None:
+        self._chain = chain
+        self.header = header
+        self.number = header.number
+
+    def remembered(self) -> Known:
+        """Nothing from earlier runs."""
+        return Known()
+
+    def close(self) -> None:
+        """The nodes are the gateway's."""
+
+    def ask(self, questions: Sequence[Question]) -> list[Any]:
+        """Unproven answers, for hints about what a call will read."""
+        return self._chain.nodes.ask(questions, list)
+
+    def fetch(self, missing: Missing) -> Known:
+        """Accounts, slots and block hashes. Raises RemoteFailed."""
+        wanted: dict[Address, list[int]] = {at: [] for at in missing.accounts}
+        for at, slot in missing.slots:
+            wanted.setdefault(at, []).append(slot)
+        accounts: dict[Address, RemoteAccount] = {}
+        slots: dict[tuple[Address, int], int] = {}
+        for at, (proof, code) in self.prove(wanted).items():
+            accounts[at] = RemoteAccount(proof.nonce, proof.balance, code)
+            slots |= {(at, slot): value for slot, value, _ in proof.storage_proofs}
+        digests = {n: self._chain.header(n).digest for n in missing.digests}
+        return Known(accounts, slots, digests)
+
+    def prove(
+        self, wanted: Mapping[Address, Sequence[int]]
+    ) -> dict[Address, tuple[AccountProof, bytes]]:
+        """Proof and code of accounts, with these slots of each."""
+        if not wanted:
+            return {}
+        block = hex(self.number)
+        questions: list[Question] = []
+        for at, slots in wanted.items():
+            address = "0x" + at.hex()
+            keys = [f"0x{slot:064x}" for slot in slots]
+            questions.append(("eth_getProof", [address, keys, block]))
+            questions.append(("eth_getCode", [address, block]))
+
+        def check(answers: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
+            found = {}
+            for at, proof, text in zip(
+                wanted, answers[::2], answers[1::2], strict=True
+            ):
+                code = bytes_of(text)
+                proven = proven_account(self.header, at, proof, code)
+                if {slot for slot, _, _ in proven.storage_proofs} != set(wanted[at]):
+                    raise ProofInvalid(f"0x{at.hex()}: other slots than were asked for")
+                found[at] = proven, code
+            return found
+
+        return self._chain.nodes.ask(questions, check)

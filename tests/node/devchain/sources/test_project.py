@@ -1,0 +1,263 @@
+"""Contracts, interfaces and source lines in what Foundry and Hardhat leave."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from eth_abi import encode
+
+from chandlery.node.devchain.sources.interfaces import Interface, Value, shown
+from chandlery.node.devchain.sources.project import Project, Sources
+from chandlery.node.devchain.sources.solidity import (
+    instructions_of,
+    unclear_counters,
+)
+from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.node.primitives.keccak import keccak256
+from tests.node.devchain.sources.test_solidity import (
+    BOX,
+    BUILD_INFO,
+    IMPORTED,
+    STATEMENTS,
+)
+from tests.node.execution.assembler import code
+
+BUILD: dict[str, Any] = json.loads(BUILD_INFO.read_text())
+SOURCES: dict[str, Any] = BUILD["input"]["sources"]
+ENTRY = BUILD["output"]["contracts"][BOX]["Box"]
+CODES = {name: ENTRY["evm"][name] for name in ("bytecode", "deployedBytecode")}
+
+
+def write(path: Path, content: Any) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(content))
+
+
+def foundry(root: Path) -> None:
+    """As `forge build` leaves it: an index names the files that artifacts number."""
+    ids = BUILD["output"]["sources"]
+    paths = {str(entry["id"]): path for path, entry in ids.items()}
+    digests = {
+        path: {"keccak256": f"0x{keccak256(source['content'].encode()).hex()}"}
+        for path, source in SOURCES.items()
+    }
+    metadata = {"settings": {"compilationTarget": {BOX: "Box"}}, "sources": digests}
+    own = {"abi": ENTRY["abi"], **CODES, "id": ids[BOX]["id"], "metadata": metadata}
+    write(root / "out/Box.sol/Box.json", own)
+    write(root / "out/build-info/0f3a.json", {"id": "0f3a", "source_id_to_path": paths})
+    (root / "foundry.toml").touch()
+
+
+def hardhat(root: Path, **more: str) -> None:
+    """The artifact of one contract; its lines are in the build-info."""
+    codes = {name: f"0x{code['object']}" for name, code in CODES.items()}
+    own = {"contractName": "Box", "sourceName": BOX, "abi": ENTRY["abi"], **codes}
+    write(root / "artifacts/src/Box.sol/Box.json", {**own, **more})
+    (root / "hardhat.config.js").touch()
+
+
+def hardhat_2(root: Path) -> None:
+    hardhat(root, _format="hh-sol-artifact-1")
+    beside = {"_format": "hh-sol-dbg-1", "buildInfo": "../../build-info/1.json"}
+    write(root / "artifacts/src/Box.sol/Box.dbg.json", beside)
+    write(root / "artifacts/build-info/1.json", BUILD)
+
+
+def hardhat_3(root: Path) -> None:
+    """Its build-info is two files, in which sources have other names."""
+    hardhat(root, _format="hh3-artifact-1", buildInfoId="solc-1")
+    names = {path: f"project/{path}" for path in SOURCES}
+    given = {names[path]: source for path, source in SOURCES.items()}
+    asked = {"userSourceNameMap": names, "input": {"sources": given}}
+    told = {
+        part: {names[path]: entry for path, entry in BUILD["output"][part].items()}
+        for part in ("sources", "contracts")
+    }
+    write(root / "artifacts/build-info/solc-1.json", asked)
+    write(root / "artifacts/build-info/solc-1.output.json", {"output": told})
+
+
+@pytest.fixture(params=[foundry, hardhat_2, hardhat_3])
+def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    for path, source in SOURCES.items():
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_bytes(source["content"].encode())
+    request.param(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize("name", ["Box", f"{BOX}:Box", "Box.sol:Box", "Box.sol"])
+def test_a_contract_has_its_code_and_the_lines_of_all_its_files(
+    project: Path, name: str
+) -> None:
+    found = Project(project).find(name)
+    assert (found.path, found.name) == (BOX, "Box")
+    assert found.creation == CODES["bytecode"]["object"]
+    assert set(found.map.statements().values()) == STATEMENTS | IMPORTED
+
+
+def test_a_folder_of_artifacts_is_read_as_it_is(project: Path) -> None:
+    [folder] = [at for at in (project / "out", project / "artifacts") if at.exists()]
+    write(folder / "notes.json", {"by": "somebody else"})
+    boxes = [made for made in Sources.read([folder]).contracts if made.name == "Box"]
+    assert [set(box.map.statements().values()) for box in boxes] == [
+        STATEMENTS | IMPORTED
+    ]
+
+
+def test_an_artifact_older_than_its_source_is_refused(project: Path) -> None:
+    source = project / BOX
+    source.write_text(source.read_text() + "// changed\n")
+    with pytest.raises(SourcesError, match=r"Box\.sol was changed.*run `(forge|npx)"):
+        Project(project).find("Box")
+
+
+def test_a_source_without_an_artifact_is_told_with_the_command(project: Path) -> None:
+    (project / "src/Lid.sol").touch()
+    with pytest.raises(SourcesError, match=r"Lid\.sol is not compiled yet: run `"):
+        Project(project).find("Lid")
+
+
+def test_a_misspelt_name_is_told_with_the_nearest_artifact(project: Path) -> None:
+    with pytest.raises(SourcesError, match=r"no contract called Bax in .*'Box'"):
+        Project(project).find("Bax")
+
+
+def test_of_several_contracts_of_a_name_one_is_found_as_the_message_writes_it(
+    project: Path,
+) -> None:
+    [artifact] = project.glob("*/**/Box.sol/Box.json")
+    content = json.loads(artifact.read_text())
+    other = {"contractName": "Box", "sourceName": "old/Box.sol", "abi": content["abi"]}
+    codes = {"bytecode": "0x60", "deployedBytecode": "0x60"}
+    write(artifact.parents[2] / "old/Box.sol/Box.json", {**other, **codes})
+    with pytest.raises(SourcesError, match=r"name old/Box.sol:Box or src/Box.sol:Box"):
+        Project(project).find("Box")
+    assert Project(project).find("old/Box.sol:Box").creation == "60"
+
+
+def test_an_output_may_have_any_name_and_an_interface_needs_no_code(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "my project").mkdir()
+    write(tmp_path / "my project" / "build.json", BUILD)
+    write(tmp_path / "IBox.json", ENTRY["abi"])
+    found = Project(tmp_path)
+    assert found.find("Box").creation == CODES["bytecode"]["object"]
+    assert (found.find("IBox").creation, len(found.find("IBox").abi)) == ("", 8)
+
+
+def test_a_source_without_a_project_is_told_with_a_command_that_works(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "my shop").mkdir()
+    (tmp_path / "my shop" / "Lid.sol").touch()
+    with pytest.raises(SourcesError, match=r"srcmap-runtime 'my shop/Lid.sol' > Lid.j"):
+        Project(tmp_path).find("Lid")
+
+
+# Interfaces decode what contracts are given and what they say.
+
+ALICE = "0x" + "a1" * 20
+
+
+def parameter(kind: str, name: str = "", **more: object) -> dict[str, object]:
+    return {"type": kind, "name": name, **more}
+
+
+ORDER = parameter(
+    "tuple[]",
+    "orders",
+    components=[parameter("address", "buyer"), parameter("uint8[2]", "counts")],
+)
+TRANSFER = [parameter("address", "from", indexed=True)]
+ABI = [
+    {"type": "function", "name": "buy", "inputs": [ORDER, parameter("bytes")]},
+    {"type": "event", "name": "Moved", "inputs": [parameter("uint256", "id")]},
+    {
+        "type": "event",
+        "name": "Moved",
+        "inputs": [parameter("uint256", "number", indexed=True)],
+    },
+    {"type": "event", "name": "Said", "inputs": [parameter("string", indexed=True)]},
+    {"type": "error", "name": "No", "inputs": [parameter("bool", "really")]},
+    {"type": "fallback"},
+]
+INTERFACE = Interface(ABI, lambda at: f"<{at.hex()[:2]}>")
+
+
+def selector(signature: str) -> bytes:
+    return keccak256(signature.encode())[:4]
+
+
+def test_arguments_have_names_also_inside_tuples_and_lists() -> None:
+    data = encode(["(address,uint8[2])[]", "bytes"], [[(ALICE, [1, 2])], b"\7"])
+    call = INTERFACE.call(selector("buy((address,uint8[2])[],bytes)") + data)
+    assert call == "buy(orders=[(buyer=<a1>, counts=[1, 2])], 0x07)"
+
+
+def test_the_number_of_topics_tells_events_of_one_signature_apart() -> None:
+    topic, word = keccak256(b"Moved(uint256)"), bytes(31) + b"\7"
+    assert INTERFACE.event([topic], word) == "Moved(id=7)"
+    assert INTERFACE.event([topic, word], b"") == "Moved(number=7)"
+    assert INTERFACE.event([], word) is None
+
+
+def test_of_an_indexed_text_there_is_only_a_hash() -> None:
+    topic, digest = keccak256(b"Said(string)"), keccak256(b"hello")
+    assert INTERFACE.event([topic, digest], b"") == f"Said(0x{digest.hex()})"
+
+
+@pytest.mark.parametrize("data", [b"", b"\1\2", selector("No(bool)"), bytes(36)])
+def test_what_is_something_else_is_left_to_the_caller(data: bytes) -> None:
+    assert INTERFACE.error(data) is None
+    assert INTERFACE.call(data) is None
+    assert INTERFACE.answer(data, data) is None
+
+
+def test_a_custom_error_is_decoded() -> None:
+    found = INTERFACE.error(selector("No(bool)") + bytes(31) + b"\1")
+    assert found == "No(really=true)"
+
+
+def test_values_steer_no_terminal_and_fill_no_screen() -> None:
+    kinds = [Value("string", "", ())]
+    text = "\x1b[2J\x9b1m\u202e\n"
+    found = Interface([]).values(kinds, encode(["string"], [text]))
+    assert found == '"\\x1b[2J\\x9b1m\\u202e\\n"'
+    assert len(shown("x" * 9_999)) < 300
+    assert shown(bytes(9_999)).endswith("(9,999 bytes)")
+
+
+# Which instructions of an optimizer's code have a position of their own.
+
+
+def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) -> str:
+    """Program counters; `marks` are those of the source map."""
+    found = unclear_counters(list(instructions_of(raw)), marks, helpers)
+    return " ".join(map(str, sorted(found)))
+
+
+def test_a_failure_that_two_places_jump_to_is_of_neither() -> None:
+    first = (1, 14, "JUMPI", "STOP")  # 0 2 4 5
+    second = ("JUMPDEST", 2, 14, "JUMP", "STOP", "STOP")  # 6 7 9 11 12 13
+    failure = ("JUMPDEST", 0, 0, "REVERT")  # 14 15 16 17
+    assert unclear(code(*first, *second, *failure)) == "14 15 16 17"
+    alone = ("JUMPDEST", 2, 6, "JUMP", "STOP", "STOP")
+    assert unclear(code(*first, *alone, *failure)) == ""
+
+
+def test_a_function_that_only_fails_has_a_position_whoever_calls_it() -> None:
+    calls = (14, "JUMP", 14, "JUMP", 14, "JUMP", "STOP", "STOP", "STOP", "STOP", "STOP")
+    failure = ("JUMPDEST", 0, 0, "REVERT")
+    raw = code(*calls, *failure)
+    assert unclear(raw, "-i-i-i") == ""
+    assert unclear(raw, "------") == "14 15 16 17"
+    assert unclear(raw, "-i-i-i", frozenset({14})) == "14 15 16 17"
+
+
+def test_where_several_calls_return_to_is_of_none_of_them() -> None:
+    call = (12, 11, "JUMP")  # returns to 12
+    raw = code(*call, *call, "STOP", "JUMPDEST", "JUMPDEST", "STOP")
+    assert unclear(raw, "--i--i") == "12 13"

@@ -1,0 +1,197 @@
+"""The state written out, and laid over a chain again."""
+
+import asyncio
+import gzip
+import json
+import random
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from chandlery.node.devchain import dump as dumps
+from chandlery.node.devchain.node import DevSettings
+from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
+from tools.devchain_figures import Client
+
+AT = "0x" + "77" * 20
+TO = "0x" + "11" * 20
+STORES_1 = "0x60015f55"
+CREATION = "0x602a5f526001601ff3"  # of a contract whose code is 0x2a
+
+
+@pytest.fixture
+async def ask() -> AsyncIterator[Asker]:
+    async with dev_chain() as asker:
+        yield asker
+
+
+def packed(document: Any) -> str:
+    """What `anvil_loadState` takes."""
+    return "0x" + gzip.compress(json.dumps(document).encode()).hex()
+
+
+def account(**fields: Any) -> dict[str, Any]:
+    """A dump of one account."""
+    common = {"nonce": 0, "balance": "0x0", "code": "0x", "storage": {}}
+    return {"accounts": {AT: {**common, **fields}}}
+
+
+async def test_a_dump_is_loaded_into_another_chain(ask: Asker) -> None:
+    await ask("anvil_setCode", AT, STORES_1)
+    await ask.send(to=AT, value="0x8")
+    dump = await ask("anvil_dumpState")
+    async with dev_chain() as other:
+        assert await other("anvil_loadState", dump) is True
+        assert await other.balance(AT) == 8
+        assert int(await other("eth_getStorageAt", AT, "0x0", "latest"), 16) == 1
+        assert await other("eth_getTransactionCount", ask.accounts[0], "latest") == (
+            "0x1"
+        )
+
+
+async def test_a_loaded_dump_brings_its_height_by_empty_blocks(ask: Asker) -> None:
+    await ask.send(to=TO, value="0x8")
+    await ask("anvil_mine", 2)
+    dump = await ask("anvil_dumpState")
+    await ask("anvil_reset")
+    await ask("evm_setAutomine", False)
+    request = {"from": ask.accounts[1], "to": TO, "value": "0x1"}
+    sent = await ask("eth_sendTransaction", request)
+    await ask("anvil_loadState", dump)
+    assert (await ask.height(), await ask.balance(TO)) == (3, 8)
+    await ask("evm_mine")
+    assert (await ask("eth_getTransactionReceipt", sent))["blockNumber"] == "0x4"
+    await ask("anvil_loadState", dump)
+    assert (await ask.height(), await ask.balance(TO)) == (4, 8)
+
+
+async def test_what_waits_and_what_is_sent_meanwhile_has_a_nonce_each(
+    ask: Asker,
+) -> None:
+    await ask("evm_setAutomine", False)
+    request = {"from": ask.accounts[0], "to": TO, "gas": "0x5208"}
+    sent = [await ask("eth_sendTransaction", request)]
+    loading = asyncio.create_task(ask("anvil_loadState", packed(account())))
+    while not loading.done():
+        sent.append(await ask("eth_sendTransaction", request))
+        await asyncio.sleep(0)
+    await ask("evm_mine")
+    assert await ask.number("eth_getTransactionCount", ask.accounts[0]) == len(sent)
+    assert len(set(sent)) == len(sent)
+
+
+async def test_an_account_that_was_emptied_is_empty_where_the_dump_is_loaded(
+    ask: Asker,
+) -> None:
+    await ask("anvil_setBalance", ask.accounts[5], "0x0")
+    dump = await ask("anvil_dumpState")
+    await ask("anvil_reset")
+    assert await ask.balance(ask.accounts[5]) > 0
+    await ask("anvil_loadState", dump)
+    assert await ask.balance(ask.accounts[5]) == 0
+
+
+async def test_a_dump_has_the_form_of_anvils(ask: Asker) -> None:
+    dump = bytes.fromhex((await ask("anvil_dumpState"))[2:])
+    document = json.loads(gzip.decompress(dump))
+    account = document["accounts"][ask.accounts[0]]
+    assert account == {
+        "nonce": 0,
+        "balance": hex(10_000 * ETHER),
+        "code": "0x",
+        "storage": {},
+    }
+    assert document["best_block_number"] == 0
+
+
+@pytest.mark.parametrize("bad", ["0x", "0x1f8b00", "0x7b7d", "0x5b5d"])
+async def test_what_is_no_dump_is_refused(ask: Asker, bad: str) -> None:
+    with pytest.raises(Asked, match="not a state dump") as caught:
+        await ask("anvil_loadState", bad)
+    assert caught.value.code == -32602
+
+
+async def test_accounts_go_on_from_the_higher_nonce(ask: Asker) -> None:
+    creation = {"data": CREATION, "gas": "0x186a0"}
+    first = await ask.send(**creation)
+    dump = await ask("anvil_dumpState")
+    second = await ask.send(**creation)
+    await ask("anvil_loadState", dump)
+    third = await ask.send(**creation)
+    made = {receipt["contractAddress"] for receipt in (first, second, third)}
+    assert len(made) == 3
+    assert third["status"] == "0x1"
+    # What was sent is where it was; a nonce of the dump that is ahead counts.
+    found = await ask("eth_getTransactionReceipt", second["transactionHash"])
+    assert found == second
+    await ask("anvil_loadState", packed(account(nonce=7)))
+    assert await ask.number("eth_getTransactionCount", AT, "latest") == 7
+
+
+async def test_time_goes_on_from_a_later_dump(ask: Asker) -> None:
+    await ask("evm_increaseTime", 10**6)
+    await ask("evm_mine")
+    dump = await ask("anvil_dumpState")
+    then = int((await ask.block())["timestamp"], 16)
+    async with dev_chain() as other:
+        await other("anvil_loadState", dump)
+        await other("evm_mine")
+        assert int((await other.block())["timestamp"], 16) > then
+        # An earlier one changes nothing.
+        await other("anvil_loadState", packed({**account(), "block": {"timestamp": 5}}))
+        await other("evm_mine")
+        assert int((await other.block())["timestamp"], 16) > then
+
+
+async def test_over_http_it_takes_dumps_of_any_size_that_it_makes() -> None:
+    settings = DevSettings()
+    async with dev_chain(rpc=replace(settings.rpc, port=0)) as ask:
+        code = "0x" + random.Random(1).randbytes(900_000).hex()
+        for at in (AT, TO):
+            await ask("anvil_setCode", at, code)
+        url = await ask.node.serve()
+
+        def there_and_back() -> None:
+            with Client(url) as client:
+                dump = client.ask("anvil_dumpState")
+                assert len(dump) > 3_000_000
+                client.ask("anvil_setCode", TO, "0x")
+                assert client.ask("anvil_loadState", dump) is True
+                assert client.ask("eth_getCode", TO, "latest") == code
+
+        await asyncio.to_thread(there_and_back)
+
+
+async def test_a_state_that_could_not_be_loaded_is_not_dumped(
+    ask: Asker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
+    with pytest.raises(Asked, match=r"too large for a dump.*--dir"):
+        await ask("anvil_dumpState")
+
+
+@pytest.mark.parametrize(
+    ("document", "reason"),
+    [
+        (account(code="0x" + "00" * 500), "larger than 1,000 bytes"),
+        ({"accounts": [[]] * 90}, "values in .* are no accounts"),
+        ({"accounts": {}, "deep": json.loads("[" * 70 + "]" * 70)}, "nested"),
+        (account(nonce=2**64), "out of range"),
+        (account(balance=hex(2**256)), "out of range"),
+        (account(balance=1.5), "malformed"),
+        ({**account(), "block": {"timestamp": "0x" + "f" * 20}}, "out of range"),
+        ({"accounts": {"0x77": {}}}, "20 bytes"),
+        ({"accounts": {AT: {}}}, "malformed"),
+        ({"accounts": [1]}, "no accounts"),
+    ],
+)
+async def test_a_dump_is_refused_before_it_takes_much(
+    ask: Asker, monkeypatch: pytest.MonkeyPatch, document: Any, reason: str
+) -> None:
+    monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
+    monkeypatch.setattr(dumps, "SPARE_VALUES", 100)
+    with pytest.raises(Asked, match=f"not a state dump: .*{reason}") as caught:
+        await ask("anvil_loadState", packed(document))
+    assert caught.value.code == -32602

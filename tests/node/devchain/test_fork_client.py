@@ -1,0 +1,268 @@
+"""What a fork says of a node that does not give what is needed."""
+
+import asyncio
+import logging
+import os
+import re
+from base64 import b64encode
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import orjson
+import psutil
+import pytest
+from aiohttp import web
+
+from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
+from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.execution.dev import RemoteFailed
+from tests.node.devchain import asking
+from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.node.devchain.door import Answer, Door
+from tests.node.devchain.test_fork import deployed
+from tests.node.execution.assembler import code
+
+KEY = "s3cretKey99"
+STRANGER = "0x" + "55" * 20
+STATE = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
+
+
+@pytest.fixture(autouse=True)
+def executor(monkeypatch: pytest.MonkeyPatch) -> str:
+    """One is enough: they never see the node."""
+    monkeypatch.setattr(asking, "EXECUTOR", ["pyevm"])
+    return "pyevm"
+
+
+def quick(door: Door, **more: Any) -> ForkSettings:
+    url = f"{door.url}/v3/{KEY}"
+    pace = {"retries": 2, "retry_backoff_ms": 1, "compute_units_per_second": 10**6}
+    return ForkSettings(url, **{**pace, **more})
+
+
+def errors(code: int, message: str, methods: tuple[str, ...] = STATE) -> Answer:
+    """An error for each question, where one of them is of these methods."""
+
+    def answer(questions: list[dict[str, Any]]) -> web.Response | None:
+        if not any(question["method"] in methods for question in questions):
+            return None
+        error = {"code": code, "message": message}
+        told = [{"jsonrpc": "2.0", "id": q["id"], "error": error} for q in questions]
+        return web.json_response(told if len(told) > 1 else told[0])
+
+    return answer
+
+
+def status(number: int, text: str = "") -> Answer:
+    return lambda _: web.Response(status=number, text=text)
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (errors(-32000, "missing trie node"), "takes an archive node, or a newer"),
+        (status(429), "limits how much it is asked, also after 3 tries"),
+        (errors(429, "slow down"), "limits how much it is asked"),
+        (errors(-32002, "request timed out"), "limits how much it is asked"),
+        (errors(-32002, "No state available for block 0x10"), "takes an archive node"),
+        (errors(-32005, "project ID request rate exceeded"), "limits how much"),
+        (errors(-32012, "credits limited to 6000/sec"), "limits how much"),
+        (errors(-32000, "header not found"), "does not have the block yet"),
+        (status(503), "answers 503, also after 3 tries"),
+        (status(401), "it wants a key, or another one"),
+        (status(200, "<html>"), "does not answer as an Ethereum node does"),
+        (lambda _: web.json_response([]), "does not answer as an Ethereum node does"),
+    ],
+)
+async def test_the_cause_is_named_and_the_key_is_not(
+    door: Door, answer: Answer, said: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    door.instead = answer
+    with pytest.raises(RemoteFailed, match=said) as failed:
+        async with dev_chain(fork=quick(door)):
+            pass
+    assert "http://127.0.0.1" in str(failed.value)
+    assert KEY not in str(failed.value) + caplog.text
+
+
+async def test_a_key_that_the_node_repeats_stays_secret(
+    door: Door, caches: Any
+) -> None:
+    door.instead = errors(-32000, f"project {KEY} has no archive")
+    with pytest.raises(RemoteFailed, match=re.escape("project *** has no archive")):
+        async with dev_chain(fork=quick(door)):
+            pass
+    assert KEY not in repr(quick(door))
+    for file in caches.rglob("*"):
+        assert KEY not in file.name
+        assert file.is_dir() or KEY.encode() not in file.read_bytes()
+
+
+async def test_a_node_that_recovers_is_asked_again(door: Door) -> None:
+    refused = iter((429, 503))
+
+    def twice(_: list[dict[str, Any]]) -> web.Response | None:
+        number = next(refused, None)
+        return None if number is None else web.Response(status=number)
+
+    door.instead = twice
+    async with dev_chain(fork=quick(door)) as ask:
+        assert await ask.balance(STRANGER) == 0
+
+
+@pytest.mark.parametrize(("most", "is_array"), [(1, False), (7, False), (2, True)])
+async def test_batches_are_as_small_as_the_node_wants_them(
+    door: Door, most: int, is_array: bool
+) -> None:
+    sizes = []
+
+    def small(questions: list[dict[str, Any]]) -> web.Response | None:
+        sizes.append(len(questions))
+        if len(questions) <= most:
+            return None
+        error = {"code": -32600, "message": "batch too large"}
+        answer = {"jsonrpc": "2.0", "id": None, "error": error}
+        return web.json_response([answer] if is_array else answer)
+
+    door.instead = small
+    async with dev_chain(fork=quick(door)) as ask:
+        assert await ask.balance(STRANGER) == 0
+    assert max(sizes) > most
+
+
+async def test_a_null_in_the_place_of_a_pruned_state_is_not_kept(door: Door) -> None:
+    def pruned(questions: list[dict[str, Any]]) -> web.Response | None:
+        if not any(question["method"] in STATE for question in questions):
+            return None
+        told = [{"jsonrpc": "2.0", "id": q["id"], "result": None} for q in questions]
+        return web.json_response(told)
+
+    door.instead = pruned
+    for _ in range(2):
+        with pytest.raises(RemoteFailed, match="takes an archive node"):
+            async with dev_chain(fork=quick(door, block=0)):
+                pass
+    door.instead = None
+    async with dev_chain(fork=quick(door, block=0)) as ask:
+        assert await ask.balance(STRANGER) == 0
+
+
+async def test_what_fails_later_fails_alone(origin: Asker, door: Door) -> None:
+    async with dev_chain(fork=quick(door)) as ask:
+        door.instead = status(401)
+        with pytest.raises(Asked, match="it wants a key"):
+            await ask.balance(STRANGER)
+        with pytest.raises(Asked, match="it wants a key"):
+            await ask.send(to=STRANGER)
+        assert await ask.balance(ask.accounts[0])
+        door.instead = None
+        assert (await ask.send(to=STRANGER, value="0x1"))["status"] == "0x1"
+        assert await ask.balance(STRANGER) == 1
+
+
+async def test_a_block_that_is_not_made_cannot_be_forked(door: Door) -> None:
+    with pytest.raises(RemoteFailed, match="has no block 9: name one that is made"):
+        async with dev_chain(fork=quick(door, block=9)):
+            pass
+
+
+async def test_another_chain_at_the_same_address_is_noticed(
+    origin: Asker, door: Door, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await origin("anvil_mine", "0x2")
+    async with dev_chain(fork=quick(door, block=1)):
+        pass
+    await origin("anvil_rollback", 2)
+    await origin("evm_increaseTime", 100)
+    await origin("anvil_mine", "0x2")
+    monkeypatch.setattr(psutil, "net_connections", lambda _: [])
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        with pytest.raises(Asked, match="block 1 has another hash"):
+            await ask.balance(STRANGER)
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        assert await ask.block("0x1") == await origin.block("0x1")
+
+
+async def test_nothing_may_be_written_as_an_empty_number(door: Door) -> None:
+    def empty(questions: list[dict[str, Any]]) -> web.Response | None:
+        if not all(question["method"] in STATE for question in questions):
+            return None
+        told = [{"jsonrpc": "2.0", "id": q["id"], "result": "0x"} for q in questions]
+        return web.json_response(told)
+
+    async with dev_chain(fork=quick(door)) as ask:
+        door.instead = empty
+        assert await ask.balance(STRANGER) == 0
+
+
+async def test_a_password_in_the_url_is_sent_as_a_header(door: Door) -> None:
+    url = door.url.replace("//", "//me:word@")
+    async with dev_chain(fork=ForkSettings(url, retries=0)):
+        pass
+    assert door.headers["Authorization"] == "Basic " + b64encode(b"me:word").decode()
+
+
+async def test_headers_go_with_each_request(door: Door) -> None:
+    headers = ("X-Api-Key: abc", "User-Agent: me")
+    async with dev_chain(fork=quick(door, headers=headers)):
+        pass
+    assert (door.headers["X-Api-Key"], door.headers["User-Agent"]) == ("abc", "me")
+    with pytest.raises(ForkRefused, match="Name: value") as refused:
+        async with dev_chain(fork=replace(quick(door), headers=(KEY,))):
+            pass
+    assert KEY not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "harm", [lambda f: f.write_bytes(b"x" * 9_000), lambda f: None]
+)
+async def test_a_damaged_cache_is_made_anew(
+    door: Door, caches: Any, harm: Callable[[Any], Any]
+) -> None:
+    for _ in range(2):
+        async with dev_chain(fork=quick(door)) as ask:
+            assert await ask.balance(STRANGER) == 0
+        [file] = caches.rglob("*.sqlite")
+        harm(file)
+    assert orjson.dumps(door.asked)
+
+
+async def test_who_closes_a_chain_does_not_wait_for_the_node(
+    origin: Asker, door: Door
+) -> None:
+    """The node answers after the test; the call ends at once, with the reason."""
+    never = asyncio.Event()
+    async with dev_chain(fork=quick(door)) as ask:
+        door.hold = never
+        call = asyncio.create_task(ask("eth_call", {"to": STRANGER}, "latest"))
+        await door.holds("eth_getCode")
+    with pytest.raises(Asked, match="is closed"):
+        await call
+    opening = asyncio.create_task(
+        DevNode.open(DevSettings(fork=quick(door, caches=False)))
+    )
+    await door.holds("eth_getBlockByNumber")
+    opening.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await opening
+    never.set()
+
+
+async def test_a_server_that_began_anew_is_looked_at_again(
+    origin: Asker, door: Door, caches: Path
+) -> None:
+    counter = await deployed(origin, code(1, 0, "SSTORE"))
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        await ask.send(to=counter)
+    for file in caches.rglob("*.sqlite*"):  # as if this process were younger
+        os.utime(file, (1, 1))
+    await origin("anvil_rollback", 1)
+    await origin("evm_increaseTime", 100)
+    assert await deployed(origin, code(2, 0, "SSTORE")) == counter
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        assert await ask.block() == await origin.block()
+        await ask.send(to=counter)
+        assert await ask.number("eth_getStorageAt", counter, "0x0", "latest") == 2

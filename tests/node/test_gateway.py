@@ -1,0 +1,196 @@
+"""What a gateway makes of a chain without a quorum, and of silent nodes."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from aiohttp import ClientSession, web
+
+from chandlery.common.timing import wait_until
+from chandlery.node.config import RpcConfig
+from chandlery.node.devchain.fork_settings import ForkSettings
+from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.gateway.chain import ProvenChain
+from chandlery.node.gateway.gateway import Gateway
+from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.rpc.formats import header_json, hex_data
+from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
+from tests.node.execution.signing import Draft
+
+NODES = "chandlery.node.gateway.nodes"
+PATIENCE_S = 60
+
+
+class MadeNode:
+    """Serves a made chain up to `height`."""
+
+    def __init__(self, chain: MadeChain) -> None:
+        self.chain = chain
+        self.height = 5
+        self.url = ""
+        self.asked: set[str] = set()
+
+    async def answer(self, request: web.Request) -> web.Response:
+        asked = await request.json()
+        if isinstance(asked, list):
+            return web.json_response([self._one(each) for each in asked])
+        return web.json_response(self._one(asked))
+
+    def _one(self, asked: dict[str, Any]) -> dict[str, Any]:
+        return {"jsonrpc": "2.0", "id": asked["id"], "result": self._found(asked)}
+
+    def _found(self, asked: dict[str, Any]) -> Any:
+        self.asked.add(asked["method"])
+        if asked["method"] == "eth_blockNumber":
+            return hex(self.height)
+        number = int(asked["params"][0], 16)
+        if asked["method"] == "eth_getBlockByNumber":
+            return header_json(self.chain.header(number))
+        if asked["method"] == "qbft_getCommitCertificate":
+            return {"raw": hex_data(self.chain.certificate(number) or b"")}
+        return [hex_data(member) for member in self.chain.validators(number)]
+
+
+@pytest.fixture
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
+    """One that went on without a quorum after block 2."""
+    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", PATIENCE_S * 1_000)
+    made = MadeNode(continued_chain())
+    app = web.Application()
+    app.router.add_post("/", made.answer)
+    runner = web.AppRunner(app, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    made.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    yield made
+    await runner.cleanup()
+
+
+async def test_it_names_the_record_and_goes_no_further_until_that_is_accepted(
+    node: MadeNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    genesis = node.chain.genesis
+    with pytest.raises(RemoteFailed, match=f"after block 2 .*--continued {RECORD}"):
+        await Gateway.open(genesis, [node.url], RpcConfig(port=0))
+    nodes = Nodes([node.url])
+    chain = ProvenChain(genesis, nodes)
+    node.height = 2
+    assert await asyncio.to_thread(chain.follow)
+    assert (chain.head.number, chain.unaccepted) == (2, "")
+    node.height = 5
+    caplog.clear()
+    with caplog.at_level(logging.ERROR):
+        for _ in range(3):
+            assert not await asyncio.to_thread(chain.follow)
+    assert (chain.head.number, RECORD in chain.unaccepted) == (2, True)
+    assert [RECORD in line for line in caplog.messages] == [True], "it is said once"
+    accepted = frozenset([Hash32(bytes.fromhex(RECORD[2:]))])
+    told = ProvenChain(replace(genesis, accepted=accepted), nodes)
+    for height in (3, 5):
+        node.height = height
+        assert await asyncio.to_thread(told.follow)
+        assert told.head.number == height
+    assert len(told.signers(3)) == 2
+    nodes.close()
+
+
+async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
+    node: MadeNode,
+) -> None:
+    node.height = 2
+    gateway = await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
+    url = f"http://127.0.0.1:{gateway.rpc.port}"
+    raw = Draft(to=BUYER, value=1).sign("alice")
+    async with ClientSession() as session:
+
+        async def ask(method: str, *params: str) -> Any:
+            asked = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+            async with session.post(url, json=asked) as answer:
+                return await answer.json()
+
+        try:
+            assert (await ask("eth_blockNumber"))["result"] == "0x2"
+            node.height = 5
+            await asyncio.to_thread(
+                wait_until, lambda: gateway.chain.unaccepted, "it notices", PATIENCE_S
+            )
+            sending = ("eth_sendRawTransaction", hex_data(raw))
+            for question in (("eth_blockNumber",), sending):
+                assert RECORD in (await ask(*question))["error"]["message"]
+            assert "eth_sendRawTransaction" not in node.asked
+        finally:
+            await gateway.close()
+
+
+# Nodes of which one takes questions and says nothing.
+
+
+class Server:
+    """Answers every question with its name, or not before `speaks`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.speaks = asyncio.Event()
+        self.waiting = 0
+        self.url = ""
+        self._runner: web.AppRunner | None = None
+
+    async def __aenter__(self) -> "Server":
+        app = web.Application()
+        app.router.add_post("/", self._answer)
+        self._runner = web.AppRunner(app, shutdown_timeout=0.1)
+        await self._runner.setup()
+        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
+        self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._runner is not None
+        self.speaks.set()
+        await self._runner.cleanup()
+
+    async def _answer(self, request: web.Request) -> web.Response:
+        asked = await request.json()
+        self.waiting += 1
+        try:
+            await self.speaks.wait()
+        finally:
+            self.waiting -= 1
+        return web.json_response({"id": asked["id"], "result": self._name})
+
+
+async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", 1_000)
+    async with Server("well") as well, Server("silent") as silent:
+
+        def settings(url: str, **given: Any) -> ForkSettings:
+            """Only the silent one can run out of time."""
+            if url == well.url:
+                given["timeout_ms"] = PATIENCE_S * 1_000
+            return ForkSettings(url, **given)
+
+        monkeypatch.setattr(f"{NODES}.ForkSettings", settings)
+        well.speaks.set()
+        nodes = Nodes([silent.url, well.url])
+
+        async def told() -> list[list[str]]:
+            return await asyncio.to_thread(lambda: list(nodes.each([("eth_any", [])])))
+
+        try:
+            assert await told() == [["well"]]
+            assert await told() == [["well"]]
+            assert silent.waiting, "it was asked again, and nobody waited for it"
+            silent.speaks.set()
+            in_a_row = 0  # once, it might only have been the quicker
+            async with asyncio.timeout(PATIENCE_S):
+                while in_a_row < 20:
+                    are_both = sorted(await told()) == [["silent"], ["well"]]
+                    in_a_row = in_a_row + 1 if are_both else 0
+        finally:
+            await asyncio.to_thread(nodes.close)
