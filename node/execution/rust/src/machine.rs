@@ -84,11 +84,18 @@ pub struct Fork {
     pub max_code_bytes: usize,
     /// Whether transactions may have blobs (EIP-4844): those of a dev chain.
     pub has_blobs: bool,
+    /// Whether EIP-7825 applies from osaka on. Only a dev chain can turn it off.
+    pub has_gas_cap: bool,
 }
 
 impl Default for Fork {
     fn default() -> Self {
-        Self { spec: SpecId::PRAGUE, max_code_bytes: MAX_CODE_SIZE, has_blobs: false }
+        Self {
+            spec: SpecId::PRAGUE,
+            max_code_bytes: MAX_CODE_SIZE,
+            has_blobs: false,
+            has_gas_cap: true,
+        }
     }
 }
 
@@ -105,6 +112,8 @@ impl Fork {
         if let Some(bytes) = consensus["max_code_bytes"].as_u64() {
             fork.max_code_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
+        // Not a field of genesis files: `NativeDevExecutor` adds it.
+        fork.has_gas_cap = genesis["txGasCap"].as_bool().unwrap_or(true);
         Ok(fork)
     }
 
@@ -118,7 +127,7 @@ impl Fork {
 
     /// How much gas a transaction may ask for (EIP-7825).
     pub fn max_gas(&self) -> u64 {
-        match self.spec.is_enabled_in(SpecId::OSAKA) {
+        match self.has_gas_cap && self.spec.is_enabled_in(SpecId::OSAKA) {
             true => TX_GAS_LIMIT_CAP,
             false => u64::MAX,
         }
@@ -145,6 +154,7 @@ pub fn rules(chain_id: u64, fork: Fork) -> CfgEnv {
     let mut rules = CfgEnv::new();
     rules.set_spec_and_mainnet_gas_params(fork.spec);
     rules.chain_id = chain_id;
+    rules.tx_gas_limit_cap = Some(fork.max_gas());
     rules.limit_contract_code_size = Some(fork.max_code_bytes);
     // As many as all transactions of a block have: `check_blobs` looks at each.
     rules.max_blobs_per_tx = Some(fork.max_blobs());

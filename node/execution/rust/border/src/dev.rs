@@ -135,6 +135,13 @@ impl DevExecutor {
         py.detach(|| self.engine.edit(&edits)).map_err(raised)
     }
 
+    /// Advances to a block without executing the empty ones up to it.
+    fn skip_to(&self, number: u64, digests: Vec<PyBackedBytes>) -> PyResult<()> {
+        let digests = digests.iter().map(|digest| hash32(digest));
+        let digests = digests.collect::<PyResult<Vec<_>>>()?;
+        self.engine.skip_to(number, &digests).map_err(raised)
+    }
+
     fn mark(&self) -> usize {
         self.engine.mark()
     }

@@ -169,6 +169,32 @@ impl DevEngine {
         Ok(())
     }
 
+    /// Advances to block `number` without executing the empty blocks up to it. `digests`
+    /// are the hashes of the last of them, oldest first, which BLOCKHASH can still see.
+    pub fn skip_to(&self, number: u64, digests: &[B256]) -> Result<(), Fault> {
+        let mut inner = self.lock();
+        let head = inner.layers.head()?;
+        let below = number.checked_sub(digests.len() as u64);
+        let Some(below) = below.filter(|below| *below >= head.position.number) else {
+            return Err(Fault::new(format!("cannot skip to block {number}")));
+        };
+        inner.pending.clear();
+        let mut position = Position { number: below, ..head.position.clone() };
+        for digest in digests {
+            position = position.followed_by(*digest);
+            let version = Version {
+                position: position.clone(),
+                validators: head.validators.clone(),
+                extra_data: head.extra_data.clone(),
+                state: head.state.clone(),
+                change_count: 0,
+                replaced: Mutex::default(),
+            };
+            inner.layers.push(Arc::new(version), Changes::default());
+        }
+        Ok(())
+    }
+
     /// The newest state as something to come back to.
     pub fn mark(&self) -> usize {
         self.lock().layers.len()
