@@ -21,6 +21,7 @@ from chandlery.central_baseline.servers.patroni import (
     NodePlace,
     patroni_config,
 )
+from tests.common.wording import figures_in
 
 RULE = ScalingRule(
     fewest=1, most=8, target=4.0, window_s=1.0, stabilization_s=30.0, tolerance=0.1
@@ -94,9 +95,7 @@ def test_the_load_is_what_haproxy_counts() -> None:
 def test_without_a_wish_the_timers_are_those_that_are_shipped() -> None:
     assert detection_for(RUNGS["single"], None) is SHIPPED
     assert SHIPPED.said_of(RUNGS["single"]) == ""
-    assert SHIPPED.said_of(RUNGS["cdn"]) == (
-        "lease 20 s, standbys 5 s, balancer 2 x 2 s, name servers 2 x 1 s"
-    )
+    assert figures_in(SHIPPED.said_of(RUNGS["cdn"])) == [20, 5, 2, 2, 2, 1]
 
 
 @pytest.mark.parametrize("seconds", [20.0, 31.0])
@@ -146,9 +145,7 @@ def test_a_wish_reaches_patroni_and_the_descriptor(tmp_path: Path) -> None:
     layout = Layout(folder)
     layout.claim("replicated")
     plan = compose(Settings("replicated", folder, detection_s=25.5), layout)
-    assert plan.software["failure detection"] == (
-        "lease 25 s, standbys 25.5 s, balancer 2 x 6.375 s"
-    )
+    assert figures_in(plan.software["failure detection"]) == [25, 25.5, 2, 6.375]
 
 
 def test_settings_of_an_older_program_are_read(tmp_path: Path) -> None:

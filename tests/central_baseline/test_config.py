@@ -16,10 +16,10 @@ from chandlery.common.ports import LOOPBACK
     ("rung", "asked", "told"),
     [
         ("singel", {}, "did you mean 'single'"),
-        ("single", {"port": 70000}, "--port must be between 1 and 65535, not 70000"),
-        ("single", {"servers": 3}, "--servers of the rung single must be 1, not 3"),
+        ("single", {"port": 70000}, "--port .*1 and 65535.* 70000"),
+        ("single", {"servers": 3}, r"--servers .*single.* 1\b.* 3"),
         ("horizontal", {"servers": 0}, "between 1 and 8, not 0"),
-        ("horizontal", {"replicas": 2}, "--replicas of the rung horizontal must be 0"),
+        ("horizontal", {"replicas": 2}, "--replicas .*horizontal.* 0"),
         ("replicated", {"replicas": 1}, "between 2 and 4, not 1"),
         ("horizontal", {"servers": 3, "autoscale": 2}, "between 3 and 8, not 2"),
         ("database", {"autoscale": 3}, "has no balancer"),

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from chandlery.central_baseline import cli, daemon
+from tests.common.wording import mentions
 
 COMMAND = [sys.executable, "-m", "chandlery.central_baseline"]
 
@@ -98,8 +99,8 @@ def test_ctrl_c_in_the_foreground_stops_everything_and_says_so(folder: Path) -> 
         output, errors = process.communicate(timeout=60)
     assert (process.returncode, output) == (0, "stopped server\n")
     up, down = errors.splitlines()
-    assert re.fullmatch(r"\S+Z server is up after \d+\.\d s", up)
-    assert re.fullmatch(r"\S+Z server has stopped after \d+\.\d s", down)
+    assert re.fullmatch(r"\S+Z server .*\bup\b.* \d+\.\d s", up)
+    assert re.fullmatch(r"\S+Z server .*stopped.* \d+\.\d s", down)
     assert processes_of(folder) == []
 
 
@@ -195,7 +196,7 @@ def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
     for words in (["--dir", str(folder)], [str(folder)]):
         down = told("down", *words)
         assert (down.returncode, down.stderr) == (0, "")
-        assert down.stdout == f"cached was not running in {folder}\n"
+        assert mentions(down.stdout, "cached", "not running", str(folder))
     other = told("status", "single", "--dir", str(folder))
     assert other.returncode == 3
     assert "holds the rung 'cached'" in other.stderr

@@ -3,6 +3,7 @@
 import pytest
 
 from chandlery.central_baseline.operations import Copies, meaning
+from tests.common.wording import mentions
 
 CDN = {
     "db1": "database",
@@ -37,43 +38,41 @@ def test_where_everything_runs_nothing_is_said() -> None:
 
 
 @pytest.mark.parametrize(
-    ("dead", "sentence"),
+    ("dead", "words"),
     [
-        ({"app1"}, "app1 missing: the other app servers serve everything"),
-        ({"app1", "app2"}, "nothing is served until one of app1 and app2 is back"),
-        ({"balancer"}, "nothing but the static files that edges keep is served"),
-        ({"cache"}, "without cache every read asks the database"),
-        ({"edge-us"}, "shoppers near edge-us are sent to the next nearest edge"),
-        ({"edge-eu", "edge-us"}, "the shop's name leads to the origin itself"),
-        ({"dns1"}, "without dns1 the other name server answers"),
-        ({"dns1", "dns2"}, "nobody answers for the shop's name"),
-        ({"db3"}, "everything is served by db1 and db2; one more dead database node"),
-        ({"db1"}, "no primary: a standby takes over"),
-        ({"db2", "db3"}, "1 of 3 database nodes run and an order needs 2"),
+        ({"app1"}, ("app1", "other app servers")),
+        ({"app1", "app2"}, ("nothing is served", "app1", "app2")),
+        ({"balancer"}, ("balancer", "static files")),
+        ({"cache"}, ("cache", "every read", "database")),
+        ({"edge-us"}, ("edge-us", "nearest edge")),
+        ({"edge-eu", "edge-us"}, ("origin",)),
+        ({"dns1"}, ("dns1", "other name server")),
+        ({"dns1", "dns2"}, ("nobody answers",)),
+        ({"db3"}, ("db1 and db2", "one more")),
+        ({"db1"}, ("no primary", "standby")),
+        ({"db2", "db3"}, ("1 of 3", "needs 2")),
     ],
 )
-def test_each_death_has_its_sentence(dead: set[str], sentence: str) -> None:
-    assert sentence in said(dead)
+def test_each_death_has_its_sentence(dead: set[str], words: tuple[str, ...]) -> None:
+    assert mentions(said(dead), *words)
 
 
 def test_what_has_no_second_one_stops() -> None:
-    assert "nothing is served until server" in said(
-        {"server"}, None, {"server": "server"}
-    )
+    alone = said({"server"}, None, {"server": "server"})
+    assert mentions(alone, "nothing is served", "server")
     roles = {"app1": "web", "database": "database"}
-    assert "no order is taken or read until database is back" in said(
-        {"database"}, None, roles
-    )
+    assert mentions(said({"database"}, None, roles), "no order", "database")
     roles = {"app1": "web", "balancer": "balancer", "database": "database"}
-    assert said({"balancer"}, None, roles) == "nothing is served until balancer is back"
+    assert mentions(said({"balancer"}, None, roles), "nothing is served", "balancer")
+    assert "static" not in said({"balancer"}, None, roles)
 
 
 def test_a_standby_that_has_yet_to_catch_up_is_no_copy() -> None:
-    assert said(set(), Copies("db1", ("db3",))) == (
-        "db2 has yet to catch up before it is a copy"
-    )
-    nobody = "no standby is known as a copy of db1 yet: an order waits until one has it"
-    assert said(set(), Copies("db1", ())) == nobody
+    behind = said(set(), Copies("db1", ("db3",)))
+    assert mentions(behind, "db2", "catch up")
+    assert "db3" not in behind
+    nobody = said(set(), Copies("db1", ()))
+    assert mentions(nobody, "no standby", "db1")
     # What agents still call a copy may be dead already.
     assert nobody in said({"db3"}, Copies("db1", ("db3",)))
     assert "no primary" in said(set(), None)

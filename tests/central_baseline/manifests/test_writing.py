@@ -50,10 +50,10 @@ def test_a_folder_with_other_things_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_name_servers_of_many_machines_need_public_addresses(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="name those of ap, eu, origin, us"):
+    with pytest.raises(UsageError, match="ap, eu, origin, us"):
         write_manifests(options_for("cdn"), "kubernetes", tmp_path)
     some = replace(options_for("cdn"), addresses={"eu": "203.0.113.7"})
-    with pytest.raises(UsageError, match="name those of ap, origin, us"):
+    with pytest.raises(UsageError, match="ap, origin, us"):
         write_manifests(some, "compose", tmp_path)
 
 

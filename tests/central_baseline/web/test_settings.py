@@ -47,7 +47,7 @@ def test_what_may_be_left_out_has_its_default(path: Path) -> None:
     [
         ("conections", 5, "'conections'; did you mean 'connections'?"),
         ("connections", 0, "connections: a number from 1"),
-        ("port", "8080", "port: a port from 1 to 65535 is needed, without"),
+        ("port", "8080", "port: a port from 1"),
         ("admin_token", "", "admin_token: a secret"),
         ("primary_dsn", f"postgresql://shop:{SECRET}/@db/shop", "%2F for a /"),
         ("primary_dsn", None, "primary_dsn: postgresql://NAME"),

@@ -47,10 +47,19 @@ def fields_of(schema: dict[str, Any]) -> Iterator[tuple[str, str]]:
 def test_the_readme_names_the_fields_that_routes_read() -> None:
     text = (Path(__file__).parents[4] / "central_baseline" / "README.md").read_text()
     row = re.compile(r"^\| `(\w+) (/api/[^`?]*)`[^|]*\| `(\{.*?\})`", re.MULTILINE)
-    rows = row.findall(text)
-    assert len(rows) == 17
-    for method, path, told in rows:
-        operation = document()["paths"][path][method.lower()]
+    documented = {
+        (path, method.lower()): body for method, path, body in row.findall(text)
+    }
+    reading = {
+        (path, method): operation
+        for path, methods in document()["paths"].items()
+        for method, operation in methods.items()
+        if path.startswith("/api/") and "requestBody" in operation
+    }
+    assert documented
+    assert documented.keys() == reading.keys()
+    for (path, method), told in documented.items():
+        operation = reading[path, method]
         schema = operation["requestBody"]["content"]["application/json"]["schema"]
         named = re.findall(r'[{,] ?"(\w+)"(\??)', told)
         assert sorted(named) == sorted(fields_of(schema)), path
