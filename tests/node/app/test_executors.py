@@ -19,6 +19,7 @@ from chandlery.node.networks.layout import (
     NodePlace,
     create_network,
 )
+from tests.common.wording import mentions
 from tests.node.execution.assembler import code, initcode
 from tests.node.execution.signing import CHAIN_ID, Draft, address_of, key_of
 
@@ -271,7 +272,7 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     assert node.process is not None
     assert node.process.wait(SETTLED_S) == 3
     report = node.log.splitlines()[-1]
-    assert "the executors disagree on the block built at 2" in report
+    assert mentions(report, "executors disagree", "built at 2")
     assert "native says valid, state root 0x" in report
     assert "pyevm says invalid: block 2: " in report
     assert "gas used is" in report

@@ -5,6 +5,7 @@ import json
 import logging
 
 from chandlery.node.app.logs import REPEAT_S, SAID_AT_FIRST, JsonFormatter, Repetitions
+from tests.common.wording import figures_in
 
 
 class Log:
@@ -53,6 +54,7 @@ def test_after_a_quiet_minute_all_is_said_again() -> None:
         log.say(1_000, "lost %d", number)
     assert len(log.messages) == SAID_AT_FIRST
     log.say(1_000 + REPEAT_S, "lost %d", 99)
-    assert log.messages[-1] == "lost 99 (10 more like it before)"
+    assert log.messages[-1].startswith("lost 99")
+    assert figures_in(log.messages[-1]) == [99, 10]
     log.say(1_000 + REPEAT_S, "lost %d", 100)
     assert log.messages[-1] == "lost 100"

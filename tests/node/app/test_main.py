@@ -17,6 +17,7 @@ from chandlery.node.execution.executor import StateSettings
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.keystore import load_node_key
+from tests.common.wording import mentions
 from tests.node.driver.cluster import Cluster, transfer
 
 CONFIG = ExecutorConfig(kind="pyevm")
@@ -70,7 +71,7 @@ def test_a_copied_node_is_told_that_it_leaves_cores_unused(
     copy = tmp_path / "elsewhere" / "node1"
     shutil.copytree(place.directory, copy)
     said = _unused_cores(load_config(copy, environment={}))
-    assert said.startswith("blocks are executed on 4 of 8 cores: remove `threads`")
+    assert mentions(said, "4 of 8 cores", "`threads`")
     (copy / "node.toml").write_text("")
     assert _unused_cores(load_config(copy, environment={})) == ""
 

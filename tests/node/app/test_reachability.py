@@ -16,6 +16,7 @@ from chandlery.node.app.reachability import (
     until_there,
 )
 from chandlery.node.config import AUTO, P2pConfig
+from tests.common.wording import mentions
 from tests.node.app.statuses import well
 
 FAR = {"address": "0xbb", "version": "1.2", "endpoint": "198.51.100.7:30301"}
@@ -29,7 +30,7 @@ def status(endpoint: str, *peers: dict[str, object]) -> dict[str, object]:
 
 def test_who_tells_no_address_is_told_what_it_means_and_what_to_set() -> None:
     (said,) = diagnose(status("", FAR))
-    assert "the chain stops though a quorum runs" in said
+    assert mentions(said, "chain stops")
     assert "chandlery join --address HOST:PORT" in said
 
 

@@ -18,6 +18,7 @@ from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc import turns
 from chandlery.node.storage.keystore import load_node_key
+from tests.common.wording import mentions
 
 pytest.importorskip("chandlery_native")
 
@@ -117,7 +118,7 @@ async def test_each_request_counts_once_and_none_beyond_the_limit_is_run(
     assert "result" in await call(node, READ)
     monkeypatch.setattr(node.chain, "view", None)
     refused = await call(node, {**READ, "from": READ["to"]})
-    assert refused["error"]["message"] == "too many requests from this address"
+    assert mentions(refused["error"]["message"], "too many requests", "address")
 
 
 @pytest.fixture

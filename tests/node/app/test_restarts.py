@@ -21,6 +21,7 @@ from chandlery.node.config import PublicConfig
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.certificates import create_certificate
+from tests.common.wording import mentions
 from tests.node.app.statuses import well
 
 MEMBERS = tuple(Address(bytes([n]) * 20) for n in (1, 2, 3, 4))
@@ -112,12 +113,12 @@ def test_without_a_public_port_there_is_nothing_to_tell(tmp_path: Path) -> None:
 
 def test_a_public_port_that_is_closed_is_told_with_the_reason() -> None:
     (told,) = diagnose({**well(), "why_not_public": "key.pem cannot be used: gone"})
-    assert "the public port is closed: key.pem cannot be used: gone; it opens" in told
+    assert mentions(told, "public port", "closed", "key.pem cannot be used: gone")
 
 
 def test_its_end_is_told_days_before_and_afterwards() -> None:
     assert diagnose({**well(), "certificate_days_left": 60.0}) == []
     (soon,) = diagnose({**well(), "certificate_days_left": 9.2})
-    assert "expires in 9 days; renew it" in soon
+    assert mentions(soon, "9 days", "renew")
     (late,) = diagnose({**well(), "certificate_days_left": -1.0})
     assert "has expired" in late

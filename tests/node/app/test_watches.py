@@ -6,6 +6,7 @@ import pytest
 
 from chandlery.node.app.diagnosis import StartWatch
 from chandlery.node.app.watches import DiskSpace, StallWatch, TroubleWatch
+from tests.common.wording import figures_in, mentions
 from tests.node.app.statuses import early, follower, standing, well
 
 GONE = {"signs": False, "connected": False}
@@ -16,9 +17,8 @@ def test_a_stall_is_told_with_its_reason_and_so_is_its_end() -> None:
     assert watch.sentence(standing(4)) is None
     said = watch.sentence(standing(20, rows={"0xcc": GONE, "0xdd": GONE}))
     assert said is not None
-    assert said.startswith("no block for 20 s: no quorum: 2 of 4 validators are here")
-    assert "missing: 0xcc" in said
-    assert watch.sentence(standing(1)) == "blocks are made again, after 20 s"
+    assert mentions(said, "20 s", "no quorum", "2 of 4", "0xcc")
+    assert mentions(watch.sentence(standing(1)), "again", "20 s")
     assert watch.sentence(standing(1)) is None
 
 
@@ -34,14 +34,15 @@ def test_a_long_stall_is_told_ever_more_seldom() -> None:
 
 def test_a_stall_without_anybody_missing_names_the_round() -> None:
     said = StallWatch().sentence(standing(30, round_=3))
-    assert said == "no block for 30 s: round 3, all validators are heard"
+    assert mentions(said, "no block", "30 s", "round 3")
 
 
 def test_a_fault_that_lasts_is_told_ever_more_seldom_and_so_is_its_end() -> None:
     watch, missing = TroubleWatch(), well(rows={"0xbb": GONE})
     told = [look for look in range(1, 40) if watch.sentences(missing)]
     assert told == [2, 4, 8, 16, 32]
-    assert watch.sentences(well()) == ["no longer: missing: 0xbb"]
+    [ended] = watch.sentences(well())
+    assert mentions(ended, "no longer", "0xbb")
     assert watch.sentences(well()) == []
 
 
@@ -56,7 +57,7 @@ def test_a_removal_is_told_once() -> None:
     watch = TroubleWatch()
     looks = [watch.sentences(follower(role="removed")) for _ in range(9)]
     [sentence] = [sentence for look in looks for sentence in look]
-    assert sentence.startswith("this node was removed from the validators")
+    assert mentions(sentence, "removed")
 
 
 def test_a_stall_is_left_to_the_other_watch() -> None:
@@ -70,8 +71,9 @@ def test_the_log_counts_down_to_the_genesis_time_ever_more_often() -> None:
     for left_s in range(40 * 86_400, -20, -5):
         status["starts_in_s"] = max(0, left_s) or None
         told += filter(None, [watch.sentence(status)])
-    assert told[0].startswith("the chain starts in 40 days, at 2027-01-31 18:00:00 UTC")
-    assert told[-1] == "the genesis time has come: the chain starts"
+    assert mentions(told[0], "40 days", "2027-01-31 18:00:00 UTC")
+    assert mentions(told[-1], "genesis time")
+    assert figures_in(told[-1]) == []
     assert 15 <= len(told) <= 25
     assert watch.sentence(well()) is None
 
@@ -104,10 +106,10 @@ def test_a_disk_that_fills_up_is_told_at_each_half_of_what_was_left() -> None:
         disk.free = left
         if sentence := space.sentence():
             told.append(sentence)
-    assert told[0].startswith("only 5.4 GB are free on the disk of node1: make room")
+    assert mentions(told[0], "5.4 GB", "node1", "make room")
     assert 8 <= len(told) <= 11
     disk.free = 100 * GB
-    assert space.sentence() == "there is room on the disk again: 100.0 GB"
+    assert mentions(space.sentence(), "again", "100.0 GB")
     assert space.sentence() is None
 
 

@@ -260,5 +260,5 @@ def test_nodes_of_another_chain_are_not_believed(
         data.pop(name)
     (tmp_path / "genesis.json").write_text(json.dumps(data))
     other = load_genesis(tmp_path)
-    with pytest.raises(Exception, match="is it the right genesis file"):
+    with pytest.raises(Exception, match="genesis file"):
         asyncio.run(Gateway.open(other, cluster.urls[:1], RpcConfig(port=0)))

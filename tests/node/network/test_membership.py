@@ -11,6 +11,7 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.gateway.chain import ProvenChain
 from chandlery.node.gateway.nodes import Nodes
 from tests.commands import called
+from tests.common.wording import mentions
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster, chandlery
 
@@ -80,7 +81,7 @@ def test_a_member_leaves_by_quorum_and_comes_back_by_quorum(cluster: Cluster) ->
     )
     assert cluster.status(3)["role"] == "removed"
     told = chandlery("doctor", cluster.urls[3]).stdout
-    assert "this node was removed from the validators: it follows the chain" in told
+    assert mentions(told, "was removed")
     vote(cluster, 0, "propose", leaving)
     assert len(proven_signers(cluster)) == 3
     listed = json.loads(

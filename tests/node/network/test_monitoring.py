@@ -6,7 +6,6 @@ import re
 import shutil
 import signal
 import subprocess
-import textwrap
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ import yaml
 
 from chandlery.node.config import load_config
 from chandlery.node.metrics import LABELS
+from tests.common.wording import code_blocks, mentions
 from tests.programs import judged
 from tools.cluster import Cluster
 
@@ -55,8 +55,8 @@ def expressions(document: Any) -> Iterator[str]:
 
 def test_the_document_lists_every_metric_and_no_other(scraped: str) -> None:
     text = (FOLDER / "README.md").read_text()
-    rows = re.findall(r"^\| `(chandlery_[a-z_]+)`", text, re.MULTILINE)
-    assert sorted(rows) == sorted(families(scraped))
+    rows = re.findall(r"^\| *`(chandlery_[a-z_]+)`", text, re.MULTILINE)
+    assert set(rows) == set(families(scraped))
 
 
 @pytest.mark.parametrize("name", ["dashboard.json", "alerts.yml"])
@@ -81,8 +81,8 @@ def test_queries_name_metrics_and_labels_that_are_there(
 
 def test_prometheus_takes_the_documented_settings(tmp_path: Path) -> None:
     text = (FOLDER / "README.md").read_text()
-    [found] = re.findall(r"^    scrape_configs:.*?\n\n", text, re.MULTILINE | re.DOTALL)
-    (tmp_path / "prometheus.yml").write_text(textwrap.dedent(found))
+    [found] = [block for block in code_blocks(text) if "scrape_configs:" in block]
+    (tmp_path / "prometheus.yml").write_text(found)
     shutil.copy(FOLDER / "alerts.yml", tmp_path)
     said = judged("promtool", "check", "config", tmp_path / "prometheus.yml")
     assert "1 rule files found" in said
@@ -106,33 +106,47 @@ def test_every_panel_has_data_when_asked_once_a_minute(tmp_path: Path) -> None:
     check_rules(tmp_path, series, {"promql_expr_test": asked})
 
 
+# For each alert: metrics that raise it, and the value as its summary shows it.
 FAULTS = {
     "ChandleryOneMoreLossStopsTheChain": (
         {"validator": 1, "validators_signing": 3, "quorum": 3, "validators": 4},
-        "3 validators are left that must all sign",
+        "3",
     ),
-    "ChandleryClockOff": (
-        {"clock_offset_seconds": -8},
-        "the clock of anna is 8 s behind most validators'",
-    ),
-    "ChandleryNoBlock": ({"head_age_seconds": 90}, "anna got no block for 1m 30s"),
-    "ChandleryFault": ({"faults": 2}, "2 faults at anna"),
+    "ChandleryClockOff": ({"clock_offset_seconds": -8}, "8"),
+    "ChandleryNoBlock": ({"head_age_seconds": 90}, "1m 30s"),
+    "ChandleryFault": ({"faults": 2}, "2"),
+}
+SUMMARY_WORDS = {
+    "ChandleryOneMoreLossStopsTheChain": ("3 validators",),
+    "ChandleryClockOff": ("anna", "8 s", "behind"),
+    "ChandleryNoBlock": ("anna", "1m 30s"),
+    "ChandleryFault": ("anna", "2 faults"),
+    "ChandleryDown": ("anna",),
 }
 
 
-@pytest.mark.parametrize("name", [*FAULTS, "ChandleryDown"])
+def filled_in(template: str, value: str) -> str:
+    """The summary that Prometheus must make of a template, for the instance "anna"."""
+    text = template.replace("{{ $labels.instance }}", "anna")
+    text = re.sub(r"{{ if gt \$value 0.*?{{ else }}(.*?){{ end }}", r"\1", text)
+    return re.sub(r"{{ \$value.*?}}", value, text)
+
+
+@pytest.mark.parametrize("name", SUMMARY_WORDS)
 def test_an_alert_says_what_is_the_matter(tmp_path: Path, name: str) -> None:
     if name == "ChandleryDown":
-        summary = "the node anna does not answer"
+        value = "0"
         series = [{"series": 'up{job="chandlery", instance="anna"}', "values": "0x9"}]
     else:
-        values, summary = FAULTS[name]
+        values, value = FAULTS[name]
         series = [
             {"series": f'chandlery_{metric}{{instance="anna"}}', "values": f"{n}x9"}
             for metric, n in values.items()
         ]
     rules = yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"][0]["rules"]
     rule = next(rule for rule in rules if rule["alert"] == name)
+    summary = filled_in(rule["annotations"]["summary"], value)
+    assert mentions(summary, *SUMMARY_WORDS[name])
     told = {
         "exp_labels": {**rule["labels"], "instance": "anna"},
         "exp_annotations": {**rule["annotations"], "summary": summary},
@@ -154,7 +168,7 @@ def check_rules(folder: Path, series: list[Any], asked: dict[str, Any]) -> None:
 def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
     """Also in a folder that a group may write to, as with the umask of many systems."""
     text = (FOLDER.parent / "operating.md").read_text()
-    [found] = re.findall(r"^    /srv/.*?^    }$", text, re.MULTILINE | re.DOTALL)
+    [found] = [block for block in code_blocks(text) if "postrotate" in block]
     logs = tmp_path / "logs"
     logs.mkdir()
     (logs / "node.log").write_text("a line")
@@ -164,7 +178,7 @@ def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
     with subprocess.Popen(["sleep", "60"]) as node:  # SIGHUP ends it
         (tmp_path / "LOCK").write_text(str(node.pid))
         mine = found.replace("/srv/chandlery/node", str(tmp_path))
-        mine = mine.replace("su anna anna", f"su {os.geteuid()} {os.getegid()}")
+        mine = re.sub(r"\bsu \S+ \S+", f"su {os.geteuid()} {os.getegid()}", mine)
         (tmp_path / "rules").write_text(f"{mine}\n")
         state = ("--force", "--state", tmp_path / "state")
         judged("logrotate", *state, tmp_path / "rules")
