@@ -37,7 +37,11 @@ import aiohttp
 from chandlery.central_baseline.config import Layout, read_document, read_if_there
 from chandlery.central_baseline.db.database import ELECTION_S, LAST_RESORT_S
 from chandlery.central_baseline.errors import CentralError, RefusedError, UsageError
-from chandlery.central_baseline.servers.binaries import POSTGRES, find_beside
+from chandlery.central_baseline.servers.binaries import (
+    POSTGRES,
+    data_folders,
+    find_beside,
+)
 from chandlery.central_baseline.servers.patroni import (
     COPIES,
     LEASE_S,
@@ -433,7 +437,7 @@ def run_tool(
     place = str(read_document(layout.admin)["dsn"]).rpartition("@")[2]
     return subprocess.run(
         [
-            find_beside(POSTGRES, tool),
+            find_beside(POSTGRES, tool, data_folders(layout.folder)),
             *words,
             f"--dbname=postgresql://{SUPERUSER}@{place}",
         ],

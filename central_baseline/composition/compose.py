@@ -37,6 +37,7 @@ from chandlery.central_baseline.servers.binaries import (
     NGINX,
     POSTGRES,
     VALKEY,
+    data_folders,
     find,
     version_of,
 )
@@ -177,7 +178,7 @@ def _software(settings: Settings, rung: Rung) -> dict[str, str]:
     if rung.pinned:
         found["cores"] = "1 each for web and database"
     if settings.database_dsn is None:
-        found["postgresql"] = version_of(find(POSTGRES))
+        found["postgresql"] = version_of(find(POSTGRES, data_folders(settings.folder)))
     if rung.replicas:
         found["patroni"] = version("patroni")
     if rung.cached:

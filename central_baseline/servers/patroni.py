@@ -94,6 +94,11 @@ class Cluster:
     lease_s: int = LEASE_S
     silence_s: float = SILENCE_S
 
+    @property
+    def data_folders(self) -> list[Path]:
+        """A new standby needs the PostgreSQL version that created any of these."""
+        return [node.folder / "data" for node in self.nodes]
+
 
 OnFormed = Callable[[], Awaitable[None]]
 
@@ -141,7 +146,7 @@ class PatroniServer(InstalledServer):
 
     def __init__(self, place: NodePlace, cluster: Cluster, on_formed: OnFormed):
         """`on_formed` is awaited each time the node has started."""
-        super().__init__(place.folder, place.log, place.postgres)
+        super().__init__(place.folder, place.log, place.postgres, cluster.data_folders)
         self._place = place
         self._cluster = cluster
         self._on_formed = on_formed
@@ -211,7 +216,7 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
             "listen": f"{place.bind}:{place.postgres_port}",
             "connect_address": place.postgres,
             "data_dir": str(place.folder / "data"),
-            "bin_dir": str(find(POSTGRES).resolve().parent),
+            "bin_dir": str(find(POSTGRES, cluster.data_folders).resolve().parent),
             "pgpass": str(place.folder / OWN_PASSWORD_FILE),
             "authentication": {
                 "superuser": _login(SUPERUSER, secrets.superuser),

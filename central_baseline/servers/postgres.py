@@ -68,12 +68,13 @@ class PostgresServer(InstalledServer):
         size: DatabaseSize,
         cores: frozenset[int] | None = None,
     ) -> None:
-        super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
+        self._data = place.folder / "data"
+        address = f"{place.host}:{place.port}"
+        super().__init__(place.folder, place.log, address, [self._data])
         self._place = place
         self._passwords = passwords
         self._size = size
         self._cores = cores
-        self._data = place.folder / "data"
 
     async def prepare(self, run: RunJob) -> None:
         """Initialise the data directory once; write the configuration each time."""
