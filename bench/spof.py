@@ -56,6 +56,7 @@ from chandlery.bench.targets.spec import (
     parse_local_targets,
     standing,
 )
+from chandlery.common.installed import how_to_get_extras
 
 if TYPE_CHECKING:
     from chandlery.bench.browser import PageVisits
@@ -84,7 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
     if is_browser:
         if find_spec("selenium") is None:
             raise BenchError(
-                "a browser is driven by selenium: pip install 'chandlery[browser]'"
+                f"driving a browser needs selenium: {how_to_get_extras('browser')}"
             )
         from chandlery.bench.browser import browser_paths
 

@@ -1,16 +1,21 @@
-"""Describes this installation: how to run a module of it, how to install the native
-executor, and where documents are.
+"""Describes this installation: how to run one of its modules, how to add packages to
+it, and where its documents are.
 
-A wheel has no checkout beside it, so messages cannot refer to files of one. pip records
-a package's source (direct_url.json, PEP 610), and documents are installed to
-`share/doc/chandlery`, in the same folders as in a checkout.
+A wheel has no checkout beside it, so messages cannot refer to a checkout's files. The
+installer records a package's source (direct_url.json, PEP 610), and documents are
+installed to `share/doc/chandlery`, in the same folders as in a checkout.
+
+Install hints never ask an index for `chandlery` or `chandlery-native`: the project is
+not published there, so a package of that name would be somebody else's.
 """
 
 import json
+import re
 import shlex
 import shutil
 import sys
 from importlib.metadata import Distribution, PackageNotFoundError, distribution
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -26,18 +31,41 @@ PYTHON_MODULE = (sys.executable, "-P", "-m")
 """Runs a module in a process that imports no file of the folder it starts in."""
 
 
+_OF_AN_EXTRA = re.compile(r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]""")
+"""Splits a Requires-Dist line into the requirement and the extra that it belongs to."""
+
+
+def how_to_get(*arguments: str) -> str:
+    """Return "run `...`" with the command that installs into this environment.
+
+    The arguments are requirements and options that both pip and uv accept.
+    """
+    return f"run `{shlex.join([*_install_command(), *arguments])}`"
+
+
+def how_to_get_extras(*extras: str) -> str:
+    """Return the same for the packages of these extras, such as "central"."""
+    found = _distribution()
+    lines = map(_OF_AN_EXTRA.fullmatch, (found and found.requires) or ())
+    wanted = [line[1].replace("'", '"') for line in lines if line and line[2] in extras]
+    return how_to_get(*dict.fromkeys(wanted))
+
+
 def how_to_get_native() -> str:
-    """A clause that says how the native executor is installed here."""
-    if (ROOT / "Makefile").exists() and Path(sys.prefix).parent == ROOT:
+    """Return the same for the native executor; an older build is replaced."""
+    if (ROOT / "Makefile").exists() and Path(sys.prefix).parent == ROOT and _has_pip():
         where = "" if Path.cwd() == ROOT else f"-C {shlex.quote(str(ROOT))} "
         return f"run `make {where}native`"
     if source := _native_source():
         rust = "" if shutil.which("cargo") else "install Rust (https://rustup.rs) and "
-        return f"{rust}run `{_pip()} install {shlex.quote(source)}`"
+        return f"{rust}{how_to_get(source)}"
     where = _folder_of_wheels()
-    find = f"--no-index --find-links {shlex.quote(where or 'PLACE')}"
-    from_there = "" if where else f", PLACE being where you had the wheel of {NAME}"
-    return f"run `{_pip()} install {find} {NATIVE}`{from_there}"
+    hint = how_to_get(
+        "--upgrade", "--no-index", "--find-links", where or "PLACE", NATIVE
+    )
+    if where:
+        return hint
+    return f"{hint}, where PLACE is a folder or page with its wheel (docs/native.md)"
 
 
 def documents() -> Path:
@@ -51,11 +79,16 @@ def documents() -> Path:
     return ROOT
 
 
-def _pip() -> str:
-    """As a shell finds the one of this environment."""
+def _install_command() -> list[str]:
+    if not _has_pip():  # Environments that uv creates have none.
+        return ["uv", "pip", "install", "--python", sys.executable]
     found = shutil.which("pip")
     is_ours = found is not None and Path(found).parent == Path(sys.executable).parent
-    return "pip" if is_ours else f"{shlex.quote(sys.executable)} -m pip"
+    return ["pip", "install"] if is_ours else [sys.executable, "-m", "pip", "install"]
+
+
+def _has_pip() -> bool:
+    return find_spec("pip") is not None
 
 
 def _folder_of_wheels() -> str:
@@ -83,10 +116,13 @@ def _native_source() -> str:
     if vcs := origin.get("vcs_info"):
         address = f"{vcs['vcs']}+{_without_password(origin['url'])}@{vcs['commit_id']}"
         return f"{address}#subdirectory={NATIVE_SOURCE}"
-    if "dir_info" in origin:
-        folder = Path(unquote(urlsplit(origin["url"]).path), NATIVE_SOURCE)
-        return str(folder) if folder.is_dir() else ""
-    return ""
+    url = urlsplit(origin.get("url", ""))
+    path = Path(unquote(url.path))
+    if url.scheme != "file" or path.suffix == ".whl":
+        return ""
+    if path.is_file():  # An sdist or a zip archive has the executor's sources.
+        return f"{NATIVE} @ {path.as_uri()}#subdirectory={NATIVE_SOURCE}"
+    return str(path / NATIVE_SOURCE) if (path / NATIVE_SOURCE).is_dir() else ""
 
 
 def _without_password(url: str) -> str:

@@ -15,7 +15,8 @@ from collections.abc import Iterable
 HIDDEN = "***"
 NATIVE_SOURCE = "node/execution/rust"
 _OWN_SOURCE = re.compile(
-    rf"[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{{40}}#subdirectory={NATIVE_SOURCE}"
+    r"(?:[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{40}|file:///[^@?]+)"
+    rf"#subdirectory={NATIVE_SOURCE}"
 )
 """Whoever is to install from it must see it whole."""
 _HOST = re.compile(r"(?:\[[0-9a-fA-F:.%]+\]|[\w.-]+)(?::\d{1,5})?")

@@ -1,6 +1,6 @@
 """Compiles the contract into its artifact: `python -m chandlery.shop_contract.build`.
 
-Only this module needs the compiler (`pip install chandlery[dev]`). `--check` compares
+Only this module needs the Vyper compiler (the extra `dev`). `--check` compares
 instead of writing, and exits with 1 on a difference.
 """
 

@@ -86,6 +86,7 @@ from chandlery.bench.workload.scenario import (
     schedule,
     shard_of,
 )
+from chandlery.common.installed import how_to_get_extras
 
 CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", GATEWAY)
 PIECE_BYTES = 4 << 20
@@ -834,7 +835,7 @@ def _distributed() -> Any:
         import distributed
     except ImportError:
         raise BenchError(
-            "load from several processes or machines needs dask.distributed; install "
-            "it with: pip install 'chandlery[bench-dask]'"
+            "load from several processes or machines needs dask.distributed: "
+            + how_to_get_extras("bench-dask")
         ) from None
     return distributed

@@ -504,7 +504,7 @@ def console_command() -> list[str]:
     beside = Path(sys.executable).parent / "chandlery"
     found = str(beside) if beside.is_file() else shutil.which("chandlery")
     if found is None:
-        raise BenchError("the command 'chandlery' is not installed; run: make test")
+        raise BenchError("the command 'chandlery' was not found (docs/installing.md)")
     return [found]
 
 

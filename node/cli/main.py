@@ -122,9 +122,12 @@ def _explained(error: ModuleNotFoundError, name: str, extras: str) -> Exception:
     module = (error.name or "").partition(".")[0]
     if not extras or find_spec(module):
         return error
+    from chandlery.common.installed import how_to_get_extras
+
+    names = extras.split(",")
     return CommandError(
-        f"{module} is not installed: `chandlery {name}` needs more packages, get them "
-        f"with: pip install 'chandlery[{extras}]'"
+        f"{module} is not installed, and `chandlery {name}` needs the optional "
+        f"packages of {' and '.join(names)}: {how_to_get_extras(*names)}"
     )
 
 

@@ -18,6 +18,7 @@ from importlib.metadata import requires, version
 from importlib.util import find_spec
 from pathlib import Path
 
+from chandlery.common.installed import how_to_get_extras
 from chandlery.node.compiled.loading import (
     CHECKSUM,
     GROUP,
@@ -104,11 +105,11 @@ def _try(place: Path) -> None:
 def _compiler() -> list[str]:
     """Its command, if all else is there too."""
     if not all(map(find_spec, ("mypyc", "setuptools"))):
-        raise NotCompiled("mypyc is needed: pip install 'chandlery[compile]'")
+        raise NotCompiled(f"mypyc is needed: {how_to_get_extras('compile')}")
     mypy = f"mypy=={version('mypy')}"
     if mypy not in [line.split(";")[0].strip() for line in requires("chandlery") or ()]:
         raise NotCompiled(
-            f"what {mypy} makes of it is not tested: pip install 'chandlery[compile]'"
+            f"the output of {mypy} is not tested: {how_to_get_extras('compile')}"
         )
     words = shlex.split(os.environ.get("CC", "")) or ["cc"]
     if not shutil.which(words[0]):

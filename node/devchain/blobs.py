@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
+from chandlery.common.installed import how_to_get
 from chandlery.node.chain.transaction import BLOB, FIELD_COUNTS, decode_transaction
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.validation import BLOB_VERSION
@@ -178,6 +179,6 @@ def _library() -> tuple[Any, Any]:
         from eth_account.typed_transactions.base import TRUSTED_SETUP
     except ImportError as error:
         raise BlobsRefused(
-            f"blobs cannot be checked without ckzg: pip install ckzg ({error})"
+            f"blobs cannot be checked without ckzg ({error}): {how_to_get('ckzg')}"
         ) from None
     return ckzg, ckzg.load_trusted_setup(TRUSTED_SETUP, 0)

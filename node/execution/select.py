@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.installed import how_to_get_native
+from chandlery.common.installed import how_to_get, how_to_get_native
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.execution.dev import DevExecutor, ForkedExecutor
@@ -123,7 +123,7 @@ def choose(kind: str) -> str:
         )
     if kind == "pyevm" and find_spec("eth") is None:
         raise ExecutorUnavailable(
-            "py-evm is not installed: `pip install py-evm`, or choose native"
+            f"py-evm is not installed: {how_to_get('py-evm')}, or choose native"
         )
     return kind
 

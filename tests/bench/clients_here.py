@@ -12,7 +12,7 @@ CLIENTS_HERE = [
         name,
         marks=pytest.mark.skipif(
             find_spec(name) is None,
-            reason=f"{name} is not installed: pip install 'chandlery[bench]'",
+            reason=f"{name} is not installed (extra bench)",
         ),
     )
     for name in CLIENTS

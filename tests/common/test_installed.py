@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.common import installed
-from chandlery.common.installed import documents, how_to_get_native
+from chandlery.common.installed import (
+    documents,
+    how_to_get,
+    how_to_get_extras,
+    how_to_get_native,
+)
 from chandlery.common.showing import shown_text
 
 COMMIT = "4f6c" * 10
@@ -66,9 +71,9 @@ def test_from_a_wheel_it_comes_from_the_same_folder(site: Path, tmp_path: Path) 
     wheels.mkdir()
     url = (wheels / "chandlery-0.1.0-py3-none-any.whl").as_uri()
     record(site, {"url": url, "archive_info": {}})
-    assert "--find-links PLACE chandlery-native`, PLACE being" in how_to_get_native()
+    assert "--no-index --find-links PLACE chandlery-native`" in how_to_get_native()
     (wheels / "chandlery_native-0.1.0-cp311-abi3-linux_x86_64.whl").touch()
-    command = f"pip install --no-index --find-links '{wheels}' chandlery-native`"
+    command = f"install --upgrade --no-index --find-links '{wheels}' chandlery-native`"
     assert how_to_get_native().endswith(command)
 
 
@@ -77,7 +82,36 @@ def test_from_a_wheel_it_comes_from_the_same_folder(site: Path, tmp_path: Path) 
 )
 def test_from_elsewhere_it_comes_from_there(site: Path, origin: object) -> None:
     record(site, origin)
-    assert "PLACE being where you had the wheel" in how_to_get_native()
+    assert "--no-index --find-links PLACE" in how_to_get_native()
+
+
+@pytest.mark.parametrize("name", ["chandlery-0.2.tar.gz", "main.zip"])
+def test_from_an_archive_it_is_built_from_that_archive(site, tmp_path, name):
+    archive = tmp_path / name
+    archive.touch()
+    record(site, {"url": archive.as_uri(), "archive_info": {}})
+    source = f"chandlery-native @ {archive.as_uri()}#subdirectory=node/execution/rust"
+    assert f"install '{source}'`" in shown_text(how_to_get_native())
+
+
+def test_an_extra_is_installed_by_its_packages_and_not_by_our_name(site):
+    (site / "chandlery-0.1.0.dist-info/METADATA").write_text(
+        "Name: chandlery\nVersion: 0.1.0\n"
+        "Requires-Dist: always>=1; sys_platform != 'win32'\n"
+        "Requires-Dist: shared>=2; extra == 'bench'\n"
+        "Requires-Dist: unwanted; extra == 'bench-dask'\n"
+        "Requires-Dist: shared>=2; extra == 'central'\n"
+        "Requires-Dist: some[more]<4; (os_name == 'posix') and extra == 'central'\n"
+    )
+    words = shlex.split(how_to_get_extras("bench", "central").split("`")[1])
+    assert words[-3:] == ["install", "shared>=2", 'some[more]<4; (os_name == "posix")']
+
+
+def test_an_environment_without_pip_gets_the_command_of_uv(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pip", None)
+    uv = f"`uv pip install --python {shlex.quote(sys.executable)} "
+    assert f"{uv}vyper`" in how_to_get("vyper")
+    assert uv in how_to_get_native()
 
 
 def test_documents_are_where_pip_put_them(site: Path, tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Compiles the chain's own contracts: `python -m chandlery.node.chain.contract.build`.
 
-Only this module needs the compiler (`pip install chandlery[dev]`).
+Only this module needs the Vyper compiler (the extra `dev`).
 """
 
 import hashlib

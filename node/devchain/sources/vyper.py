@@ -26,6 +26,7 @@ from chandlery.common.documents import (
     read_json,
     read_text,
 )
+from chandlery.common.installed import how_to_get
 from chandlery.node.devchain.sources.solidity import instructions_of
 from chandlery.node.devchain.sources.source_map import (
     CHOICE,
@@ -278,7 +279,7 @@ def _compiled(name: str, root: Path) -> dict[str, Any]:
         if program is None:
             raise SourcesError(
                 f"{name} has to be compiled, and there is no Vyper compiler: "
-                "pip install vyper"
+                + how_to_get("vyper")
             )
         command = [program]
     command += ["-f", "combined_json", name]

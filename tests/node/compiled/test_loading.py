@@ -95,7 +95,7 @@ def test_what_is_compiled_is_not_compiled_again(place, monkeypatch, capsys):
     [
         (lambda m: m.setenv("CC", "no-compiler"), "here is no no-compiler"),
         (lambda m: m.setattr(sysconfig, "get_path", str), "python3-dev"),
-        (lambda m: m.setattr(building, "find_spec", {}.get), "chandlery[compile]"),
+        (lambda m: m.setattr(building, "find_spec", {}.get), "install mypy=="),
         (lambda m: m.setattr(building, "version", lambda _: "1.18"), "not tested"),
     ],
 )
