@@ -1,34 +1,38 @@
-"""The number of a release: the day and minute of its newest commit.
+"""The version number: the series, then the day and minute (UTC) of the latest commit.
 
-Each state of the main branch is installed somewhere, so each has a number of its own: a
-chain's members see in `chandlery doctor` who runs another one. Read when a package is
-built (`[tool.hatch.version]`); an sdist keeps the number that it was made with, and a
-container's image, which is built without git, is told its own (CHANDLERY_RELEASE).
+Every commit of the main branch may be installed somewhere, so each has its own version,
+and `chandlery doctor` shows which members of a chain run another one. The build reads
+it (`[tool.hatch.version]`). An sdist keeps the version that it was built with.
+CHANDLERY_RELEASE overrides it, for tagged releases and for container images.
 """
 
 import os
 import subprocess
+import time
 from pathlib import Path
 
 SERIES = "0.2"
-FORMAT = "%Y%m%d.%H%M"
+ARCHIVED_AT = "$Format:%ct$"
+"""`git archive`, which also makes GitHub's zip files, puts the commit's time here."""
 
 
 def release() -> str:
-    """Such as 0.2.20261222.1739; 0.2.0 where there is no git to ask."""
-    if told := os.environ.get("CHANDLERY_RELEASE"):
-        return told
-    command = ["git", "log", "-1", f"--date=format-local:{FORMAT}", "--format=%cd"]
-    try:
-        said = subprocess.run(
-            command,
-            cwd=Path(__file__).parent,
-            env={"TZ": "UTC", "PATH": "/usr/local/bin:/usr/bin:/bin"},
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
-        day, minute = said.strip().split(".")
-        return f"{SERIES}.{int(day)}.{int(minute)}"
-    except (OSError, ValueError, subprocess.CalledProcessError):
+    """Return a version such as 0.2.20261222.1739, or 0.2.0 if the commit is unknown."""
+    if chosen := os.environ.get("CHANDLERY_RELEASE"):
+        return chosen
+    seconds = ARCHIVED_AT if ARCHIVED_AT.isdecimal() else _commit_time()
+    if not seconds.isdecimal():
         return f"{SERIES}.0"
+    day, minute = time.strftime("%Y%m%d %H%M", time.gmtime(int(seconds))).split()
+    return f"{SERIES}.{day}.{int(minute)}"
+
+
+def _commit_time() -> str:
+    """Return the latest commit's Unix time, or an empty string outside of a clone."""
+    # Without --git-dir, git would report a repository that merely contains this folder.
+    repository = f"--git-dir={Path(__file__).resolve().with_name('.git')}"
+    command = ["git", repository, "log", "-1", "--no-show-signature", "--format=%ct"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True).stdout.strip()
+    except FileNotFoundError:  # git is not installed.
+        return ""

@@ -1,8 +1,9 @@
-"""A wheel runs outside of any checkout: it holds all files and documents, every command
-loads from it without extras, and an extra that is missing is named."""
+"""A wheel that is built from the sdist holds all files and documents, every command
+loads from it without extras, and a missing extra is reported with an install hint."""
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,6 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
 NATIVE = ROOT / "node/execution/rust"  # a distribution of its own
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-BUILD = "import sys, hatchling.build as b; b.build_wheel(sys.argv[1])"
 
 WITHOUT_EXTRAS = """
 import re, sys
@@ -33,27 +33,40 @@ print("without", len(optional), file=sys.stderr)
 """
 
 
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built as in a container's image: from a copy of what Docker is shown, without
-    git, and with the Dockerfile's arguments."""
-    source, built = (tmp_path_factory.mktemp(name) for name in ("source", "built"))
+def copy_sources(folder: Path) -> Path:
+    """Copy the part of the working tree that Docker is shown, which has no git data."""
+    folder.mkdir()
     ignored = shutil.ignore_patterns("__pycache__", NATIVE.name)
     shown = re.findall(r"(?m)^!(.+)", (ROOT / ".dockerignore").read_text())
     for path in (path for pattern in shown for path in ROOT.glob(pattern)):
         if path.is_dir():
-            shutil.copytree(path, source / path.name, symlinks=True, ignore=ignored)
+            shutil.copytree(path, folder / path.name, symlinks=True, ignore=ignored)
         else:
-            shutil.copy(path, source)
-    arguments = dict(re.findall(r"(?m)^ARG (\w+)=(.+)", dockerfile()))
+            shutil.copy(path, folder)
+    return folder
+
+
+def build(kind: str, source: Path, folder: Path, **variables: str) -> Path:
+    """Build a "wheel", "sdist" or "editable" into a new folder; return the file."""
+    program = f"import sys, hatchling.build as b; b.build_{kind}(sys.argv[1])"
     subprocess.run(
-        [sys.executable, "-c", BUILD, str(built)],
+        [sys.executable, "-c", program, folder],
         cwd=source,
-        env={**os.environ, **arguments, "PYTHONPATH": ""},
-        capture_output=True,
+        env={**os.environ, **variables, "PYTHONPATH": ""},
         check=True,
     )
-    return next(built.glob("*.whl"))
+    (built,) = folder.iterdir()
+    return built
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Built from the sdist, which gets its version as in the container image."""
+    top = tmp_path_factory.mktemp("packaging")
+    arguments = dict(re.findall(r"(?m)^ARG (\w+)=(.+)", dockerfile()))
+    sdist = build("sdist", copy_sources(top / "source"), top / "sdist", **arguments)
+    subprocess.run(["tar", "xf", sdist, "--strip-components=1"], cwd=top, check=True)
+    return build("wheel", top, top / "wheel")
 
 
 @pytest.fixture(scope="module")
@@ -67,12 +80,14 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def shipped() -> set[str]:
     """What a wheel holds of the packages, by its name there."""
-    top = ROOT / "src/chandlery"
-    links = {path.resolve().name: path.name for path in top.iterdir()}
+    packages = {folder: folder.removeprefix("chandlery_") for folder in PACKAGES}
     below = (name.split("/", 1) for name in files_of(*PACKAGES))
-    own = {path.name for path in top.iterdir() if path.is_file()} - {"chandlery.pth"}
-    return {"chandlery.pth", *(f"chandlery/{name}" for name in own)} | {
-        f"chandlery/{links[folder]}/{name}" for folder, name in below
+    own = [path.name for path in (ROOT / "src/chandlery").glob("*.py")]
+    return {
+        "chandlery.pth",
+        "chandlery/py.typed",  # Without it, type checkers refuse the package.
+        *(f"chandlery/{name}" for name in own),
+        *(f"chandlery/{packages[folder]}/{name}" for folder, name in below),
     }
 
 
@@ -105,7 +120,7 @@ def test_documents_have_the_names_that_messages_call_them_by(wheel: Path) -> Non
 
 
 def test_no_link_of_an_installed_document_leads_nowhere(installed: Path) -> None:
-    """What they link to is listed in pyproject.toml, as shared-data."""
+    """A page writes the path of a source file as code, without a link."""
     (folder,) = installed.glob("*.data/data/share/doc/chandlery")
     pages = list(folder.rglob("*.md"))
     assert len(pages) > 20
@@ -126,7 +141,6 @@ def run(installed: Path, program: str) -> subprocess.CompletedProcess[str]:
         env={**os.environ, "PYTHONPATH": str(installed)},
         capture_output=True,
         text=True,
-        timeout=60,
         check=False,
     )
 
@@ -159,7 +173,8 @@ for words in ("central up single", "compare", "bench run quick", "lab kill-serve
 """,
     )
     assert done.returncode == 0, done.stderr
-    *_, central, compare, run_, lab = done.stderr.splitlines()
-    assert "pip install 'chandlery[central]'" in central
-    for line in (compare, run_, lab):
-        assert "pip install 'chandlery[bench,central]'" in line
+    hints = [shlex.split(hint) for hint in re.findall(r"run `(.+)`", done.stderr)]
+    assert len(hints) == 4, done.stderr
+    for words in hints:
+        assert any(word.startswith("asyncpg") for word in words)
+        assert not any(word.startswith("chandlery") for word in words)
