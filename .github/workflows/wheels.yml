@@ -1,5 +1,6 @@
-# Wheels of both distributions. A tag vX.Y.Z puts them on its release, from where
-# `make install WHEELS=...` and `pip --find-links` take them; other runs keep them as artifacts.
+# Builds both distributions and installs each wheel. For a tag vX.Y.Z it also runs the tests
+# and attaches the files to the release, where `make install WHEELS=...` and
+# `pip --find-links` find them. Other runs keep them as artifacts.
 name: wheels
 
 on:
@@ -9,6 +10,10 @@ on:
     paths:
       - ".github/workflows/wheels.yml"
       - "node/execution/rust/**"
+      - "src/**"
+      - hatch_build.py
+      - pyproject.toml
+      - version.py
   workflow_dispatch:
 
 permissions:
@@ -19,6 +24,10 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  tests:
+    if: startsWith(github.ref, 'refs/tags/v')
+    uses: ./.github/workflows/tests.yml
+
   native:
     name: chandlery-native, ${{ matrix.machine }}
     runs-on: ${{ matrix.machine }}
@@ -33,7 +42,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      # What is built where, and how: [tool.cibuildwheel] in the package's pyproject.toml.
+      # [tool.cibuildwheel] in the package's pyproject.toml selects the platforms. Its
+      # test-command runs in a clean environment with the new wheel installed.
       - run: python -m pip install cibuildwheel==4.3.5
       - run: python -m cibuildwheel node/execution/rust --output-dir dist
       - uses: actions/upload-artifact@v5
@@ -51,15 +61,28 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: python -m pip wheel --no-deps --wheel-dir dist .
+      - if: startsWith(github.ref, 'refs/tags/v')
+        run: echo "CHANDLERY_RELEASE=${GITHUB_REF_NAME#v}" >> "$GITHUB_ENV"
+      - run: python -m pip install build
+      - run: python -m build # the sdist, then the wheel from the sdist
+      - name: Install the wheel and run it outside the checkout
+        working-directory: ${{ runner.temp }}
+        run: |
+          python -m venv env
+          env/bin/pip install "$(ls "$GITHUB_WORKSPACE"/dist/*.whl)[bench,central]"
+          env/bin/chandlery network up net
+          env/bin/chandlery shop deploy --network net
+          env/bin/chandlery network down net
+          env/bin/chandlery central up single --dir central
+          env/bin/chandlery central down --dir central
       - uses: actions/upload-artifact@v5
         with:
           name: chandlery
-          path: dist/*.whl
+          path: dist/*
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')
-    needs: [native, chandlery]
+    needs: [tests, native, chandlery]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -74,4 +97,4 @@ jobs:
           TAG: ${{ github.ref_name }}
         run: |
           gh release view "$TAG" >/dev/null 2>&1 || gh release create "$TAG" --generate-notes
-          gh release upload "$TAG" dist/*.whl --clobber
+          gh release upload "$TAG" dist/* --clobber
