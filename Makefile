@@ -20,8 +20,13 @@ NATIVE = $(BIN)/python node/execution/rust/provide.py --wheels "$(WHEELS)"
 # no bytecode: each process would compile it anew.
 PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest
 
+# The tiers of tests, by their markers (CONTRIBUTING.md).
+QUICK = not (long or lint) and not (system or slow)
+REST = not (long or lint) and (system or slow)
+LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
+
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture test test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided
+.PHONY: help compare install native programs picture test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -42,17 +47,25 @@ native: $(VENV)/.installed ## the native executor; fails where there can be none
 programs: $(VENV)/.tools ## what some tests need besides: a browser, other makes' clients
 	@$(BIN)/python -m tests.programs
 
-test: $(VENV)/.tools .provided ## run the test suite, in so many PROCESSES
-	$(PYTEST) -n $(PROCESSES)
+test: $(VENV)/.tools .provided ## the quick tests: unit, in-process and smoke tests
+	$(PYTEST) -n $(PROCESSES) -m '$(QUICK)'
 
-test-long: $(VENV)/.tools .provided ## what a nightly run repeats: more seeds, kills and planted errors (hours)
+test-all: test test-rest ## also the slow, system and browser tests
+
+test-rest: $(VENV)/.tools .compiled ## only those that test-all adds to test
+	$(PYTEST) -n $(PROCESSES) -m '$(REST)'
+
+test-rust: ## the native executor's own tests; needs Rust
+	cd node/execution/rust && cargo test --release --locked
+
+test-long: $(VENV)/.tools .compiled ## more seeds, kills and mutation tests (hours)
 	$(PYTEST) -m long -v --durations=20
 
-check: $(VENV)/.tools ## lint, types, import directions, sizes
+check: $(VENV)/.tools ## lint, types, import directions, links and generated pages
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(PYTEST) -q tests/test_tidy.py
+	$(PYTEST) -q -m lint $(LINT_FILES)
 
 fresh: $(VENV)/.tools .provided ## the property tests, on examples that no run had before
 	$(PYTEST) -n $(PROCESSES) --hypothesis-profile=fresh -m "hypothesis and not long"
@@ -113,16 +126,17 @@ $(VENV)/.tools: requirements-dev.lock | $(VENV)/.installed
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --no-compile -r $<
 	@touch $@
 
-# The native executor and the compiled node are optional: whatever is wrong with a
-# compiler stops nothing.
+# The native executor and the compiled node are optional, so a missing compiler is no error.
 .provided: $(VENV)/.installed
 	@$(NATIVE)
+
+.compiled: .provided
 	@$(BIN)/chandlery compile --quiet || test $$? = 2
 
-LOCK = uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
+LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
   --no-header --no-emit-index-url pyproject.toml
 
-lock: ## renew both locks from pyproject.toml (needs uv): for running, and for tests
+lock: ## renew both lock files from pyproject.toml; needs the tools of `make test`
 	$(LOCK) --extra central --extra bench --extra bench-dask --extra compile --group build -o requirements.lock
 	$(LOCK) --extra dev -c requirements.lock -o requirements-dev.lock \
 	  $$(sed -n 's/^\([a-z0-9-]*\)==.*/--no-emit-package \1/p' requirements.lock)

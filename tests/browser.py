@@ -25,9 +25,8 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
-from chandlery.bench.browser import DRIVER, browser_paths, open_chromium
-from chandlery.bench.errors import BenchError
-from tests.programs import lacking
+from chandlery.bench.browser import DRIVER, open_chromium
+from tests.programs import require
 
 DEADLINE_S = 45.0
 AWAY = 0
@@ -262,10 +261,7 @@ class Chromium:
 
     def __init__(self, downloads: Path) -> None:
         """Skips the test where there is no browser."""
-        try:
-            browser_paths()
-        except BenchError:
-            lacking("Chromium")
+        require("chromium")
         self.driver = open_window(DESKTOP, downloads)
         self._home = self._at = self.driver.current_window_handle
 

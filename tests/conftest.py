@@ -1,13 +1,13 @@
-"""What all tests share: examples of Hypothesis, who runs what, and that nothing stays.
+"""Settings that all tests share: Hypothesis profiles, tiers, scheduling and clean-up.
 
-Every run tries the same examples, so that a change is judged by what it changed. `make
-fresh` and the long tests look for new ones. There are no deadlines: how long an example
-takes depends on the machine.
+Every run tries the same Hypothesis examples, so that only a change can make it fail.
+`make fresh` and the long tests look for new examples. Examples have no deadline,
+because their duration depends on the machine.
 
-Under pytest-xdist a file stays with one worker, and so do the files of a folder that
-share a running network, database or browser. Those that take longest begin.
+Under pytest-xdist, one worker runs a whole file, or all files that share a running
+network, database or browser. The longest groups start first.
 
-Python 3.14 and newer have no Vyper compiler; what compiles contracts is skipped there.
+Python 3.14 and newer have no Vyper compiler; tests that need it are skipped there.
 """
 
 import asyncio
@@ -20,12 +20,21 @@ import pytest
 from hypothesis import settings
 
 import tests.closed_port  # noqa: F401 - before the workers, which share its port
-from tests.session import MUST_RUN, end_leftovers, hear_as_in_a_terminal, untried
+from tests.programs import require
+from tests.session import (
+    MUST_RUN,
+    end_leftovers,
+    hear_as_in_a_terminal,
+    hide_certificate_authorities,
+    untried,
+)
+from tests.tiers import mark_system_tests
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
 
 hear_as_in_a_terminal()
+hide_certificate_authorities()
 
 settings.register_profile("fresh", deadline=None, print_blob=True)
 settings.register_profile("same", deadline=None, derandomize=True)
@@ -36,10 +45,6 @@ settings.load_profile("same")
 # coroutine remembers one line of ten.
 asyncio.BaseEventLoop.get_debug = lambda loop: False  # type: ignore[method-assign]
 asyncio.constants.DEBUG_STACK_DEPTH = 1  # type: ignore[attr-defined]
-
-# No test asks a public server. Every process that can speak HTTP reads all authorities
-# when it starts: a tenth of what it costs to start a node.
-os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 
 CENTRAL = "tests/central_baseline/"
 SHARING = (
@@ -79,8 +84,10 @@ def group_of(nodeid: str) -> str:
     return nodeid.split("::", 1)[0]
 
 
+@pytest.hookimpl(tryfirst=True)  # `-m` must see the markers.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Have the long ones begin, so that no worker ends alone with one of them."""
+    """Assign tiers, and start long tests first so that no worker is left with one."""
+    mark_system_tests(items)
 
     def rank(item: pytest.Item) -> int:
         starts = [item.nodeid.startswith(part) for part in LONG]
@@ -138,14 +145,21 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup() -> Generator[None]:
-    """Skip a test that needed the compiler, itself or in a fixture."""
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    """Skip a test that lacks a program before any of its fixtures starts."""
+    for marker in item.iter_markers("needs"):
+        require(*marker.args)
+    if "chromium" in getattr(item, "fixturenames", ()):
+        require("chromium")
+    return (yield from pytest_runtest_call())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None]:
+    """Skip a test that imports the Vyper compiler where there is none."""
     try:
         return (yield)
     except ModuleNotFoundError as error:
         if error.name != "vyper":
             raise
         pytest.skip("there is no Vyper compiler for this Python")
-
-
-pytest_runtest_call = pytest_runtest_setup

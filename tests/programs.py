@@ -75,6 +75,32 @@ def lacking(what: str) -> NoReturn:
     pytest.skip(f"{what} is not here: `make programs` brings it")
 
 
+def require(*names: str) -> None:
+    """Skip the test unless these programs are here; the marker `needs` calls this."""
+    for name in names:
+        if name == "chromium":
+            _require_chromium()
+        elif name == "firefox":
+            firefox()
+        elif name in ("anvil", "cast", "forge"):
+            foundry(name)
+        elif name in NPM:
+            javascript(name)
+        elif name in PYPI:
+            python(name)
+        else:
+            judge(name)
+
+
+def _require_chromium() -> None:
+    from chandlery.bench.browser import browser_paths
+
+    try:
+        browser_paths()
+    except BenchError:
+        lacking("Chromium")
+
+
 def foundry(name: str) -> Path:
     """One of Foundry's programs, or the test is skipped. What npm puts into `.bin` does
     not pass on exit codes."""

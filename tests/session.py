@@ -1,7 +1,7 @@
-"""What a run of the tests does around them: programs under test hear signals,
-nothing is left running, and what was skipped is told.
-"""
+"""Prepares and cleans up a test run: signals, certificates, leftover processes, and the
+summary of skipped tests."""
 
+import json
 import os
 import re
 import signal
@@ -35,6 +35,23 @@ def hear_as_in_a_terminal() -> None:
     for number in ignored:
         signal.signal(number, lambda *_: None)
     os.environ[_IGNORED] = " ".join(number.name for number in ignored)
+
+
+_AUTHORITIES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+_SAVED_AUTHORITIES = "TESTS_SAVED_AUTHORITIES"
+
+
+def hide_certificate_authorities() -> None:
+    """Keep processes under test from loading them: a tenth of a node's start-up."""
+    saved = {name: os.environ[name] for name in _AUTHORITIES if name in os.environ}
+    os.environ.setdefault(_SAVED_AUTHORITIES, json.dumps(saved))  # Workers inherit it.
+    os.environ.update(dict.fromkeys(_AUTHORITIES, os.devnull))
+
+
+def online_environment() -> dict[str, str]:
+    """Return the environment for a process that must reach a package index."""
+    kept = {name: text for name, text in os.environ.items() if name not in _AUTHORITIES}
+    return kept | json.loads(os.environ[_SAVED_AUTHORITIES])
 
 
 END_S = 15.0
@@ -75,7 +92,7 @@ KINDS = (
     ("strace|network namespaces", "of faults", PROGRAMS),
     ("chandlery_native|native executor", "of the native executor", "make native"),
     ("not compiled", "of the compiled node", "chandlery compile"),
-    ("vectors", "of public vectors, which lie beside some checkouts", ""),
+    ("vectors", "of public test vectors (see CONTRIBUTING.md)", ""),
     ("", "that this machine cannot run", ""),
 )
 """What reasons say, what their tests are, the command that brings what they need."""

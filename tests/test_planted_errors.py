@@ -1,4 +1,8 @@
-"""The planted errors are current, and each is noticed (`pytest -m long`)."""
+"""Mutation tests: each mutant still matches the source, and some test catches it.
+
+Mutants match source text, which any refactoring may change, so only `make test-long`
+checks them.
+"""
 
 import pytest
 
@@ -9,6 +13,8 @@ from tests.planted_errors import (
     notice,
     planted_errors,
 )
+
+pytestmark = pytest.mark.long
 
 ALL = [error for package in PACKAGES for error in planted_errors(package)]
 OUTDATED = "write into tests/*/planted_errors.txt what the code says now"
@@ -32,7 +38,6 @@ def test_a_quick_one_is_noticed_by_the_first_seed(name: str) -> None:
     assert notice(next(e for e in ALL if e.name == name), "seeds", seeds=1)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("error", ALL, ids=str)
 def test_an_error_is_noticed(error: PlantedError) -> None:

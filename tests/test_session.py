@@ -86,6 +86,7 @@ def test_what_no_command_mends_fails_no_run() -> None:
 
 
 @pytest.mark.parametrize(("must_run", "code"), [("", 0), ("1", 1)])
+@pytest.mark.slow
 def test_a_run_that_lacks_a_program_ends_with_the_way_to_get_it(
     tmp_path: Path, must_run: str, code: int
 ) -> None:

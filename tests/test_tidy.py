@@ -13,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import SHARING
+from tests.tiers import SYSTEM
+
+pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("node", "shop_contract", "central_baseline", "bench", "chandlery_common")
@@ -346,8 +349,8 @@ def test_no_two_files_need_each_other() -> None:
     assert circle(graph) == []
 
 
-def test_tests_that_share_a_worker_are_where_they_are_said_to_be() -> None:
-    named = [ROOT / part for shared in SHARING for part in shared]
+def test_the_paths_that_group_tests_exist() -> None:
+    named = [ROOT / part for group in (*SHARING, SYSTEM) for part in group]
     assert [path for path in named if not path.exists()] == []
 
 

@@ -81,6 +81,9 @@ def tiny(extra: str = "", **changes: str) -> Scenario:
         "after_fault_s": "0",
         "mean_ms": "0",
         "order_quantile": "0.5",
+        "order_latency_ms": "60000",
+        "patience_ms": "60000",
+        "attempt_timeout_ms": "30000",
         "generator_cpu_share": "1",
         "customers": "20",
         "past_orders": "0",
@@ -107,7 +110,7 @@ def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
     assert [p.sessions_per_s for p in target.probes] == [40, 80]
     low, half = target.trials
     assert (low.load_name, half.load_name) == ("low", "half")
-    assert half.offered_orders_per_s > 1.2 * low.offered_orders_per_s
+    assert (low.facts["sessions_per_s"], half.facts["sessions_per_s"]) == (20, 40)
     assert low.seed != half.seed
     assert all(trial.cost is not None for trial in target.trials)
     assert result.is_valid

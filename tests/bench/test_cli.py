@@ -120,6 +120,7 @@ def test_a_run_that_goes_on_is_not_told_of_another(
         arguments.run(arguments)
 
 
+@pytest.mark.smoke
 def test_a_run_from_start_to_report(tmp_path: Path) -> None:
     path = short_scenario(tmp_path, load_s=2)
     words = ["run", str(path), "--target", "synthetic", "--out", str(tmp_path / "r")]
@@ -138,6 +139,7 @@ def test_a_run_from_start_to_report(tmp_path: Path) -> None:
     assert (tmp_path / "r/latest/manifest.json").is_file()
 
 
+@pytest.mark.system
 def test_ctrl_c_stops_the_target_and_leaves_no_process(tmp_path: Path) -> None:
     path = short_scenario(tmp_path, load_s=120)
     process = subprocess.Popen(
@@ -183,6 +185,7 @@ def _wait_for_family(pid: int) -> list[psutil.Process]:
 # A run that is told to end: it stops what it started, and reports what there is.
 
 
+@pytest.mark.system
 def test_sigterm_removes_the_target_and_reports_the_part(tmp_path: Path) -> None:
     scenario, temporary = tmp_path / "long.toml", tmp_path / "tmp"
     scenario.write_text(tiny(baseline_s="300", time_budget_s="900").source)

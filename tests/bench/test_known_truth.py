@@ -7,8 +7,10 @@ harness never reads.
 import json
 import math
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -112,9 +114,11 @@ def is_held_up(
     )
 
 
-def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
-    # Long waits and few of them: 2 % must be more than a busy machine needs to carry a
-    # request to the target and back. The guard lets the last ones end before the fault.
+@pytest.fixture(scope="module")
+def outage(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
+    """A trial with planted latencies of about a second, then a kill and a restart."""
+    folder = tmp_path_factory.mktemp("outage")
+    # The guard phase lets the last orders of the baseline end before the fault.
     changes = {
         "sessions_per_s": "120",
         "warmup_s": "1",
@@ -130,36 +134,63 @@ def test_planted_latencies_and_an_outage_come_back(tmp_path: Path) -> None:
     }
     plan = scenario(changes, faults=True)
     truth = Truth(latency_median_ms=1000.0, latency_sigma=0.25)
-    log = run_loop(measure(plan, truth, tmp_path))
-    raw, result = read_trial(tmp_path), result_of(tmp_path, plan)
+    log = run_loop(measure(plan, truth, folder))
+    raw = read_trial(folder)
+    return SimpleNamespace(
+        log=log,
+        raw=raw,
+        result=result_of(folder, plan),
+        orders=[record for record in raw.records if 1e9 <= record.intended_ns < 11e9],
+        waited_ms={e["reference"]: e["waited_ms"] for e in log if "kind" in e},
+    )
 
-    # What the target really waited (a busy machine wakes it late) for the orders of
-    # the baseline: due 1 s to 11 s. A pause on the way there or back is in no log.
-    waited_ms = {line["reference"]: line["waited_ms"] for line in log if "kind" in line}
-    orders = [record for record in raw.records if 1e9 <= record.intended_ns < 11e9]
-    pauses = pauses_ns(raw, log)
-    held_ms = {
-        order.reference: order.latency_ns / 1e6
-        for order in orders
-        if is_held_up(order, waited_ms[order.reference], pauses)
-    }
-    assert len(held_ms) < len(orders) / 2
-    true_ms = waited_ms | held_ms
-    planted = sorted(true_ms[order.reference] for order in orders)
+
+def assert_quantiles(result: TrialResult, true_ms: Iterable[float], rel: float) -> None:
+    ordered = sorted(true_ms)
     measured = result.operations["place_order"].latency.quantiles_ms
     for quantile in (0.5, 0.9, 0.95, 0.99):
-        expected_ms = planted[math.ceil(quantile * len(planted)) - 1]
-        assert measured[quantile] == pytest.approx(expected_ms, rel=0.02), quantile
+        expected_ms = ordered[math.ceil(quantile * len(ordered)) - 1]
+        assert measured[quantile] == pytest.approx(expected_ms, rel=rel), quantile
 
-    # 2 % of a second would hide a constant error. No order is quicker than its target
-    # was, and the quickest exchange says what the harness itself adds.
+
+def test_latencies_cover_the_planted_delays_and_give_the_quantiles(outage) -> None:
+    """Both processes read one monotonic clock, so the order of events is exact."""
+    started_ns = outage.raw.facts["started_ns"]
+    began_ns = {e["reference"]: e["at"] - started_ns for e in outage.log if "kind" in e}
+    clean = [o for o in outage.orders if o.outcome == "ok" and len(o.attempts) == 1]
+    assert clean
+    for order in clean:
+        ended_ns = began_ns[order.reference] + outage.waited_ms[order.reference] * 1e6
+        assert order.intended_ns < began_ns[order.reference] < ended_ns < order.final_ns
+    latencies_ms = (order.latency_ns / 1e6 for order in outage.orders)
+    assert_quantiles(outage.result, latencies_ms, rel=0.01)  # Histograms round.
+
+
+@pytest.mark.long
+def test_the_harness_adds_little_to_the_planted_latencies(outage) -> None:
+    """This is a measurement of the harness's overhead; it needs an idle machine."""
+    waited_ms, pauses = outage.waited_ms, pauses_ns(outage.raw, outage.log)
+    # A pause of either process on the way to or from the target is in no log.
+    held_ms = {
+        order.reference: order.latency_ns / 1e6
+        for order in outage.orders
+        if is_held_up(order, waited_ms[order.reference], pauses)
+    }
+    assert len(held_ms) < len(outage.orders) / 2
+    true_ms = waited_ms | held_ms
+    assert_quantiles(outage.result, (true_ms[o.reference] for o in outage.orders), 0.02)
+
+    # 2 % of a second would hide a constant error, which the quickest order shows.
     added_ms = [
         record.latency_ns / 1e6 - waited_ms[record.reference]
-        for record in raw.records
+        for record in outage.raw.records
         if record.outcome == "ok" and len(record.attempts) == 1
     ]
     assert 0 < min(added_ms) < 6, min(added_ms)
 
+
+def test_a_planted_outage_ends_when_the_target_serves_again(outage) -> None:
+    log, raw, result = outage.log, outage.raw, outage.result
     (course,) = result.faults
     assert course.asked_s is not None
     assert course.recovery is not None
@@ -186,7 +217,7 @@ def test_a_probe_that_is_given_up_ends_with_its_last_order(tmp_path: Path) -> No
     changes = {
         "sessions_per_s": "50",
         "warmup_s": "0",
-        "baseline_s": "60",
+        "baseline_s": "150",
         "guard_s": "0",
         "after_fault_s": "0",
         "order_latency_ms": "100",
@@ -196,8 +227,8 @@ def test_a_probe_that_is_given_up_ends_with_its_last_order(tmp_path: Path) -> No
     plan = scenario(changes, faults=False)
     run_loop(measure(plan, truth, tmp_path, is_probe=True))
     raw = read_trial(tmp_path)
-    assert 0 < raw.facts["given_up_s"] < 30
-    assert raw.components[-1]["at_ns"] < 40e9
+    assert 0 < raw.facts["given_up_s"] < plan.phases.load_s
+    assert raw.components[-1]["at_ns"] < plan.phases.load_s * 1e9
 
 
 def test_planted_wrongs_are_found_exactly(tmp_path: Path) -> None:

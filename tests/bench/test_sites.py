@@ -127,6 +127,7 @@ def test_customers_come_by_the_share_of_their_place() -> None:
     assert 2.5 < came[0] / came[1] < 3.5
 
 
+@pytest.mark.slow
 def test_in_a_day_people_come_by_their_own_clock() -> None:
     """Noon of UTC is a quiet night in Sydney's shop and lunch time in London's."""
     scenario = load_scenario(find_scenario("busy-day"), "london,sydney")
@@ -139,6 +140,7 @@ def test_in_a_day_people_come_by_their_own_clock() -> None:
     assert len(plan) == pytest.approx(len(without), rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_run_in_one_place_does_not_even_import_places() -> None:
     code = (
         "import sys\n"

@@ -17,6 +17,7 @@ from chandlery.shop_contract.jsonrpc import ShopError
 DEADLINE_S = 60
 
 
+@pytest.mark.smoke
 def test_ctrl_c_stops_the_network_and_removes_what_was_made() -> None:
     command = [sys.executable, "-m", "chandlery", "shop", "demo", "--validators", "1"]
     with subprocess.Popen(

@@ -91,6 +91,7 @@ def test_an_older_chain_gets_what_it_understands(
         assert view(node, shop, "sku", 0, 0, 0)["stock"] == 1
 
 
+@pytest.mark.slow
 def test_a_local_networks_first_account_opens_a_shop(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -106,6 +107,7 @@ def test_a_local_networks_first_account_opens_a_shop(
             assert deploy(flag, accounts, "--rpc", node.url) == 0
 
 
+@pytest.mark.slow
 def test_accounts_of_a_local_network_stand_for_it_where_the_chain_is_the_same(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

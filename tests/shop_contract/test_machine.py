@@ -16,6 +16,7 @@ import os
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import pytest
 from eth_utils.address import to_checksum_address
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
@@ -375,6 +376,7 @@ class ShopMachine(RuleBasedStateMachine):
         assert self.chain.wealth() == PURSE * len(self.chain.funded)
 
 
+@pytest.mark.slow
 class TestShopMachine(ShopMachine.TestCase):  # type: ignore[name-defined,misc]
     settings = settings(
         max_examples=EXAMPLES,

@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -22,6 +23,7 @@ from chandlery.common.wires import Wires
 pytestmark = pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
 TRIES = 25
 MANY = 100
+DEADLINE_S = 60
 SMALL = "/nothing"  # its answer is one packet: the page takes several flights of them
 WORLD = "frankfurt,virginia,tokyo,sydney"
 LOAD_PER_S = 16.0  # visits, as in the scenario `world`
@@ -45,14 +47,24 @@ for _ in range(int(sys.argv[2])):
 """
 
 
-async def least_s(ask: Callable[[], Awaitable[object]]) -> float:
-    """The quickest of several answers: what a busy machine adds is left out."""
-    found = []
-    for _ in range(TRIES):
-        began_s = time.monotonic()
-        await ask()
-        found.append(time.monotonic() - began_s)
-    return min(found)
+async def assert_round_trips(
+    measure: Callable[[], Awaitable[float]], count: int, round_trip_s: float
+) -> None:
+    """Assert that an exchange takes this number of round trips.
+
+    A busy machine only adds time, so the exchange is repeated until one is undisturbed.
+    The long test below measures how accurate the delay is.
+    """
+    async with asyncio.timeout(DEADLINE_S):
+        while (took := await measure() / round_trip_s) >= count + 0.4:
+            print(f"{took:.2f} round trips")
+    assert took >= 0.95 * count
+
+
+async def request_s(http: HttpClient) -> float:
+    began_s = time.monotonic()
+    await http.request("GET", SMALL)
+    return time.monotonic() - began_s
 
 
 async def started(
@@ -88,11 +100,13 @@ async def test_any_program_reaches_another_place_after_a_round_trip(
         assert server.stdout is not None
         port = (await server.stdout.readline()).decode().strip()
         distances.spread()
-        names = ("near", "far")
-        waits = {name: min(await echoes_s(distances, name, port)) for name in names}
         round_trip_s = sites[0].round_trips_ms[1] / 1000
-        assert waits["far"] == pytest.approx(round_trip_s, rel=0.05)
-        assert waits["near"] < 0.05 * round_trip_s
+
+        async def quickest_s(component: str) -> float:
+            return min(await echoes_s(distances, component, port))
+
+        await assert_round_trips(partial(quickest_s, "near"), 0, round_trip_s)
+        await assert_round_trips(partial(quickest_s, "far"), 1, round_trip_s)
     finally:
         server.kill()
         await server.wait()
@@ -115,7 +129,6 @@ async def test_where_no_namespace_can_be_made_relays_hold_bytes_back(
 async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
     target: str, tmp_path: Path
 ) -> None:
-    # So far that 5 % of it is more than a busy machine adds to the quickest answer.
     sites: tuple[Site, ...] = sites_of("sydney,frankfurt")
     launcher = Launcher(target, tmp_path, sites=sites)
     try:
@@ -123,17 +136,15 @@ async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
         assert running.distances is not None
         (component,) = running.distances.site_of
         centre = running.distances.site_of[component]
-        told = {}
+        round_trip_s = sites[0].round_trips_ms[1] / 1000
         for site in range(2):
             seen = await running.distances.entrances(running.descriptor, site)
             http = HttpClient([seen.endpoints[0].url])
             await http.open()
             running.distances.spread()
-            told[site] = await least_s(lambda http=http: http.request("GET", SMALL))
+            count = int(site != centre)
+            await assert_round_trips(partial(request_s, http), count, round_trip_s)
             await http.close()
-        round_trip_s = sites[0].round_trips_ms[1] / 1000
-        way_s = told[1 - centre] - told[centre]
-        assert way_s == pytest.approx(round_trip_s, rel=0.05)
     finally:
         await launcher.stop()
 

@@ -4,20 +4,33 @@ import asyncio
 import os
 import sys
 import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from chandlery.bench.load import generator
 from chandlery.bench.load.generator import ANSWER, NullProtocol, calibrate
 from tests.bench.clients_here import CLIENTS_HERE, INSTALLED
 
 
 @pytest.mark.parametrize("client", CLIENTS_HERE)
 async def test_a_client_is_measured_against_a_server_that_does_nothing(
-    client: str,
+    client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    requests, send = [], generator.HttpClient.request
+
+    async def counted(*arguments):
+        requests.append(await send(*arguments))
+
+    cpu_ns = iter([5_000_000_000, 7_000_000_000])
+    clocks = SimpleNamespace(**{**vars(time), "process_time_ns": cpu_ns.__next__})
+    monkeypatch.setattr(generator.HttpClient, "request", counted)
+    monkeypatch.setattr(generator, "time", clocks)
     found = await calibrate(client)
-    assert 100 < found.requests_per_cpu_s < 1_000_000
+    assert found.requests_per_cpu_s == (len(requests) - generator.ALONE_REQUESTS) / 2
+    assert found.requests_per_cpu_s > 0
     assert 0 < found.floor_ms_p50 <= found.floor_ms_p99
 
 

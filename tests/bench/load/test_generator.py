@@ -425,7 +425,7 @@ def test_garbage_is_collected_before_the_beginning() -> None:
     try:
         gone = weakref.ref(Knot())
         assert gone() is not None
-        clock = Clock.starting_in(0.5, PreciseTimer())
+        clock = Clock.starting_in(3600, PreciseTimer())
         assert gone() is None
     finally:
         gc.enable()

@@ -18,6 +18,7 @@ PUBLISHED = sorted(path.parent for path in ROOT.glob("docs/results/**/manifest.j
 
 
 @pytest.mark.parametrize("folder", PUBLISHED, ids=lambda folder: folder.name)
+@pytest.mark.lint
 def test_every_page_of_results_is_what_its_data_say(folder: Path) -> None:
     """Whoever edits a cell, or changes what pages say, makes the page again:
     `chandlery bench publish DIR --to DIR`."""

@@ -196,6 +196,7 @@ RECORDS = st.builds(
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(RECORDS, max_size=6))
+@pytest.mark.slow
 def test_every_record_comes_back_as_it_was(records: list[Record]) -> None:
     history = History.of(iter(records))
     assert [*map(encode_record, history)] == [*map(encode_record, records)]

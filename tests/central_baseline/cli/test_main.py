@@ -58,6 +58,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     daemon.down(tmp_path / "rung")
 
 
+@pytest.mark.smoke
 def test_up_status_down_and_nothing_stays(folder: Path) -> None:
     up = run("up", "single", "--dir", str(folder), "--json")
     assert up.returncode == 0, up.stderr

@@ -1,7 +1,6 @@
 """RLP: the public vectors, and that one value has one spelling."""
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,10 +9,11 @@ from hypothesis import strategies as st
 
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.rlp import MAX_DEPTH, RlpError
+from tests.vectors import PUBLIC_VECTORS
 
-SHARED = Path(__file__).parents[4] / "shared" / "vectors" / "rlp"
+SHARED = PUBLIC_VECTORS / "rlp"
 needs_vectors = pytest.mark.skipif(
-    not SHARED.is_dir(), reason="needs the public vectors in shared/vectors/rlp"
+    not SHARED.is_dir(), reason="needs the public vectors of rlp"
 )
 ITEMS = st.recursive(st.binary(max_size=80), lambda item: st.lists(item, max_size=5))
 

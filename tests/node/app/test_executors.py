@@ -227,6 +227,7 @@ def balances(node: OneNode) -> list[int | str]:
 
 
 @pytest.mark.parametrize("kind", ["native", LONG_PYEVM])
+@pytest.mark.slow
 def test_an_archive_answers_for_every_state(node_with: Make, kind: str) -> None:
     node = node_with(
         executor__kind=kind, storage__archive=True, storage__state_window=1
@@ -240,6 +241,7 @@ def test_an_archive_answers_for_every_state(node_with: Make, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [LONG_NATIVE, "pyevm"])
+@pytest.mark.slow
 def test_a_window_answers_for_its_states_and_says_that_others_are_gone(
     node_with: Make, kind: str
 ) -> None:
@@ -259,6 +261,7 @@ def test_a_window_answers_for_its_states_and_says_that_others_are_gone(
         node.start()
 
 
+@pytest.mark.slow
 def test_verification_halts_the_node_when_a_gas_constant_differs(
     node_with: Make,
 ) -> None:
@@ -284,6 +287,7 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_a_native_node_needs_nothing_of_py_evm(node_with: Make) -> None:
     node = node_with()
     node.start(before=WITHOUT_PYEVM)

@@ -96,6 +96,7 @@ async def growth(loop: VirtualLoop) -> float:
     return (after - before) / made
 
 
+@pytest.mark.slow
 def test_blocks_without_transactions_leave_nothing_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -90,6 +90,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
+@pytest.mark.slow
 def test_the_memory_of_a_large_answer_serves_the_next() -> None:
     plain, kept = (
         int(subprocess.check_output([sys.executable, "-c", FAULTS, *words]))

@@ -117,6 +117,7 @@ def test_a_taken_port_for_metrics_stops_no_node(node: Path, taken_port: int) -> 
     file.write_text(before)
 
 
+@pytest.mark.slow
 def test_a_directory_of_another_network_is_refused(node: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     called("init", str(other), "--validators", "1", "--rpc-port", "0")
@@ -145,6 +146,7 @@ def test_a_directory_that_is_no_node_is_refused(tmp_path: Path) -> None:
     assert_refused(start(tmp_path / "nothing"), 2, "chandlery init")
 
 
+@pytest.mark.slow
 def test_a_second_process_on_one_directory_is_refused(node: Path) -> None:
     with running(node):
         assert_refused(start(node), 3, "is used by process")
@@ -163,6 +165,7 @@ def test_a_validator_whose_loss_is_too_many_ends_without_its_safety_log(
     assert not (node / "safety.log").exists()
 
 
+@pytest.mark.slow
 def test_recover_needs_consent_and_then_signs_above_a_height(node: Path) -> None:
     (node / "safety.log").unlink()
     assert_refused(called("recover", str(node)), 3, "--i-understand")

@@ -161,6 +161,7 @@ def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() 
     assert cluster.now_ms - returned_ms <= 2 * CAP_MS + 1_000
 
 
+@pytest.mark.slow
 def test_recovery_takes_base_timers_however_long_the_outage_was() -> None:
     """Less than 5 s at default timers, though the rounds' own timers are at 16 s."""
     for minutes in (1, 10, 60):
@@ -387,6 +388,7 @@ def test_f_plus_one_that_know_a_transaction_bring_the_others_along() -> None:
     assert cluster.now_ms < 2 * CONFIG.round_timeout_ms
 
 
+@pytest.mark.slow
 def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
     """At least 60 % of the healthy rate: no full timeout every third block."""
 

@@ -59,8 +59,9 @@ from tests.node.consensus.one_engine import (
     round_changes,
     who,
 )
+from tests.vectors import PUBLIC_VECTORS
 
-SHARED = Path(__file__).parents[4] / "shared" / "vectors" / "qbft"
+SHARED = PUBLIC_VECTORS / "qbft"
 REAL = Secp256k1Verifier()
 KEYS = [PrivateKey(bytes([n]) * 32) for n in (1, 2, 3)]
 

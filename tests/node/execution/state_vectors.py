@@ -4,7 +4,6 @@ import json
 import lzma
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 from chandlery.common.ethereum import rlp
@@ -20,8 +19,9 @@ from chandlery.node.chain.transaction import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+from tests.vectors import PUBLIC_VECTORS
 
-FOLDER = Path(__file__).resolve().parents[3].parent / "shared/vectors/state_tests"
+FOLDER = PUBLIC_VECTORS / "state_tests"
 FILES = ("cancun.jsonl.xz", "prague_derived.jsonl.xz", "prague_handmade.jsonl.xz")
 CHAIN_ID = 1
 

@@ -87,6 +87,7 @@ def test_only_a_free_call_of_code_is_tried(call: Call) -> None:
 
 
 @given(programs(), programs())
+@pytest.mark.slow
 def test_any_program_returns_the_same_or_is_left(first: bytes, second: bytes) -> None:
     at_once, whole = outputs(first, second)
     assert at_once in (None, whole)
@@ -160,6 +161,7 @@ def test_another_call_has_its_own_answer(read: bytes, other: Call) -> None:
 
 
 @given(programs())
+@pytest.mark.slow
 def test_any_program_is_right_in_one_state_after_the_other(runtime: bytes) -> None:
     first, second, again, back = in_worlds(runtime)
     assert (first, second) == (back, again)

@@ -95,6 +95,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], Addr
 @pytest.mark.parametrize(
     "kills", [4, pytest.param(60, marks=pytest.mark.long)], ids=["few", "many"]
 )
+@pytest.mark.slow
 def test_killed_at_any_instant_it_opens_at_a_committed_block(
     tmp_path, written, kind, kills
 ):

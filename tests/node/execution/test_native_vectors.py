@@ -7,19 +7,19 @@ the executor knows them.
 import json
 import lzma
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.node.execution.state_vectors import cases, to_bytes
+from tests.vectors import PUBLIC_VECTORS
 
 native = pytest.importorskip(
     "chandlery_native", reason="the native executor is not installed"
 )
 
-VECTORS = Path(__file__).resolve().parents[3].parent / "shared/vectors"
+VECTORS = PUBLIC_VECTORS
 TRANSACTIONS = VECTORS / "transactions/transaction_tests.json.xz"
 STATE_TESTS = 1_286
 REFUSED_HERE = {

@@ -3,7 +3,6 @@
 import json
 import lzma
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -29,8 +28,9 @@ from tests.node.execution.signing import (
     authorization,
     number,
 )
+from tests.vectors import PUBLIC_VECTORS
 
-VECTORS = Path(__file__).resolve().parents[3].parent / "shared/vectors/transactions"
+VECTORS = PUBLIC_VECTORS / "transactions"
 BOB = address_of("bob")
 PLAIN = Draft(BOB, 3, value=7, data=b"\0\1", gas=50_000)
 

@@ -135,6 +135,7 @@ def test_a_block_that_both_refuse_is_invalid_and_one_that_one_refuses_halts(
     both.close()
 
 
+@pytest.mark.slow
 def test_an_own_block_that_takes_the_second_too_long_is_given_up(tmp_path):
     """The driver offers the builder less then, and at last not this transaction."""
     first = Patient(tmp_path / "first", GENESIS)

@@ -165,6 +165,7 @@ def check_rules(folder: Path, series: list[Any], asked: dict[str, Any]) -> None:
     judged("promtool", "test", "rules", folder / "test.yml")
 
 
+@pytest.mark.needs("logrotate")
 def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
     """Also in a folder that a group may write to, as with the umask of many systems."""
     text = (FOLDER.parent / "operating.md").read_text()

@@ -1,7 +1,6 @@
 """Tries against py-trie, public vectors and their own proofs."""
 
 import json
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -20,8 +19,9 @@ from chandlery.node.primitives.trie import (
     update,
 )
 from chandlery.node.primitives.types import address, hash32
+from tests.vectors import PUBLIC_VECTORS
 
-VECTORS = Path(__file__).resolve().parents[3].parent / "shared/vectors/trie"
+VECTORS = PUBLIC_VECTORS / "trie"
 
 # Few nibbles, so that paths share prefixes, split, merge and end inside one another.
 NIBBLES = st.sampled_from([0x00, 0x01, 0x10, 0x11])
@@ -57,6 +57,7 @@ def oracle_root(content: dict) -> bytes:
 
 
 @given(BATCHES)
+@pytest.mark.slow
 def test_batches_give_the_roots_of_setting_key_by_key(batches):
     store = Store()
     content: dict = {}
@@ -68,6 +69,7 @@ def test_batches_give_the_roots_of_setting_key_by_key(batches):
 
 
 @given(BATCHES)
+@pytest.mark.slow
 def test_nodes_are_stored_under_their_hash_and_split_as_they_join(batches):
     store = Store()
     for changes in batches:
@@ -78,6 +80,7 @@ def test_nodes_are_stored_under_their_hash_and_split_as_they_join(batches):
 
 
 @given(BATCHES)
+@pytest.mark.slow
 def test_older_roots_stay_readable(batches):
     store = Store()
     history: list[tuple] = []

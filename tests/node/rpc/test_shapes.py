@@ -14,6 +14,7 @@ import pytest
 
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.devchain.conftest import executor
+from tests.vectors import PUBLIC_VECTORS
 
 # Shapes of JSON-RPC answers: which keys, and of what kind each value is.
 
@@ -105,7 +106,7 @@ def kind_of(path: str, value: Any) -> str:
 __all__ = ["executor"]
 
 ROOT = Path(__file__).resolve().parents[3]
-VECTORS = ROOT.parent / "shared" / "vectors" / "execution-apis"
+VECTORS = PUBLIC_VECTORS / "execution-apis"
 EXAMPLES = sorted(VECTORS.glob("*/*.io"))
 EXAMPLE_HEAD = {"number": 0x36, "time": 0x21C}
 """What the blocks of simulations follow."""

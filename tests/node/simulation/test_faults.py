@@ -55,6 +55,7 @@ def test_a_fresh_network_begins_at_once() -> None:
 
 
 @pytest.mark.parametrize("moment", list(Moment))
+@pytest.mark.slow
 def test_a_crash_at_any_durable_write_loses_nothing(moment: Moment) -> None:
     assert_nothing_lost(range(1, FIRST_WRITES), moment)
 
@@ -73,6 +74,7 @@ def assert_nothing_lost(writes: range, moment: Moment) -> None:
 
 
 @pytest.mark.parametrize("moment", list(Moment))
+@pytest.mark.slow
 def test_all_may_crash_at_the_same_write(moment: Moment) -> None:
     for write in range(2, FIRST_WRITES, 3):
         faults = tuple(

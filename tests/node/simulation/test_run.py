@@ -32,6 +32,7 @@ def digests_of(hash_seed: str) -> list[str]:
     return [outcome["log_digest"] for outcome in json.loads(done.stdout)]
 
 
+@pytest.mark.slow
 def test_no_event_log_depends_on_how_strings_are_hashed() -> None:
     first, second = digests_of("3"), digests_of("4")
     assert len(first) == SEEDS

@@ -55,6 +55,7 @@ def test_seeds_that_notice_rare_errors_are_clean(seed: int) -> None:
     assert not complaint(simulate(plan_of(seed)))
 
 
+@pytest.mark.slow
 def test_seeds_in_which_validators_stand_by_are_clean() -> None:
     outcomes: Counter[str] = Counter()
 
@@ -117,6 +118,7 @@ def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
     return found
 
 
+@pytest.mark.slow
 def test_seeds_that_failed_once_stay_clean() -> None:
     for plan, kept in kept_seeds():
         assert not complaint(simulate(plan if kept is None else plan.with_faults(kept)))

@@ -14,8 +14,9 @@ from chandlery.node.storage.keystore import (
     load_node_key,
     node_address,
 )
+from tests.vectors import PUBLIC_VECTORS
 
-VECTORS = Path(__file__).parents[4] / "shared/vectors/keystore/basic_tests.json"
+VECTORS = PUBLIC_VECTORS / "keystore/basic_tests.json"
 LOW_COST = 2
 
 
@@ -25,6 +26,7 @@ def vectors() -> list[Any]:
 
 
 @pytest.mark.parametrize("case", vectors())
+@pytest.mark.slow
 def test_keystores_of_other_tools_open(case: dict[str, str]) -> None:
     keystore: Any = case["json"]
     assert decrypt(keystore, case["password"]).hex() == case["priv"]

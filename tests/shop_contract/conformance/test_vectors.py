@@ -60,6 +60,7 @@ def test_a_seed_stands_for_its_vector() -> None:
     assert made_vector(7, 30) != made_vector(8, 30)
 
 
+@pytest.mark.slow
 def test_every_operation_is_drawn_and_both_taken_and_refused() -> None:
     steps = [s for seed in range(60) for s in made_vector(seed, 60, True).steps]
     taken = {step["op"] for step in steps if "expect" not in step}

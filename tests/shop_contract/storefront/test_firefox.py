@@ -15,6 +15,8 @@ from tests.shop_contract.storefront.conftest import (
     order_number,
 )
 
+pytestmark = pytest.mark.needs("firefox")
+
 BLOCK_ALL = 2  # cookies, and with them whatever else a page could keep
 
 

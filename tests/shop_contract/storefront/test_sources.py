@@ -144,6 +144,7 @@ def test_every_reason_status_and_action_has_words() -> None:
 
 
 @pytest.mark.parametrize("path", OURS, ids=name_of)
+@pytest.mark.lint
 def test_sources_stay_readable(path: Path) -> None:
     lines = path.read_text().splitlines()
     assert len(lines) <= MAX_LINES
