@@ -19,6 +19,7 @@ from math import isclose
 from statistics import median
 
 from chandlery.bench.analysis.advice import (
+    Advice,
     Case,
     Choice,
     Criterion,
@@ -106,6 +107,11 @@ def quorum(validators: int) -> int:
     return -(-2 * validators // 3)
 
 
+def colluders_needed(validators: int) -> tuple[int, int]:
+    """Return how many validators it takes to halt the chain, and to fork it."""
+    return validators - quorum(validators) + 1, 2 * quorum(validators) - validators
+
+
 def _operators(count: int) -> str:
     if count == 1:
         return "the one operator of the only validator"
@@ -126,7 +132,7 @@ def weakness(descriptor: Descriptor, is_verified: bool) -> str:
             "who runs its only validator can rewrite or drop any order, as the "
             "operator of a database can"
         )
-    stop, split = count - quorum(count) + 1, 2 * quorum(count) - count
+    stop, split = colluders_needed(count)
     harm, worse = "can stop it or keep an order out", "can make two histories final"
     text = f"{_so_many(stop, count)} {harm}, and {_so_many(split, count)} {worse}"
     if stop == split:
@@ -726,6 +732,13 @@ FIGURES = {
 }
 
 
+def advice_of(result: RunResult) -> Advice:
+    """Return the decision that `answer` puts into words."""
+    targets = sorted(result.targets, key=lambda target: target.name)
+    standings = [standing_of(result, target) for target in targets]
+    return advise(standings, result.scenario.trials.equivalence_ratio)
+
+
 def answer(result: RunResult) -> tuple[str, str]:
     """Which one to take, and why: a headline and its reason."""
     return _Words(result).answer()
@@ -754,8 +767,7 @@ class _Words:
         self._standings = {
             name: standing_of(result, target) for name, target in self._targets.items()
         }
-        margin = result.scenario.trials.equivalence_ratio
-        self._advice = advise([*self._standings.values()], margin)
+        self._advice = advice_of(result)
 
     def answer(self) -> tuple[str, str]:
         """Headline and reason."""

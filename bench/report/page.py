@@ -50,6 +50,7 @@ from chandlery.bench.document import (
 )
 from chandlery.bench.report.answer import (
     Pair,
+    advice_of,
     answer,
     comparisons,
     executors,
@@ -264,13 +265,27 @@ def write_page(result: RunResult, path: Path) -> Path:
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>{escape(TITLE)}</title><style>{style}</style></head><body><main>\n"
-        f'<p class="soft">{escape(TITLE)}</p><h1>{escape(first.title)}</h1>'
+        f'<p class="soft">{escape(TITLE)}</p>'
+        f"<h1{_advice_attributes(result)}>{escape(first.title)}</h1>"
         f"{_badges(result)}{as_html(first.blocks)}\n{_pictures(result)}"
         + "\n".join(parts)
         + f"\n</main><script>{script}</script></body></html>\n"
     )
     path.write_text(page, encoding="utf-8")
     return path
+
+
+def _advice_attributes(result: RunResult) -> str:
+    """The advice as `data-` attributes, which do not depend on its wording."""
+    if result.is_abridged or not result.measured:
+        return ""
+    advice = advice_of(result)
+    fields = {
+        "case": advice.case.name.lower(),
+        "trusting": " ".join(advice.trusting.names),
+        "shared": " ".join(advice.shared.names),
+    }
+    return "".join(f' data-{name}="{escape(value)}"' for name, value in fields.items())
 
 
 def _pictures(result: RunResult) -> str:
@@ -294,22 +309,26 @@ def _badges(result: RunResult) -> str:
     """What one should know before reading on."""
     manifest = result.manifest
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(manifest["started_at"]))
-    valid = ("measurement valid", "good")
+    badges = {"size": (f"{result.scenario.size} size", "note")}
     if not result.is_valid:
-        valid = ("measurement INVALID or incomplete", "bad")
+        badges["invalid"] = ("measurement INVALID or incomplete", "bad")
     elif not result.is_complete:
-        valid = ("fewer valid trials than asked for", "note")
-    passes = ("all checks pass", "good") if result.passes else ("a check FAILED", "bad")
-    is_busy = any(target.shown.busy.has_others for target in result.measured)
-    busy = [("other programs kept the machine busy", "note")] if is_busy else []
-    told = [
-        *((f"{result.scenario.size} size", "note"), valid, passes, *busy, (when, "")),
-        *(
-            (f"{manifest['machine']['cores']} cores", ""),
-            (f"seed {manifest['seed']}", ""),
-        ),
-    ]
-    spans = (f'<span class="badge {tone}">{escape(text)}</span>' for text, tone in told)
+        badges["incomplete"] = ("fewer valid trials than asked for", "note")
+    else:
+        badges["valid"] = ("measurement valid", "good")
+    if result.passes:
+        badges["passed"] = ("all checks pass", "good")
+    else:
+        badges["failed"] = ("a check FAILED", "bad")
+    if any(target.shown.busy.has_others for target in result.measured):
+        badges["busy"] = ("other programs kept the machine busy", "note")
+    badges["started"] = (when, "")
+    badges["cores"] = (f"{manifest['machine']['cores']} cores", "")
+    badges["seed"] = (f"seed {manifest['seed']}", "")
+    spans = (
+        f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
+        for name, (text, tone) in badges.items()
+    )
     return f'<div class="badges">{"".join(spans)}</div>'
 
 

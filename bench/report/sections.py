@@ -144,7 +144,7 @@ def sections_of(result: RunResult) -> list[Section]:
         _waits(result),
         _costs(result),
         _orders(result),
-        Section("Which one, then?", [_guide(result)]),
+        Section("Which one, then?", [guide_table(result)]),
         _method(result),
     ]
 
@@ -540,20 +540,30 @@ def _check_table(result: RunResult) -> Table:
     return Table(("target", "check", "result", "figures"), rows)
 
 
-def _guide(result: RunResult) -> Table:
-    """Which targets met each requirement that a shop may have, in this run. One that
-    was not tested for it appears in neither column."""
+NEEDS = {
+    "tamper-proof": "No operator may be able to change or forge an order",
+    "durable": "No acknowledged order may be lost when a part dies",
+    "available": "Every shopper is served through it, if clients retry",
+    "recovers": f"Service is back within {BRIEF_S:g} s of it",
+    "objective": "The objective holds at the lowest load",
+}
+"""The requirements that a shop may have, as the decision guide words them."""
+
+
+def guide_table(result: RunResult) -> Table:
+    """Which targets met each requirement in this run. A target that was not tested for
+    a requirement appears in neither column."""
     load = result.load_names[0]
-    needs: dict[str, Rule] = {
-        "No operator may be able to change or forge an order": _survives_a_liar,
-        "No acknowledged order may be lost when a part dies": _loses_nothing,
-        "Every shopper is served through it, if clients retry": _serves_all,
-        f"Service is back within {BRIEF_S:g} s of it": _is_back_soon,
-        "The objective holds at the lowest load": lambda t: objective_held(t.at(load)),
+    rules: dict[str, Rule] = {
+        "tamper-proof": _survives_a_liar,
+        "durable": _loses_nothing,
+        "available": _serves_all,
+        "recovers": _is_back_soon,
+        "objective": lambda target: objective_held(target.at(load)),
     }
     rows: list[Row] = []
-    for need, rule in needs.items():
-        answers = [(target.name, rule(target)) for target in result.measured]
+    for key, need in NEEDS.items():
+        answers = [(target.name, rules[key](target)) for target in result.measured]
         yes = [name for name, found in answers if found is True]
         no = [name for name, found in answers if found is False]
         rows.append(

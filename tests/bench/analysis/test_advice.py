@@ -16,9 +16,10 @@ from chandlery.bench.analysis.advice import (
     advise,
 )
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.answer import answer
+from chandlery.bench.report.answer import advice_of, answer
 from chandlery.bench.results.folder import WHOLE, read_json, write_json
 from tests.bench.made_run import add_target, descriptor, make_run
+from tests.common.wording import mentions
 
 FIGURES = st.lists(st.floats(1, 1000), min_size=1, max_size=8).map(tuple)
 WORLDS = st.sampled_from([(False, False), (True, False), (True, True)])
@@ -94,10 +95,11 @@ def test_a_death_in_an_invalid_trial_leaves_the_answer_open(tmp_path: Path) -> N
     calm = {"repetition": 2, "with_fault": False}
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 0.0, 2, calm)
     (run.trial("single", 2) / "events.jsonl").unlink()
-    assert answer(analyse_run(run))[0].startswith("Take ")
+    assert advice_of(analyse_run(run)).case is not Case.UNTOLD
     facts = read_json(first / WHOLE)
     facts["load"]["dropped"] = 10_000
     write_json(first / WHOLE, facts)
-    headline, reason = answer(analyse_run(run))
-    assert headline == "Which to take cannot be told from this run."
-    assert "No valid trial shows what a part's death does to one server." in reason
+    result = analyse_run(run)
+    advice = advice_of(result)
+    assert (advice.case, advice.untold) == (Case.UNTOLD, ("single",))
+    assert mentions(answer(result)[1], "no valid trial", "one server")

@@ -1,6 +1,7 @@
 """What explains a figure: the executor, and who else used the machine."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from chandlery.bench.report.page import figures_of, summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
 from tests.bench.report.test_page import line_of_single
+from tests.common.wording import figures_in, mentions
 
 CHAIN = "targets/validators-4"
 
@@ -72,8 +74,8 @@ def test_a_chain_is_named_with_what_executed_its_blocks(
     executed_by(run, client)
     result = analyse_run(run)
     lines = "\n".join(summary_lines(result))
-    assert f"- validators-4 ({executor}) finished 10 orders/s" in lines
-    assert "- single finished" in lines
+    assert f"- validators-4 ({executor}) " in lines
+    assert re.search(r"^- single [^(]", lines, re.MULTILINE)
     assert " and ".join(figures_of(result)["targets"][1]["executors"]) == executor
 
 
@@ -97,10 +99,7 @@ def test_other_programs_on_the_machine_are_remarked_with_what_they_took(
 ) -> None:
     others_take(run, "targets/single/trial-1", 0.9)
     said = told(run)
-    assert said == (
-        "The machine was busy, and all waits include that (single: of 2 cores the "
-        "target took 0.1 and other programs 0.9)."
-    )
+    assert mentions(said, "busy", "single", "2 cores", "took 0.1", "programs 0.9")
     assert said in limits_of(analyse_run(run))
     assert said in summary_lines(analyse_run(run))
     machine = figures_of(analyse_run(run))["targets"][0]["trials"][0]["machine"]
@@ -115,21 +114,17 @@ def test_a_generator_at_its_limit_after_a_fault_is_a_limit(run: RunFolder) -> No
     for line in lines[at - 1 : at + 3]:
         line["generator_cpu_ms"] = 950
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    assert [line for line in limits_of(analyse_run(run)) if line not in before] == [
-        "single, trial 1: after the first fault the load generator was at its limit "
-        "for 3 s. Timeouts and waits of that time may be its own."
-    ]
+    [added] = [line for line in limits_of(analyse_run(run)) if line not in before]
+    assert mentions(added, "single", "trial 1", "load generator", "limit", "3 s")
 
 
 def test_a_slow_chain_on_py_evm_says_why(run: RunFolder) -> None:
     executed_by(run, "chandlery/v0.1.0/pyevm")
     orders_take_ms(run, f"{CHAIN}/trial-1", 9000)
     others_take(run, f"{CHAIN}/trial-1", 0.7)
-    assert told(run) == (
-        "validators-4 was slow, and this explains it: its blocks were executed by "
-        "py-evm, which takes several times as long as the native executor; of 2 "
-        "cores the target took 0.4 and other programs 0.7."
-    )
+    [remark] = remarks(analyse_run(run))
+    assert mentions(remark, "validators-4", "slow", "py-evm")
+    assert figures_in(remark) == [4, 2, 0.4, 0.7]
 
 
 def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
@@ -145,9 +140,7 @@ def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
     (run.path / "scenario.toml").write_text(QUICK)
     single = analyse_run(run).targets[0]
     assert single.shown.is_valid
-    assert "was busy, and all waits include that (single: generator lag p99" in told(
-        run
-    )
+    assert mentions(told(run), "busy", "single", "generator lag p99")
 
 
 def test_who_gave_up_was_acknowledged_nothing(run: RunFolder) -> None:
@@ -157,17 +150,17 @@ def test_who_gave_up_was_acknowledged_nothing(run: RunFolder) -> None:
         line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     sentence = line_of_single(run)
-    assert "within 10 ms, 50 % not before the shopper gave up" in sentence
+    assert mentions(sentence, "10 ms", "50 %", "gave up")
     for line in lines[2::40]:
         line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     sentence = line_of_single(run)
-    assert "only 135 of 300 orders were acknowledged before" in sentence
+    assert mentions(sentence, "135 of 300 orders", "gave up")
     for line in lines:
         line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     sentence = line_of_single(run)
-    assert "none of 300 orders was acknowledged before" in sentence
+    assert mentions(sentence, "none of 300 orders", "gave up")
 
 
 def test_a_handful_of_orders_has_no_median(run: RunFolder) -> None:
@@ -175,17 +168,17 @@ def test_a_handful_of_orders_has_no_median(run: RunFolder) -> None:
     lines = path.read_text().splitlines(keepends=True)
     path.write_text("".join(lines[::60]))  # every 30th order
     sentence = line_of_single(run)
-    assert "; 10 of 10 orders acknowledged, too few for a median" in sentence
+    assert mentions(sentence, "10 of 10 orders", "too few")
 
 
 def test_the_quick_size_speaks_of_one_trial_only_where_there_was_one(
     run: RunFolder, tmp_path: Path
 ) -> None:
     (run.path / "scenario.toml").write_text(QUICK)
-    assert "Quick size: one short trial a target" in size_caveat(analyse_run(run))
+    assert mentions(size_caveat(analyse_run(run)), "quick", "one short trial")
     several = analyse_run(make_series(tmp_path, {"single": [5.0, 5.0, 5.0]}))
     several = replace(several, scenario=replace(several.scenario, size="quick"))
-    assert "Quick size: short trials of each target" in size_caveat(several)
+    assert mentions(size_caveat(several), "quick", "short trials")
 
 
 def test_where_nothing_explains_a_slow_target_nothing_is_made_up(
@@ -199,10 +192,8 @@ def test_where_nothing_explains_a_slow_target_nothing_is_made_up(
 def test_of_many_trials_it_is_told_how_many_shared_the_machine(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [5.0, 5.0, 5.0]})
     others_take(run, "targets/single/trial-2", 1.0)
-    assert told(run) == (
-        "The machine was busy, and all waits include that (single, in 1 of 3 trials: "
-        "of 2 cores the target took 0.1 and other programs 1)."
-    )
+    assert mentions(told(run), "busy", "single", "1 of 3 trials")
+    assert figures_in(told(run)) == [1, 3, 2, 0.1, 1]
 
 
 def test_each_world_s_price_of_the_same_page_is_told(run: RunFolder) -> None:
@@ -211,9 +202,7 @@ def test_each_world_s_price_of_the_same_page_is_told(run: RunFolder) -> None:
         facts = read_json(path)
         facts["provisioning"]["shelf_cpu_ms"] = milliseconds
         write_json(path, facts)
-    assert "design with price and stock: single 0.18 ms, validators-4 2.5 ms." in told(
-        run
-    )
+    assert mentions(told(run), "CPU", "single 0.18 ms", "validators-4 2.5 ms")
 
 
 def test_what_shoppers_spend_on_verifying_is_told_apart(run: RunFolder) -> None:
@@ -222,4 +211,4 @@ def test_what_shoppers_spend_on_verifying_is_told_apart(run: RunFolder) -> None:
     block = {"final_ns": 10**9, "transactions": 40}
     spent = [{"at_ns": at, "verifying_cpu_s": float(at)} for at in (0, 2)]
     path.write_text("".join(json.dumps(line) + "\n" for line in [block, *spent]))
-    assert "50 ms of their CPU for a transaction" in told(run)
+    assert mentions(told(run), "verify", "50 ms", "CPU")

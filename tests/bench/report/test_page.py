@@ -5,20 +5,27 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
+from html import escape, unescape
 from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.advice import Unfit, unfit_of
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.document import Cell
+from chandlery.bench.document import Cell, Chart
 from chandlery.bench.report.answer import (
     HIT,
     against_each,
+    answer,
     answer_table,
     comparisons,
+    death_cell,
+    death_words,
     target_line,
     verdict,
+    weakness,
+    why_unfit,
 )
 from chandlery.bench.report.limits import limits_of, size_caveat
 from chandlery.bench.report.page import (
@@ -27,9 +34,11 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_page,
 )
+from chandlery.bench.report.sections import QUESTION, sections_of
 from chandlery.bench.results.folder import ELSEWHERE, RunFolder, read_json, write_json
 from chandlery.bench.workload.scenario import FAULT_KINDS
 from tests.bench.made_run import KILL_S, make_run
+from tests.common.wording import mentions
 
 LOADED = """
 rooms = [f"chandlery.bench.{name}" for name in ("clients", "faults", "load")]
@@ -55,6 +64,28 @@ def words_of(page: str) -> str:
     """The page's text without scripts and tags."""
     body = re.sub(r"<(script|style).*?</\1>", "", page, flags=re.DOTALL)
     return re.sub(r"<[^>]+>", " ", body)
+
+
+def first_screen_of(page: str) -> str:
+    """The text above the first folded section."""
+    return unescape(words_of(page.partition('<details class="part">')[0]))
+
+
+def advice_on(page: str) -> dict[str, str]:
+    """The `data-` attributes of the headline."""
+    [attributes] = re.findall(r"<h1([^>]*)>", page)
+    return dict(re.findall(r'data-(\w+)="([^"]*)"', attributes))
+
+
+def badges_on(page: str) -> set[str]:
+    return set(re.findall(r'data-badge="(\w+)"', page))
+
+
+def charts_with_tables(page: str) -> int:
+    """The number of charts, each of which must have a table of its figures."""
+    figures = re.findall(r"<figure>.*?</figure>", page, re.DOTALL)
+    assert all("<table" in figure for figure in figures)
+    return len(figures)
 
 
 def test_the_figures_are_those_of_the_samples(run: RunFolder) -> None:
@@ -97,8 +128,9 @@ def test_changed_samples_change_the_report(run: RunFolder) -> None:
         item["final_ns"] += 5_000_000
     history.write_text("".join(json.dumps(item) + "\n" for item in data))
     after = page_of(run)
-    assert "within 10 ms" in words_of(before)
-    assert "within 15 ms" in words_of(after)
+    assert mentions(words_of(before), "10 ms")
+    assert not mentions(words_of(before), "15 ms")
+    assert mentions(words_of(after), "15 ms")
 
 
 def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) -> None:
@@ -109,8 +141,7 @@ def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) 
     result = analyse_run(run)
     assert not result.passes
     said = verdict(result)
-    assert "none of 760 acknowledged orders was lost. In 1 trial the orders" in said
-    assert "could not be read back: whether any was lost is not known" in said
+    assert mentions(said, "none of 760", "1 trial", "read back", "not known")
     assert figures_of(result)["targets"][0]["trials"][0]["orders"] is None
     page = page_of(run)
     assert "not read back" in words_of(page)
@@ -125,9 +156,11 @@ def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> Non
     result = analyse_run(run)
     assert not result.passes
     assert len(result.targets[0].trials[0].orders.lost) == 1
-    assert "1 of 1,460 acknowledged orders was lost" in verdict(result)
-    assert "a check FAILED" in page_of(run)
-    assert any("FAILED: no acknowledged order lost" in x for x in summary_lines(result))
+    assert mentions(verdict(result), "1 of 1,460", "lost")
+    assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
+    assert any(
+        mentions(line, "FAILED:", "order lost") for line in summary_lines(result)
+    )
 
 
 def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
@@ -143,8 +176,8 @@ def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     result = analyse_run(run)
     assert not result.targets[0].trials[0].is_valid
-    assert any("single, trial 1 is INVALID" in line for line in limits_of(result))
-    assert "measurement INVALID or incomplete" in page_of(run)
+    assert any(mentions(x, "single", "trial 1", "INVALID") for x in limits_of(result))
+    assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
     assert summary_lines(result)[-1] == WHAT_IS_INVALID
 
 
@@ -153,10 +186,10 @@ def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
 ) -> None:
     result = analyse_run(run)
     words = words_of(page_of(run))
-    assert "cdn is missing: nginx said &lt;no&gt;" in words
+    assert mentions(words, "cdn", "missing", "nginx said &lt;no&gt;")
     assert not result.is_valid
-    assert limits_of(result)[0].startswith("cdn was asked for and is missing")
-    assert any("cdn is missing" in line for line in summary_lines(result))
+    assert mentions(limits_of(result)[0], "cdn", "missing", "nginx said <no>")
+    assert any(mentions(line, "- cdn", "missing") for line in summary_lines(result))
     assert WHAT_IS_INVALID not in summary_lines(result)
 
 
@@ -164,25 +197,29 @@ def test_both_worlds_are_set_side_by_side_whichever_way_it_falls(
     run: RunFolder,
 ) -> None:
     latency, _, cpu = comparisons(analyse_run(run))
-    assert "was 89.9 times as much on validators-4 as on single, of 1 trial" in latency
-    assert "4 times as much on validators-4 as on single, of 1 trial: not a" in cpu
+    for line, ratio in ((latency, "89.9 times"), (cpu, "4 times")):
+        assert mentions(line, ratio, "1 trial", "not a claim")
+        assert line.index("validators-4") < line.index("single")
 
 
 def test_the_first_screen_tells_what_speaks_against_each(run: RunFolder) -> None:
-    single, chain = against_each(analyse_run(run))
-    assert chain.startswith("Against validators-4: any 2 of its 4 validators together")
-    assert "its shoppers believed the one node they asked" in chain
-    assert "an order waits 89.9 times as long as on single" in chain
-    assert "an order takes 4 times the computing of single" in chain
-    assert single.startswith("Against single: its operator can rewrite")
-    assert single.endswith("nobody is served for as long as server1 is dead.")
+    result = analyse_run(run)
+    server, validators = result.measured
+    single, chain = against_each(result)
+    assert weakness(validators.descriptor, is_verified=False) in chain
+    assert mentions(
+        chain, "validators-4", "waits 89.9 times", "takes 4 times", "single"
+    )
+    assert weakness(server.descriptor, is_verified=False) in single
+    assert mentions(
+        single, "single", "operator", "rewrite", "nobody is served", "server1"
+    )
 
 
 def test_a_target_is_told_in_a_sentence(run: RunFolder) -> None:
     told = line_of_single(run)
-    assert "single finished 10 orders/s of 10 offered" in told
-    assert "After kill -9 of server1, 60 of 360 buyers could not buy in time" in told
-    assert "until 5.91 s after it; 60 left without an order" in told
+    assert mentions(told, "single", "10 orders/s", "10 offered")
+    assert mentions(told, "kill -9", "server1", "60 of 360", "5.91 s", "60 left")
 
 
 def test_every_kind_of_fault_has_its_words() -> None:
@@ -190,10 +227,13 @@ def test_every_kind_of_fault_has_its_words() -> None:
 
 
 def test_quick_size_claims_nothing(run: RunFolder) -> None:
-    words = words_of(page_of(run))
-    assert "it claims nothing beyond that" in words
-    assert "1 trial a target carries no interval" in words
-    assert words.index("Do you need a chain?") < words.index("What was found")
+    result, words = analyse_run(run), unescape(words_of(page_of(run)))
+    assert size_caveat(result) in words
+    assert mentions(size_caveat(result), "claims nothing")
+    assert any(
+        mentions(x, "1 trial", "no interval") and x in words for x in limits_of(result)
+    )
+    assert words.index(QUESTION) < words.index(line_of_single(run))
 
 
 class Loads(HTMLParser):
@@ -231,9 +271,12 @@ def test_the_page_is_one_well_formed_file_that_fetches_nothing(run: RunFolder) -
 
 def test_every_chart_has_its_table(run: RunFolder) -> None:
     page = page_of(run)
-    for title in ("How long an order takes", "CPU an order takes", "single: through"):
-        assert f"<h3>{title}" in page
-    assert page.count("The figures of this chart") == page.count("<figure>") > 4
+    blocks = [block for part in sections_of(analyse_run(run)) for block in part.blocks]
+    titles = [block.title for block in blocks if isinstance(block, Chart)]
+    for words in (("order", "load"), ("CPU",), ("single",)):
+        assert any(mentions(title, *words) for title in titles)
+    assert all(f"<h3>{escape(title)}" in page for title in titles)
+    assert charts_with_tables(page) > 4
     assert "nan" not in " ".join(re.findall(r"<svg.*?</svg></div>", page, re.DOTALL))
 
 
@@ -241,33 +284,34 @@ def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -
     manifest = read_json(run.path / "manifest.json")
     manifest["targets"] = ["cdn"]
     write_json(run.path / "manifest.json", manifest)
-    assert "Nothing was measured" in words_of(page_of(run))
+    page = page_of(run)
+    assert advice_on(page) == {}
+    assert mentions(first_screen_of(page), "nothing was measured")
 
 
 def test_detection_timers_are_told_as_each_target_tells_them(run: RunFolder) -> None:
     def told() -> str:
-        (line,) = [x for x in limits_of(analyse_run(run)) if x.startswith("Detection")]
+        (line,) = [x for x in limits_of(analyse_run(run)) if mentions(x, "detection")]
         return line
 
-    assert told() == "Detection timers are as shipped."
+    assert mentions(told(), "as shipped")
+    assert "validators-4" not in told()
     path = run.path / "targets/validators-4/target.json"
     facts = read_json(path)
     facts["descriptor"]["software"]["failure detection"] = "round timer 0.5 s"
     write_json(path, facts)
-    assert told() == (
-        "Detection timers are as shipped (validators-4: round timer 0.5 s)."
-    )
+    assert mentions(told(), "as shipped", "validators-4: round timer 0.5 s")
 
 
 def test_who_fell_behind_the_load_is_named(run: RunFolder) -> None:
     result = analyse_run(run)
-    assert "all kept up with it" in " ".join(limits_of(result))
+    assert "all kept up" in " ".join(limits_of(result))
     single = result.targets[0]
     shown = single.shown
     late = replace(shown, goodput_orders_per_s=0.9 * shown.offered_orders_per_s)
     targets = [replace(single, trials=[late]), *result.targets[1:]]
     told = " ".join(limits_of(replace(result, targets=targets)))
-    assert "and single did not keep up with it" in told
+    assert "single did not keep up" in told
     assert "all kept up" not in told
 
 
@@ -278,27 +322,34 @@ def test_of_a_target_that_was_found_running_no_machine_is_claimed(
         result = analyse_run(run)
         return " ".join([size_caveat(result), *limits_of(result)])
 
-    assert "one short trial a target on one machine" in told()
-    assert "Everything ran on one machine with 2 cores" in told()
+    assert "one machine" in size_caveat(analyse_run(run))
+    assert mentions(told(), "everything ran", "2 cores")
     path = run.path / "manifest.json"
     manifest = read_json(path)
     texts = ["single", "validators-4:chain=https://node.example", "cdn"]
     manifest["generators"] = {"count": 3, "where": ELSEWHERE}
     write_json(path, {**manifest, "target_texts": texts})
-    assert "Everything ran on one machine" not in told()
-    assert "validators-4 was found running: nothing is known here" in told()
-    assert "The load came from 3 generators on other machines" in told()
+    assert "one machine" not in size_caveat(analyse_run(run))
+    assert not mentions(told(), "everything ran")
+    assert mentions(told(), "validators-4 was found running", "3 generators")
 
 
 def test_the_first_screen_says_which_to_take_and_why(run: RunFolder) -> None:
-    page = page_of(run)
-    first = words_of(page.partition('<details class="part">')[0])
-    assert "Take a chain of 4 validators." in first
-    assert "On one server nobody is served for as long as server1 is dead" in first
-    assert "an order waited 900 ms there, not 10 ms, and took 4 times" in first
-    assert "closed: 60 of 360 could not buy in time, until 5.91 s after it" in first
-    assert "nobody notices" in first
-    assert "edges in several regions (cdn): not measured" in first
+    result, page = analyse_run(run), page_of(run)
+    single, chain, _ = result.targets
+    first = first_screen_of(page)
+    advice = advice_on(page)
+    assert (advice["case"], advice["shared"]) == ("one", "validators-4")
+    headline, reason = answer(result)
+    assert first.index(headline) < first.index(reason)
+    assert death_words(result, single) in reason
+    assert mentions(reason, "900 ms", "10 ms", "4 times")
+    closed, unnoticed = death_cell(result, single), death_cell(result, chain)
+    assert (closed.tone, unnoticed.tone) == ("bad", "good")
+    assert mentions(closed.text, "closed", "60 of 360", "5.91 s")
+    assert closed.text in first
+    assert unnoticed.text in first
+    assert mentions(first, "(cdn)", "not measured")
 
 
 def test_an_order_that_waits_long_is_told_though_no_request_failed(
@@ -315,39 +366,40 @@ def test_an_order_that_waits_long_is_told_though_no_request_failed(
     targets = [result.targets[0], replace(chain, trials=[trial])]
     death = answer_table(replace(result, targets=targets)).rows[1][4]
     assert isinstance(death, Cell)
-    assert death.text == "orders wait up to 2.4 s"
+    assert death.tone == "note"
+    assert mentions(death.text, "2.4 s")
 
 
 def test_nothing_is_recommended_by_what_does_not_hold(run: RunFolder) -> None:
     """An order that is there twice, or a generator that came too late."""
 
-    def first() -> str:
-        return words_of(page_of(run)).partition("Do you need")[0]
-
-    assert "Take a chain of 4 validators" in first()
-    assert "One trial each" in first()
+    assert advice_on(page_of(run))["case"] == "one"
+    assert mentions(first_screen_of(page_of(run)), "one trial", "chance")
     path = run.path / "targets/single/trial-1/lag.jsonl"
     kept = path.read_text()
     lines = [json.loads(line) for line in kept.splitlines()]
     late = [{**line, "lags_us": [20_000] * 100} for line in lines]
     path.write_text("".join(json.dumps(line) + "\n" for line in late))
-    assert "Take " not in first()
-    assert "Which to take cannot be told from this run" in first()
+    assert advice_on(page_of(run))["case"] == "untold"
     path.write_text(kept)
     path = run.path / "targets/single/trial-1/audit.json"
     audit = read_json(path)
     twice = {**audit["orders"][0], "order": "another"}
     write_json(path, {**audit, "orders": [*audit["orders"], twice]})
-    assert "One server: failed a check (no order twice)" in first()
+    result = analyse_run(run)
+    assert unfit_of(result, result.targets[0]) is Unfit.WRONG
+    assert mentions(answer(result)[1], "one server", "failed", "no order twice")
 
 
 def test_who_lost_orders_is_not_recommended(run: RunFolder) -> None:
     path = run.path / "targets/single/trial-1/audit.json"
     audit = read_json(path)
     write_json(path, {**audit, "orders": audit["orders"][1:]})
-    first = words_of(page_of(run)).partition("Do you need")[0]
-    assert "One server: 1 acknowledged order lost" in first
-    assert "Take one server" not in first
+    result, advice = analyse_run(run), advice_on(page_of(run))
+    assert advice["trusting"] == "validators-4"
+    why = why_unfit(result, result.targets[0])
+    assert mentions(why, "1 acknowledged order", "lost")
+    assert why in answer(result)[1]
 
 
 def test_a_page_is_made_without_what_measures() -> None:

@@ -1,19 +1,28 @@
 """What a report says of a run in several places."""
 
 from dataclasses import replace
+from html import escape
 from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.advice import Death, death_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.trial import places_of
 from chandlery.bench.document import Chart, as_html
 from chandlery.bench.report.answer import death_words
-from chandlery.bench.report.sections import place_lines, places_section, places_table
+from chandlery.bench.report.sections import (
+    LINKS,
+    place_lines,
+    places_section,
+    places_table,
+)
+from chandlery.bench.results.folder import PACKETS, RELAY
 from chandlery.bench.sites import city_tables, sites_of
 from chandlery.bench.workload.scenario import load_scenario
 from tests.bench.made_run import QUICK, attempted, make_run
 from tests.bench.report.test_recommendation import Shop, make
+from tests.common.wording import mentions
 
 
 @pytest.fixture
@@ -50,7 +59,7 @@ def test_places_stand_against_architectures(result: RunResult) -> None:
     assert len(place_lines(result)) == 2
     section = places_section(result)
     assert [type(b) for b in section.blocks if isinstance(b, Chart)] == [Chart]
-    assert "the shortest way for all customers" in as_html(section.blocks)
+    assert "shortest way" in as_html(section.blocks)
 
 
 def test_real_packets_are_claimed_only_where_every_trial_had_them(
@@ -59,9 +68,9 @@ def test_real_packets_are_claimed_only_where_every_trial_had_them(
     *others, last = [trial for target in result.measured for trial in target.trials]
     for trial in others:
         trial.facts["links"] = "packets"
-    assert "led through a relay" in as_html(places_section(result).blocks)
+    assert escape(LINKS[RELAY]) in as_html(places_section(result).blocks)
     last.facts["links"] = "packets"
-    assert "carried real packets" in as_html(places_section(result).blocks)
+    assert escape(LINKS[PACKETS]) in as_html(places_section(result).blocks)
 
 
 def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
@@ -71,14 +80,14 @@ def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dark", "told"),
+    ("dark", "death", "words"),
     [
-        ("london", "nobody is served for as long as london is dark"),
-        ("tokyo", "buyers left without an order when tokyo went dark"),
+        ("london", Death.CLOSED, ("nobody", "london", "dark")),
+        ("tokyo", Death.TURNS_AWAY, ("buyers left", "tokyo", "dark")),
     ],
 )
 def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
-    tmp_path: Path, dark: str, told: str
+    tmp_path: Path, dark: str, death: Death, words: tuple[str, ...]
 ) -> None:
     """That the scenario brings the place back proves nothing."""
     result = make(tmp_path, {"single": Shop(outage_s=10.0)})
@@ -90,4 +99,5 @@ def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
         replace(fault, role="place", component=dark, running_s=fault.asked_s + 10)
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
-    assert told in str(death_words(result, target))
+    assert death_of(result, target) is death
+    assert mentions(death_words(result, target), *words)

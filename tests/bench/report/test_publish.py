@@ -7,37 +7,51 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
+from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.page import medians_of, page_of, publish
+from chandlery.bench.report.sections import ABRIDGED
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench
+from tests.common.wording import figures_in
+from tools.republish import published_folders
 
-NUMBER = r"[0-9][0-9.,]*"
 ROOT = Path(__file__).parents[3]
-PUBLISHED = sorted(path.parent for path in ROOT.glob("docs/results/**/manifest.json"))
+PUBLISHED = published_folders()
 
 
 @pytest.mark.parametrize("folder", PUBLISHED, ids=lambda folder: folder.name)
 @pytest.mark.lint
 def test_every_page_of_results_is_what_its_data_say(folder: Path) -> None:
-    """Whoever edits a cell, or changes what pages say, makes the page again:
-    `chandlery bench publish DIR --to DIR`."""
+    """The golden test of the reports' wording. After a change to what reports say,
+    regenerate the pages with `python -m tools.republish` and review the diff."""
     result = read_run(RunFolder.open(folder))
     assert not result.is_abridged
     assert (folder / "README.md").read_text() == page_of(result)
     assert read_json(folder / FIGURES) == json.loads(json.dumps(medians_of(result)))
 
 
+def table_rows(markdown: str) -> list[list[str]]:
+    rows = re.findall(r"^\|(.*)\|$", markdown, re.MULTILINE)
+    return [[cell.strip() for cell in row.split("|")] for row in rows]
+
+
+def is_about(row: list[str], names: tuple[str, str]) -> bool:
+    return row[0].partition(" (")[0].strip("`") in names
+
+
 def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
-    """Whoever publishes new ones copies them there, too."""
-    rows = (ROOT / "README.md").read_text().partition("| [measured](docs/")[2]
-    page = (ROOT / "docs/results/README.md").read_text().splitlines()
-    shops = rows.partition("\n\n")[0].splitlines()[2:]
-    assert shops
-    for shop in shops:
-        _, name, *cells = shop.split("|")
-        (told,) = [line for line in page if line.startswith(f"|{name.rstrip()} ")][:1]
-        assert {*re.findall(NUMBER, "".join(cells))} <= {*re.findall(NUMBER, told)}
+    """Each figure in a table row of the README that names a measured shop stands in the
+    first row about that shop on the page of results."""
+    result = read_run(RunFolder.open(ROOT / "docs/results"))
+    readme = table_rows((ROOT / "README.md").read_text())
+    page = table_rows(page_of(result))
+    shops = [(plain_name(target), target.name) for target in result.measured]
+    quoted = [(row, shop) for row in readme for shop in shops if is_about(row, shop)]
+    assert quoted
+    for row, shop in quoted:
+        published = next(row for row in page if is_about(row, shop))
+        assert {*figures_in(" ".join(row[1:]))} <= {*figures_in(" ".join(published))}
 
 
 def test_there_are_pages_of_results() -> None:
@@ -68,7 +82,7 @@ def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
     folder = publish(analyse_run(run), tmp_path / "page").parent
     (folder / RESULTS).unlink()
     page = publish(read_run(RunFolder.open(folder)), folder).read_text()
-    assert "this page advises nothing" in page
+    assert ABRIDGED in page
     assert "| one server | 10 ms |" in page
     assert re.search(r"\| a chain of 4 validators \| 80(\.1)? ms \|", page)
 

@@ -1,7 +1,7 @@
 """Which shop a run advises: made-up runs whose best answer is known.
 
-Each goes the whole way: stored samples, `analyse_run`, the sentence. No order of the
-targets may change it.
+Each goes the whole way: stored samples, `analyse_run`, the advice, its headline. No
+order of the targets may change it.
 """
 
 import json
@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.advice import Case, Criterion
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import answer, death_cell
+from chandlery.bench.report.answer import advice_of, answer, death_cell, plain_name
 from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
 from tests.bench.made_run import (
     KILL_S,
@@ -24,6 +25,7 @@ from tests.bench.made_run import (
     manifest_of,
 )
 from tests.bench.test_cli import bench
+from tests.common.wording import figures_in, mentions
 
 ROLES = {
     "single": ["server"],
@@ -158,30 +160,53 @@ FOR_GOOD_S = SCENARIO.phases.load_s - KILL_S
 CHAIN = Shop((80.0,), validators=4)
 CHEAP = Shop(spoil=takes_no_more)
 SLOW = Shop((4000.0,))
-TRUST = " if one operator may keep the books, else a chain of 4 validators."
-NO_CHAIN = "nothing here speaks for a chain"
-UNTOLD = "cannot be told from this run"
+Best = tuple[Case, tuple[str, ...]]
+"""The kind of answer, and the targets that it advises: first those for people who trust
+one operator, then the chain for those who do not."""
+CHAIN_FOR_ALL: Best = (Case.ONE, ("v",))
+NONE_HELD: Best = (Case.NONE_HELD, ())
+NONE_FIT: Best = (Case.NONE_FIT, ())
+UNTOLD: Best = (Case.UNTOLD, ())
 
-RUNS: dict[str, tuple[dict[str, Shop], str]] = {
+
+def by_trust(*names: str, chain: str = "v") -> Best:
+    return Case.BY_TRUST, (*names, chain)
+
+
+def no_chain(*names: str) -> Best:
+    return Case.NO_CHAIN, names
+
+
+def best_of(result: RunResult) -> Best:
+    advice = advice_of(result)
+    names = {
+        Case.BY_TRUST: advice.trusting.names + advice.shared.names,
+        Case.ONE: advice.shared.names,
+        Case.NO_CHAIN: advice.trusting.names,
+    }
+    return advice.case, names.get(advice.case, ())
+
+
+RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
     # All alike, or all useless.
     "all refuse every order": (
         {"single": Shop(spoil=refuses), "v": Shop(spoil=refuses, validators=4)},
-        "None of these held the objective.",
+        NONE_HELD,
     ),
     "all are too slow": (
         {"single": SLOW, "v": Shop((5000.0,), validators=4)},
-        "None of these held the objective.",
+        NONE_HELD,
     ),
     "all lose orders": (
         {
             "single": Shop(spoil=loses_an_order),
             "v": Shop(spoil=loses_an_order, validators=4),
         },
-        "None of these can be advised.",
+        NONE_FIT,
     ),
     "one loses orders, the other refuses them": (
         {"single": Shop(spoil=loses_an_order), "v": Shop(spoil=refuses, validators=4)},
-        "None of these can be advised.",
+        NONE_FIT,
     ),
     "all are equal": (
         {
@@ -189,28 +214,28 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": CHEAP,
             "v": Shop(spoil=takes_no_more, validators=4),
         },
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     "two of one kind are equal": (
         {"single": Shop(), "replicated": CHEAP},
-        "Take a replicated database or one server.",
+        no_chain("replicated", "single"),
     ),
     "equal ones beside a slower chain": (
         {"single": Shop(), "replicated": CHEAP, "v": CHAIN},
-        f"Take a replicated database or one server{TRUST}",
+        by_trust("replicated", "single"),
     ),
     # The objective.
     "a shop that refuses is never advised for being quick": (
         {"single": Shop((1.0,), spoil=refuses), "v": CHAIN},
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     "nor a chain that refuses": (
         {"single": Shop(), "v": Shop((1.0,), spoil=refuses, validators=4)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "nor one that stood still while people looked": (
         {"single": Shop(spoil=stands_still), "v": CHAIN},
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     "nor one that missed it in one trial of six": (
         {
@@ -218,35 +243,35 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop(steady(20)),
             "v": Shop(steady(80), validators=4),
         },
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "a slow chain": (
         {"single": Shop(), "v": Shop((4000.0,), validators=4)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "a slow database": (
         {"single": Shop(), "replicated": SLOW, "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "a slow server": (
         {"single": SLOW, "replicated": Shop(), "v": CHAIN},
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     # What is lost.
     "a server that loses an order": (
         {"single": Shop(spoil=loses_an_order), "replicated": Shop((30.0,)), "v": CHAIN},
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "a chain that loses an order": (
         {"single": Shop(), "v": Shop(spoil=loses_an_order, validators=4)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "one order lost in one trial of six": (
         {
             "single": Shop(steady(10), spoil=one_in(6, loses_an_order)),
             "v": Shop(steady(80), validators=4),
         },
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     # A part dies.
     "one is dead for good": (
@@ -255,7 +280,7 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop((15.0,), outage_s=0.0),
             "v": Shop((80.0,), outage_s=0.0, validators=4),
         },
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "its only part came back because somebody started it": (
         {
@@ -263,28 +288,28 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop((15.0,), outage_s=0.0),
             "v": Shop((80.0,), outage_s=0.0, validators=4),
         },
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "the only centralized one is dead for good": (
         {
             "single": Shop((1.0,), outage_s=FOR_GOOD_S),
             "v": Shop((80.0,), outage_s=0.0, validators=4),
         },
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     "a chain that is dead for good": (
         {
             "replicated": Shop(outage_s=0.0),
             "v": Shop((1.0,), outage_s=FOR_GOOD_S, validators=4),
         },
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "one turns people away, the other nobody": (
         {
             "horizontal": Shop((10.0,), outage_s=6.0),
             "replicated": Shop((15.0,), outage_s=0.0),
         },
-        "Take a replicated database.",
+        no_chain("replicated"),
     ),
     "a standby that takes over late is no reason for a chain": (
         {
@@ -292,16 +317,16 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop((15.0,), outage_s=15.0),
             "v": Shop((80.0,), outage_s=0.0, validators=4),
         },
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     # Waiting and cost.
     "one is plainly slower": (
         {"single": Shop((10.0,)), "replicated": Shop((40.0,)), "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "the other is": (
         {"single": Shop((40.0,)), "replicated": Shop((10.0,)), "v": CHAIN},
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "a little slower in six trials": (
         {
@@ -309,47 +334,47 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "replicated": Shop(steady(13)),
             "v": Shop(steady(80), validators=4),
         },
-        f"Take several web servers on one database{TRUST}",
+        by_trust("horizontal"),
     ),
     "a little slower in one trial, and dearer": (
         {"single": Shop((13.0,)), "replicated": Shop((10.0,)), "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "a chain that looks slower in one trial": (
         {
             "single": Shop((40.0,)),
             "v": Shop((70.0,), spoil=takes_no_more, validators=4),
         },
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "a chain that is quicker": (
         {"single": Shop(steady(80)), "v": Shop(steady(10), validators=4)},
-        "Take a chain of 4 validators.",
+        CHAIN_FOR_ALL,
     ),
     # Whom one has to trust.
     "a chain of one validator": (
         {"single": Shop(), "v": Shop((50.0,), validators=1)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "of two": (
         {"single": Shop(), "v": Shop((50.0,), validators=2)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "of three": (
         {"single": Shop(), "v": Shop((50.0,), validators=3)},
-        f"Take one server: {NO_CHAIN}.",
+        no_chain("single"),
     ),
     "of one, quicker than the server": (
         {"single": Shop((50.0,)), "v": Shop((5.0,), validators=1)},
-        "Nothing here speaks for a chain.",
+        no_chain("v"),
     ),
     "of one and of four": (
         {"single": Shop(), "u": Shop((50.0,), validators=1), "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "of four and of seven": (
         {"single": Shop(), "u": Shop((200.0,), validators=7), "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "a slow one of four, a good one of seven": (
         {
@@ -357,49 +382,48 @@ RUNS: dict[str, tuple[dict[str, Shop], str]] = {
             "u": Shop((200.0,), validators=7),
             "v": Shop((4000.0,), validators=4),
         },
-        "Take one server if one operator may keep the books, else a chain of 7 "
-        "validators.",
+        by_trust("single", chain="u"),
     ),
     # What was not measured.
     "the server's load came late": (
         {"single": Shop(spoil=comes_late), "v": CHAIN},
-        f"Which to take {UNTOLD}.",
+        UNTOLD,
     ),
     "the chain's load came late": (
         {"single": Shop(), "v": Shop((80.0,), spoil=comes_late, validators=4)},
-        f"Which to take {UNTOLD}.",
+        UNTOLD,
     ),
     "every load came late": (
         {"single": Shop(spoil=comes_late), "replicated": Shop(spoil=comes_late)},
-        f"Which to take {UNTOLD}.",
+        UNTOLD,
     ),
     "one of three came late": (
         {"single": Shop(spoil=comes_late), "replicated": Shop(), "v": CHAIN},
-        f"Take a replicated database{TRUST}",
+        by_trust("replicated"),
     ),
     "one trial of six came late": (
         {
             "single": Shop(steady(10), spoil=one_in(2, comes_late)),
             "v": Shop(steady(80), validators=4),
         },
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
     "a chain that did not start": (
         {"single": Shop(), "validators-4": Shop(missing="no port is free")},
-        f"Which to take {UNTOLD}.",
+        UNTOLD,
     ),
     "a rung that did not start": (
         {"single": Shop(), "cdn": Shop(missing="no nginx"), "v": CHAIN},
-        f"Take one server{TRUST}",
+        by_trust("single"),
     ),
-    "nothing beside it": ({"single": Shop()}, "One server held the objective."),
+    "nothing beside it": ({"single": Shop()}, no_chain("single")),
     "no chain": (
         {"single": Shop((10.0,)), "replicated": Shop((40.0,))},
-        "Take one server.",
+        no_chain("single"),
     ),
     "no centralized shop": (
         {"u": Shop(validators=7), "v": CHAIN},
-        "Take a chain of 7 validators.",
+        (Case.ONE, ("u",)),
     ),
 }
 
@@ -418,30 +442,31 @@ def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
         "replicated": Shop(outage_s=FOR_GOOD_S, spoil=looks),
         "v": replace(CHAIN, outage_s=0.0),
     }
-    headline, reason = answer(make(tmp_path, shops))
-    assert headline == "Take a chain of 4 validators."
-    assert "nobody can buy for as long as" in reason
+    result = make(tmp_path, shops)
+    assert best_of(result) == CHAIN_FOR_ALL
+    _, reason = answer(result)
+    assert "nobody can buy" in reason
     assert "serve again" not in reason
 
 
 @pytest.mark.parametrize(
-    ("outage_s", "told"),
+    ("outage_s", "words"),
     [
-        (0.0, "; a replicated database serves on."),
-        (10.0, "; a replicated database serves again after 10 s."),
-        (FOR_GOOD_S - 2, "; a replicated database had only begun to serve again when"),
+        (0.0, ("serves on",)),
+        (10.0, ("again", "10 s")),
+        (FOR_GOOD_S - 2, ("only begun", "load ended")),
     ],
 )
 def test_how_a_shop_outlived_a_part_is_told_as_it_was(
-    outage_s: float, told: str, tmp_path: Path
+    outage_s: float, words: tuple[str, ...], tmp_path: Path
 ) -> None:
     shops = {
         "single": Shop(outage_s=FOR_GOOD_S),
         "replicated": Shop(outage_s=outage_s),
     }
-    headline, reason = answer(make(tmp_path, shops))
-    assert headline == "Take a replicated database."
-    assert told in reason
+    result = make(tmp_path, shops)
+    assert best_of(result) == no_chain("replicated")
+    assert mentions(answer(result)[1], "replicated database", *words)
 
 
 def test_two_of_one_kind_are_told_apart_by_name(tmp_path: Path) -> None:
@@ -451,20 +476,35 @@ def test_two_of_one_kind_are_told_apart_by_name(tmp_path: Path) -> None:
     assert other.descriptor is not None
     twin = replace(other, descriptor=replace(other.descriptor, rung="single"))
     headline, reason = answer(replace(result, targets=[result.targets[0], twin]))
-    assert headline == "Take one server (single)."
-    assert "not 50 ms as on one server (horizontal)" in reason
+    assert mentions(headline, "one server (single)")
+    assert mentions(reason, "50 ms", "one server (horizontal)")
 
 
 def test_the_command_says_it_first_and_its_exit_code_tells_of_a_miss(
     tmp_path: Path,
 ) -> None:
     shops = {"single": Shop(spoil=refuses), "v": CHAIN}
-    ran = bench("report", str(make(tmp_path, shops).folder))
+    result = make(tmp_path, shops)
+    ran = bench("report", str(result.folder))
     assert ran.returncode == 1
-    assert ran.stdout.split("\n")[1] == "Take a chain of 4 validators."
-    assert "0 of 300 orders served and 0 of 300 visits served (paused)" in ran.stdout
-    told = "warm-up included, unserved: 760 times place order, paused"
-    assert told in ran.stdout
+    assert best_of(result) == CHAIN_FOR_ALL
+    assert ran.stdout.split("\n")[1] == answer(result)[0]
+    assert mentions(ran.stdout, "0 of 300 orders", "0 of 300 visits", "(paused)")
+    assert mentions(ran.stdout, "warm-up", "760 times", "place order, paused")
+
+
+HEADLINE_WORDS = {
+    Case.BY_TRUST: ("operator",),
+    Case.NONE_HELD: ("none", "objective"),
+    Case.NONE_FIT: ("none", "advised"),
+    Case.UNTOLD: ("cannot",),
+}
+
+
+def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
+    """The targets that a headline names, in its order."""
+    at = {t.name: headline.lower().find(plain_name(t).lower()) for t in result.targets}
+    return tuple(sorted((name for name in at if at[name] >= 0), key=at.__getitem__))
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -474,7 +514,14 @@ def test_a_made_up_run_gives_its_best_answer_in_any_order(
     shops, best = RUNS[name]
     result = make(tmp_path, shops)
     told = answer(result)
-    assert told[0] == best, told[1]
+    assert best_of(result) == best, told
+    case, names = best
+    assert mentions(told[0], *HEADLINE_WORDS.get(case, ()))
+    if case is Case.NO_CHAIN:
+        # It speaks against a chain that was measured, even where that is the quickest.
+        assert ("chain" in told[0]) == any(shop.validators for shop in shops.values())
+        names = tuple(name for name in names if not shops[name].validators)
+    assert named_in(told[0], result) == names
     for turned in permutations(result.targets):
         assert answer(replace(result, targets=[*turned])) == told
 
@@ -488,7 +535,8 @@ def test_the_price_of_a_chain_is_told_beside_the_quickest_that_it_beat(
         "v": replace(CHAIN, outage_s=0.0),
     }
     _, reason = answer(make(tmp_path, shops))
-    assert reason.partition("there, not ")[2].startswith("10"), reason
+    price = reason.split(". ")[-2]
+    assert figures_in(price)[:2] == [80.1, 10], reason
 
 
 def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
@@ -498,13 +546,19 @@ def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
         "validators-4-plain": Shop(steady(40.0), validators=4),
         "validators-7": Shop(steady(90.0), validators=7),
     }
-    headline, reason = answer(make(tmp_path, shops))
-    assert headline.startswith("Take a chain of 1 validator if one operator may keep")
-    assert "on a chain of 4 validators, not 90.3 ms as on a chain of 7" in reason
-    assert "without TLS is better cannot be told from this run" in reason
-    assert "Only on a chain of four or more validators can nobody alone" in reason
-    assert reason.count("can stop it") == 1
-    assert "4 times the computing, beside a chain of 1 validator" in reason
+    result = make(tmp_path, shops)
+    tied = ("validators-4", "validators-4-plain")
+    assert best_of(result) == (Case.BY_TRUST, ("validators-1", *tied))
+    assert advice_of(result).shared.beaten == ((Criterion.WAIT, ("validators-7",)),)
+    sentences = answer(result)[1].split(". ")
+    for words in (
+        ("4 validators", "90.3 ms", "7 validators"),
+        ("without TLS", "cannot be told"),
+        ("only", "four or more"),
+        ("can stop",),
+        ("4 times", "1 validator"),
+    ):
+        assert sum(mentions(sentence, *words) for sentence in sentences) == 1, words
 
 
 def test_a_shop_that_stays_closed_has_no_time_after_which_it_is_back(
@@ -515,4 +569,4 @@ def test_a_shop_that_stays_closed_has_no_time_after_which_it_is_back(
         events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))
 
     result = make(tmp_path, {"single": Shop(outage_s=FOR_GOOD_S, spoil=stays_dead)})
-    assert "until the load ended" in death_cell(result, result.targets[0]).text
+    assert "load ended" in death_cell(result, result.targets[0]).text

@@ -1,0 +1,34 @@
+"""Regenerate every page under docs/results from the data files beside it.
+
+    python -m tools.republish
+
+Run it after changing what reports say, and review the diff: the published pages are the
+golden test of the reports' wording. The measured data is only read.
+"""
+
+from pathlib import Path
+
+from chandlery.bench.analysis.run import FIGURES, read_run
+from chandlery.bench.report.page import medians_of, page_of
+from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+
+RESULTS = Path(__file__).parents[1] / "docs" / "results"
+
+
+def published_folders() -> list[Path]:
+    """Return the folder of each published run."""
+    return sorted(manifest.parent for manifest in RESULTS.rglob(MANIFEST))
+
+
+def main() -> None:
+    """Regenerate the pages and print their paths."""
+    for folder in published_folders():
+        result = read_run(RunFolder.open(folder))
+        page = folder / "README.md"
+        page.write_text(page_of(result), encoding="utf-8")
+        write_json(folder / FIGURES, medians_of(result))
+        print(page)
+
+
+if __name__ == "__main__":
+    main()
