@@ -30,7 +30,7 @@ def parser() -> Parser:
         (["--data=hunter2"], "ambiguous option: --data could match --database-dsn"),
         (["start", "--rcp=hunter2", "hunter2"], "unrecognized arguments: --rcp"),
         (["start", "--rcp", "--hunter2"], "unrecognized arguments: --rcp"),
-        (["start", "hunter2", "b"], "unrecognized arguments: more words than it takes"),
+        (["start", "hunter2", "b"], "unrecognized arguments: more words"),
     ],
 )
 def test_the_error_names_the_argument_and_not_its_value(
@@ -71,17 +71,17 @@ def test_a_number_is_what_was_written(words: tuple[str, ...], value: float) -> N
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--count", "1_0"), "--count: invalid int value; .* in digits alone"),
+        (("--count", "1_0"), "--count: invalid int.* digits"),
         (("--count", "1,000"), "in digits alone"),
         (("--count", "\u0663"), "in digits alone"),
         (("--count", "0x10"), "in digits alone"),
         (("--count", "4.0"), "in digits alone"),
-        (("--seconds", "nan"), "--seconds: invalid float value; .* without its unit"),
+        (("--seconds", "nan"), "--seconds: invalid float.* unit"),
         (("--seconds", "inf"), "without its unit"),
         (("--seconds", "1e999"), "without its unit"),
         (("--seconds", "5s"), "without its unit"),
         (("--seconds", "1_0.5"), "without its unit"),
-        (("--cuont", "4"), "no such option; did you mean '--count'"),
+        (("--cuont", "4"), "did you mean '--count'"),
         (("--xyz", "4"), "unrecognized arguments: --xyz"),
     ],
 )

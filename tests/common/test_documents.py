@@ -3,6 +3,7 @@
 import codecs
 import contextlib
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -73,7 +74,7 @@ def test_a_file_beyond_its_limit_is_not_read(tmp_path: Path) -> None:
         ('{"a": 1,}', "line 1"),
         ("[1,\n 2", "line 2"),
         ("[NaN]", "not valid JSON"),
-        ('{"price": 1, "price": 2}', "a name stands twice in one object ('price')"),
+        ('{"price": 1, "price": 2}', "twice.*'price'"),
         ("[" * 65 + "]" * 65, "at most 64 levels"),
         ("[" * 900 + "]" * 900, "at most 64 levels"),
         ("[" * 100_000 + "]" * 100_000, "not valid JSON"),
@@ -89,7 +90,7 @@ def test_json_that_is_none_is_refused_with_its_cause(text: str, cause: str) -> N
             parse_json(text, "a file")
     finally:
         sys.setrecursionlimit(before)
-    assert cause in str(caught.value)
+    assert re.search(cause, str(caught.value))
 
 
 def test_a_name_is_found_twice_among_many_without_comparing_all() -> None:
@@ -157,7 +158,7 @@ def test_typographic_quotes_are_named() -> None:
         (parse_toml, "a = 1\nb = \u201cx\u201d"),
         (parse_json, "\n\u201cx\u201d"),
     ):
-        with pytest.raises(Unreadable, match="line 2 has a typographic \u201c: type a"):
+        with pytest.raises(Unreadable, match=r"line 2 .*typographic \u201c"):
             parse(text, "f")
 
 

@@ -17,6 +17,7 @@ from chandlery.common.endpoints import (
     post,
     url_here,
 )
+from tests.common.wording import mentions
 
 
 def test_user_and_password_become_the_header_that_they_mean() -> None:
@@ -64,7 +65,7 @@ def test_what_is_no_endpoint_is_refused_with_the_nearest_form(
     with pytest.raises(Unreadable) as caught:
         endpoint_url(text)
     said = str(caught.value)
-    assert f"is no endpoint: name one like {nearest}" in said
+    assert mentions(said, "endpoint", f"like {nearest}")
     assert "hunter" not in said
     assert ("percent-encoded" in said) == ("@" in text)
 

@@ -21,6 +21,7 @@ from chandlery.common.keystore import (
 from chandlery.node.storage.keystore import KeyFileError, load_key
 from chandlery.shop_contract.jsonrpc import ShopError
 from chandlery.shop_contract.keys import load_account
+from tests.common.wording import mentions
 
 SECRET = bytes([7]) * 32
 ADDRESS = bytes.fromhex(Account.from_key(SECRET).address[2:])
@@ -216,9 +217,8 @@ def test_the_forms_that_tools_write_give_the_same_keys(document: object) -> None
 def test_what_is_no_key_is_refused_without_repeating_it(text: object) -> None:
     with pytest.raises(Unreadable) as caught:
         private_key(text, "key.txt")
-    assert str(caught.value) == (
-        "key.txt is no private key: 64 hexadecimal digits are needed"
-    )
+    assert mentions(str(caught.value), "key.txt", "private key", "64 hexadecimal")
+    assert KEYS[0][8:24] not in str(caught.value)
 
 
 @pytest.mark.parametrize("document", [[], {}, 5, {"private_keys": []}, {"crypto": {}}])

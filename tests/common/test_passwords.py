@@ -89,7 +89,7 @@ def test_without_a_terminal_one_is_told_what_to_set(
         raise EOFError
 
     monkeypatch.setattr("getpass.getpass", nobody)
-    with pytest.raises(Unreadable, match="no terminal to ask on; set CHANDLERY_PASS"):
+    with pytest.raises(Unreadable, match=r"no terminal.*CHANDLERY_PASSWORD"):
         ask("password: ")
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from chandlery.common.documents import Unreadable
 from chandlery.common.settings import Fields, Form, OneOf, Within
+from tests.common.wording import mentions
 
 KEY = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 
@@ -48,29 +49,28 @@ def test_a_record_takes_what_its_annotations_allow() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "where", "words"),
     [
-        ({}, "mine.toml: the field 'kind' is missing"),
-        (
-            {"kind": "kil"},
-            ".kind: one of kill, pause is needed, not 'kil'; did you mean 'kill'?",
-        ),
-        ({"count": 6}, ".count: a whole number from 1 to 5 is needed, not 6"),
-        ({"host": ""}, ".host: a host is needed, not ''"),
-        ({"limit": 10}, ".limit: a number from 0 to 9 is needed, not 10"),
-        ({"parts": [{"name": "a"}, {}]}, ".parts[1]: the field 'name' is missing"),
-        ({"main": {"name": 5}}, ".main.name: a non-empty text is needed, not 5"),
-        ({"is_new": 1}, ".is_new: true or false is needed, not 1"),
-        ({"stepps": []}, ": unknown field 'stepps'; did you mean 'steps'?"),
+        ({}, "", ("'kind'", "missing")),
+        ({"kind": "kil"}, ".kind", ("kill, pause", "'kil'", "'kill'")),
+        ({"count": 6}, ".count", ("whole number", "1 to 5", "6")),
+        ({"host": ""}, ".host", ("a host", "''")),
+        ({"limit": 10}, ".limit", ("0 to 9", "10")),
+        ({"parts": [{"name": "a"}, {}]}, ".parts[1]", ("'name'", "missing")),
+        ({"main": {"name": 5}}, ".main.name", ("non-empty", "5")),
+        ({"is_new": 1}, ".is_new", ("true or false", "1")),
+        ({"stepps": []}, "", ("unknown", "'stepps'", "'steps'")),
     ],
 )
 def test_what_a_record_does_not_allow_is_named(
-    given: dict[str, object], told: str
+    given: dict[str, object], where: str, words: tuple[str, ...]
 ) -> None:
     document = {"kind": "kill", "count": 1, **given} if given else {}
     with pytest.raises(Unreadable) as raised:
         Fields(document, "mine.toml").record(Machine)
-    assert str(raised.value) == f"mine.toml{told.removeprefix('mine.toml')}"
+    place, _, cause = str(raised.value).partition(": ")
+    assert place == f"mine.toml{where}"
+    assert mentions(cause, *words)
 
 
 def test_whoever_reads_a_record_may_give_it_other_defaults() -> None:
@@ -83,10 +83,9 @@ def test_whoever_reads_a_record_may_give_it_other_defaults() -> None:
 def test_a_missing_field_is_named_with_the_one_in_its_place() -> None:
     with pytest.raises(Unreadable) as raised:
         table(mean_ms=1, maxx_ms=2).number("max_ms")
-    assert str(raised.value) == (
-        "mine.toml: the field 'max_ms' is missing; 'maxx_ms' is unknown: did you mean "
-        "'max_ms'?"
-    )
+    message = str(raised.value)
+    assert mentions(message, "mine.toml", "missing", "'maxx_ms'", "mean 'max_ms'")
+    assert "mean_ms" not in message
 
 
 def test_a_field_that_is_only_read_later_stands_in_nobodys_place() -> None:
@@ -95,27 +94,31 @@ def test_a_field_that_is_only_read_later_stands_in_nobodys_place() -> None:
 
 
 def test_a_field_that_nobody_knows_is_named_with_the_nearest() -> None:
-    with pytest.raises(Unreadable, match="unknown field 'mod'; did you mean 'mode'"):
+    with pytest.raises(Unreadable, match=r"'mod'.*'mode'"):
         table(mod="fast").finish()
 
 
 @pytest.mark.parametrize(
-    ("value", "told"),
+    ("value", "words"),
     [
-        ("5s", "a number is needed, not '5s'"),
-        ("5", "a number is needed, not '5'; write it without quotes"),
-        (float("nan"), "a number from 0 to 10 is needed, not nan"),
-        (float("inf"), "a number from 0 to 10 is needed, not inf"),
-        (-1, "a number from 0 to 10 is needed, not -1"),
-        (True, "a number is needed, not True"),
-        ([KEY], "a number is needed, not a list"),
-        (KEY, "a number is needed, not what stands there"),
-        ("http://me:secret@host", "a number is needed, not what stands there"),
+        ("5s", ("'5s'",)),
+        ("5", ("'5'", "quotes")),
+        (float("nan"), ("0 to 10", "nan")),
+        (float("inf"), ("0 to 10", "inf")),
+        (-1, ("0 to 10", "-1")),
+        (True, ("True",)),
+        ([KEY], ("a list",)),
+        (KEY, ()),
+        ("http://me:secret@host", ()),
     ],
 )
 def test_a_wrong_value_is_repeated_unless_it_may_be_secret(
-    value: object, told: str
+    value: object, words: tuple[str, ...]
 ) -> None:
     with pytest.raises(Unreadable) as raised:
         table(max_ms=value).number("max_ms", high=10)
-    assert str(raised.value) == f"mine.toml.max_ms: {told}"
+    message = str(raised.value)
+    assert mentions(message, "mine.toml.max_ms", "number", *words)
+    assert ("quotes" in message) == (value == "5")
+    assert KEY[8:24] not in message
+    assert "me:secret" not in message

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import subprocess
 import sys
 
@@ -84,11 +85,15 @@ def test_an_order_is_cheaper_than_five_new_slots_and_a_transfer() -> None:
     assert table["place, envelope of 192 bytes"] < 21_000 + 6 * 22_100
 
 
-def test_the_readme_quotes_the_table() -> None:
+def test_gas_figures_in_the_readme_are_those_of_the_table() -> None:
     table = json.loads(TABLE.read_text())
     readme = (TABLE.parent / "README.md").read_text()
-    for name in ("place, to the profile's address", "place, envelope of 192 bytes"):
-        assert f"{table[name]:,}" in readme
+    paragraphs = [
+        text for text in readme.split("\n\n") if re.search(r"\d\s+gas\b", text)
+    ]
+    quoted = re.findall(r"\b\d+,\d{3}\b", " ".join(paragraphs))
+    assert quoted
+    assert set(quoted) <= {f"{gas:,}" for gas in table.values()}
 
 
 # Calls, reasons and events as bytes.

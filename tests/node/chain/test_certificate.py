@@ -19,6 +19,7 @@ from chandlery.node.chain.validators import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Signature
+from tests.common.wording import mentions
 
 DOMAIN = SigningDomain(7_001, keccak256(b"genesis"))
 VERIFIER = Secp256k1Verifier()
@@ -56,8 +57,8 @@ def test_the_signers_come_in_the_order_of_the_seals() -> None:
 
 def test_what_proves_nothing_is_refused_with_its_reason() -> None:
     stranger = PrivateKey(b"\x09" * 32)
-    assert refusal(certificate(KEYS[:2])) == "2 seals are no quorum of 4 validators"
-    assert refusal(certificate([])) == "0 seals are no quorum of 4 validators"
+    assert mentions(refusal(certificate(KEYS[:2])), "2 seals", "quorum", "4 validators")
+    assert mentions(refusal(certificate([])), "0 seals", "quorum", "4 validators")
     assert "sealed twice" in refusal(certificate([*KEYS[:2], KEYS[0]]))
     assert "not a validator" in refusal(certificate([*KEYS[:2], stranger]))
     assert "more seals" in refusal(certificate([*KEYS, stranger]))

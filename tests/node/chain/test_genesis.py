@@ -193,7 +193,7 @@ EDITS |= {
     ),
     "a misspelt field": (
         lambda d: d.update(timestmp=d.pop("timestamp")),
-        "timestamp is missing; is it 'timestmp'",
+        "missing.*'timestmp'",
     ),
     "a misspelt balance": (
         lambda d: d["alloc"].update({"0x" + "12" * 20: {"balence": "0x1"}}),

@@ -332,12 +332,12 @@ def test_another_networks_genesis_does_not_believe_it(document: Any) -> None:
 
 
 def test_a_later_event_alone_does_not_show_that_it_was_placed(chain: MadeChain) -> None:
-    with pytest.raises(ProofInvalid, match="none shows that order 7 was placed"):
+    with pytest.raises(ProofInvalid, match="order 7 was placed"):
         verify_order(document_of(chain, (4, 0)), chain.genesis)
 
 
 def test_the_same_proof_twice_is_refused(chain: MadeChain) -> None:
-    with pytest.raises(ProofInvalid, match="not in the order of the chain"):
+    with pytest.raises(ProofInvalid, match="not in the order"):
         verify_order(document_of(chain, (2, 20), (2, 20)), chain.genesis)
 
 

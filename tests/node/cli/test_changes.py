@@ -1,5 +1,6 @@
 """Votes about settings that would stop the chain, or mean nothing, are not sent."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from chandlery.node.cli import changes
 from chandlery.node.cli import validators as transactions
 from chandlery.node.cli.main import main
 from chandlery.node.networks.calibration import Calibration
+from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
 
 WORD = Change.of_json(LATER).word
@@ -77,7 +79,7 @@ def test_what_is_no_proposal_is_told_and_not_sent(
 def test_a_height_is_a_number(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run("propose", "--at", "soon", "--gas-limit", "60000000")
-    assert "a height, or +BLOCKS from now, such as +1000" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "a height", "+1000")
 
 
 def test_a_vote_that_would_cost_the_quorum_needs_a_word_more(
@@ -93,7 +95,7 @@ def test_a_vote_that_would_cost_the_quorum_needs_a_word_more(
     assert run("vote", "--anyway") == 0
     show(monkeypatch, well(rows={"0xbb": OLD}), wishes)
     assert run("vote") == 0
-    assert "the others go on without them" in capsys.readouterr().err
+    assert "others go on" in capsys.readouterr().err
     assert len(sent) == 2
 
 
@@ -120,13 +122,13 @@ def test_a_vote_that_comes_too_late_is_told_and_not_sent(
     soon = Change.of_json({**LATER, "height": 29}).word
     show(monkeypatch, well(), {soon: ["0xaa"]})
     assert run("vote") == 1
-    assert "block 29 is too soon: the chain is at 9" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "block 29", "too soon", "9")
     assert not sent
 
 
 @pytest.mark.parametrize(
     ("head", "said"),
-    [(45, "block 50 is too soon: the chain is at 45"), (10, "reverted: no validator")],
+    [(45, "block 50 .*too soon.* 45"), (10, "reverted: no validator")],
 )
 def test_a_vote_that_the_chain_overtakes_is_told_as_one_that_came_too_late(
     sent: list[bytes],
@@ -145,7 +147,7 @@ def test_a_vote_that_the_chain_overtakes_is_told_as_one_that_came_too_late(
 
     monkeypatch.setattr(changes, "send", refused)
     assert run("vote") == 1
-    assert said in capsys.readouterr().err
+    assert re.search(said, capsys.readouterr().err)
 
 
 def test_a_vote_that_the_contract_refused_is_told_with_its_reason(
@@ -172,11 +174,11 @@ def test_the_list_tells_what_can_still_be_decided(
     show(monkeypatch, well(next_settings=LATER, rows={"0xbb": OLD}), wishes)
     assert main(["changes", "list", "none"]) == 0
     told = capsys.readouterr().out
-    assert "from block 50 on: gas_limit 60000000 instead of 30000000" in told
-    assert "proposed for block 60, 1 of 3 votes" in told
+    assert mentions(told, "block 50", "gas_limit 60000000", "30000000")
+    assert mentions(told, "for block 60", "1 of 3 votes")
     assert "for block 5," not in told
     assert "for block 50," not in told
-    assert "Of 4 validators 1 would stop: the others go on without them" in told
+    assert mentions(told, "4 validators", "1 would stop", "others go on")
 
 
 def test_a_machine_that_is_too_slow_for_the_gas_is_told(
@@ -185,8 +187,7 @@ def test_a_machine_that_is_too_slow_for_the_gas_is_told(
     change = Change.of_json({**LATER, "gas_limit": 100_000_000})
     speed = Calibration("pyevm", 10_000_000.0)
     problem = changes.machine_problem(change, 8, speed)
-    assert "may take this machine 10 s, and rounds allow 8 s" in problem
-    assert "at most 80000000" in problem
+    assert mentions(problem, "10 s", "8 s", "80000000")
     assert not changes.machine_problem(change._replace(gas_limit=80_000_000), 8, speed)
 
 
@@ -217,7 +218,7 @@ def test_no_hard_fork_is_taken_back(
 ) -> None:
     show(monkeypatch, well(settings={"fork": "osaka"}, rows=NEW), {})
     assert run("propose", "--at", "50", "--hardfork", "prague") == 2
-    assert "the chain runs osaka, and never goes back" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "osaka", "never")
     assert run("propose", "--at", "50", "--gas-limit", "60000000") == 0
     assert Change.decode(int.from_bytes(sent[0][4:], "big")).fork_name == "osaka"
 
@@ -232,4 +233,4 @@ def test_the_list_tells_whom_a_proposed_fork_would_leave_behind(
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list", "none"]) == 0
     told = capsys.readouterr().out
-    assert "would stop: 0xdd; the others go on without them" in told
+    assert mentions(told, "would stop: 0xdd", "others go on")

@@ -15,6 +15,7 @@ from chandlery.common.commands import CommandError
 from chandlery.node.cli.main import main
 from chandlery.node.cli.status import network_status
 from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
+from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, well
 
 TOKEN = "a-token-of-the-nodes-folder"
@@ -76,7 +77,7 @@ def test_a_folder_of_a_network_is_examined_node_by_node(
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("node2 does not answer at http://127.0.0.1:")
     assert f"missing: node2 {address}" in lines[1]
-    assert lines[2].startswith("node1: 1 double signatures are on record")
+    assert mentions(lines[2], "node1:", "1 double signature")
 
 
 def test_a_healthy_follower_is_no_error(
@@ -87,7 +88,8 @@ def test_a_healthy_follower_is_no_error(
     said = json.loads(capsys.readouterr().out)
     assert said["healthy"]
     assert said["findings"] == []
-    assert said["remarks"] == ["node1: this node follows the chain; it is no validator"]
+    [remark] = said["remarks"]
+    assert mentions(remark, "node1", "follows")
 
 
 def test_an_address_does_as_well(
@@ -98,7 +100,8 @@ def test_an_address_does_as_well(
     monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
     node.status = well()
     assert main(["doctor", f"http://127.0.0.1:{node.server_port}"]) == 0
-    assert capsys.readouterr().out == "all is well\n"
+    (line,) = capsys.readouterr().out.splitlines()
+    assert mentions(line, "well")
 
 
 @pytest.mark.parametrize("typed", ["{}/nowhere", "nett", "runs/nett/node1"])

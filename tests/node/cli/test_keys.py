@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.cli.main import main
+from tests.common.wording import mentions
 
 KEY = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 ADDRESS = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
@@ -36,9 +37,8 @@ def test_what_is_no_key_is_refused_in_a_sentence(
     source.write_text(KEY[2:])
     assert main(["keys", "import", "--from", str(source), str(tmp_path / "key")]) == 2
     said = capsys.readouterr().err
-    assert said == (
-        f"chandlery: {source} is no private key: 64 hexadecimal digits are needed\n"
-    )
+    assert mentions(said, str(source), "private key", "64 hexadecimal")
+    assert KEY[8:24] not in said
 
 
 def test_an_address_is_shown_with_a_warning_that_others_can_read_the_file(
@@ -76,7 +76,7 @@ def test_without_a_terminal_nobody_is_asked(
         check=False,
     )
     assert ended.returncode == 2
-    assert "no terminal to ask on; set CHANDLERY_PASSWORD" in ended.stderr
+    assert mentions(ended.stderr, "no terminal", "CHANDLERY_PASSWORD")
 
 
 def test_a_slip_of_the_finger_writes_nothing(

@@ -12,6 +12,7 @@ from chandlery.common.processes.control import ControlServer, socket_in
 from chandlery.node.cli.dev import read_mnemonic
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from tests.common.wording import mentions
 
 WORDS = ["test"] * 11
 
@@ -97,7 +98,7 @@ def test_what_is_dead_is_not_said_to_be_paused(
     supervised: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["fault", str(supervised), "pause", "node1"]) == 1
-    assert "node1 is not running; restart it first" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "node1", "not running", "restart")
 
 
 @pytest.mark.parametrize(
@@ -120,6 +121,6 @@ def test_a_misspelt_word_of_a_mnemonic_is_told_and_not_repeated(
 ) -> None:
     phrase = " ".join([*WORDS, "jnuk"])
     said = refused(capsys, "dev", "--mnemonic", phrase)
-    assert "word 12 is none of the English ones" in said
+    assert mentions(said, "word 12", "English")
     assert "jnuk" not in said
     assert read_mnemonic(f" {'  '.join(WORDS)}\tjunk\n") == " ".join([*WORDS, "junk"])

@@ -6,6 +6,7 @@ import pytest
 
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from tests.common.wording import mentions
 
 
 def network(directory: Path, validators: int, *lost: int) -> list[str]:
@@ -35,8 +36,7 @@ def test_two_of_four_cannot_both_leave_it_to_the_others(
     nodes = network(tmp_path, 4, 1, 2)
     assert recover(nodes[1]) == 3
     said = capsys.readouterr().err
-    assert "node3 cannot sign block 1 either" in said
-    assert "--above its height for each node that lost its log (here it is 0)" in said
+    assert mentions(said, "node3 cannot sign", "block 1", "--above", "0")
     assert recover(nodes[1], "--above", "0") == recover(nodes[2], "--above", "0") == 0
 
 

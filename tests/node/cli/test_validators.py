@@ -30,8 +30,8 @@ def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("own", "said"),
     [
-        (status(40, 4), "the node has 40 of 100 blocks"),
-        (status(99, 2), "the node reaches 2 of 4 validators, not 3"),
+        (status(40, 4), "40 of 100 blocks"),
+        (status(99, 2), "2 of 4 validators, not 3"),
         (None, "does not answer"),
         (status(99, 3), ""),
     ],

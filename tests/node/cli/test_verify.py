@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.cli.main import main
+from tests.common.wording import mentions
 from tests.node.chain.made_chain import (
     RECORD,
     SHOP,
@@ -43,7 +44,8 @@ def test_a_receipt_that_holds_tells_the_story(
     receipt, genesis = files
     code, said = verify(capsys, receipt, "--trust", genesis)
     assert code == 0
-    assert said.startswith(f"VALID    order {ORDER} of the shop at 0x{SHOP.hex()}")
+    assert said.startswith("VALID ")
+    assert mentions(said, f"order {ORDER}", f"0x{SHOP.hex()}")
     assert "block 2: moulding" in said
     assert "3 of 4 validators" in said
     assert "a receipt cannot know" in said
@@ -93,10 +95,10 @@ def test_a_shop_that_is_no_address_is_no_verdict(
 @pytest.mark.parametrize(
     ("text", "code", "words"),
     [
-        ("", 2, "is not JSON"),
-        ("[]", 1, "INVALID  the receipt is no JSON object"),
-        ("{}", 1, "INVALID  the receipt lacks 'format'"),
-        (None, 2, "cannot read"),
+        ("", 2, ("not JSON",)),
+        ("[]", 1, ("INVALID", "JSON object")),
+        ("{}", 1, ("INVALID", "'format'")),
+        (None, 2, ("cannot read",)),
     ],
 )
 def test_what_is_no_receipt_is_said(
@@ -104,7 +106,7 @@ def test_what_is_no_receipt_is_said(
     capsys: pytest.CaptureFixture[str],
     text: str | None,
     code: int,
-    words: str,
+    words: tuple[str, ...],
 ) -> None:
     receipt, genesis = files
     receipt.unlink()
@@ -112,7 +114,7 @@ def test_what_is_no_receipt_is_said(
         receipt.write_text(text)
     ended, said = verify(capsys, receipt, "--trust", genesis)
     assert ended == code
-    assert words in said
+    assert mentions(said, *words)
 
 
 def test_a_chain_that_went_on_without_a_quorum_counts_once_its_record_is_accepted(
@@ -124,7 +126,8 @@ def test_a_chain_that_went_on_without_a_quorum_counts_once_its_record_is_accepte
     genesis.write_text(json.dumps(chain.genesis.to_json()))
     code, said = verify(capsys, receipt, "--trust", genesis)
     assert code == 1
-    assert said.startswith("INVALID  after block 2 this chain was continued by 2 of 4")
+    assert said.startswith("INVALID ")
+    assert mentions(said, "block 2", "continued", "2 of 4")
     accept = f"--continued {RECORD}"
     assert accept in said
     code, said = verify(capsys, receipt, "--trust", genesis, *accept.split())

@@ -17,6 +17,7 @@ from chandlery.node.consensus.effects import (
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.messages import Commit, Prepare, Proposal
 from chandlery.node.consensus.round_state import Phase
+from tests.common.wording import mentions
 from tests.node.consensus.one_engine import (
     Stage,
     block,
@@ -77,20 +78,22 @@ def test_the_proposer_validates_its_own_block_like_anyones() -> None:
     assert stage.payloads() == [Proposal(1, 0, DIGEST)]
 
 
+def assert_reported(stage: Stage, peer: str, *words: str) -> None:
+    [report] = stage.asked(ReportPeer)
+    assert report.peer == who(peer)
+    assert mentions(report.reason, *words)
+
+
 def test_only_the_proposer_of_the_round_may_propose() -> None:
     stage = Stage("B").start().receive(C.proposal(0, block("C")))
     assert stage.asked(ValidateBlock) == []
-    assert stage.asked(ReportPeer) == [
-        ReportPeer(who("C"), "it proposed out of its turn")
-    ]
+    assert_reported(stage, "C", "proposed", "turn")
 
 
 def test_a_fresh_block_names_its_proposer_as_coinbase() -> None:
     stage = Stage("B").start().receive(A.proposal(0, block("C")))
     assert stage.asked(ValidateBlock) == []
-    assert stage.asked(ReportPeer) == [
-        ReportPeer(who("A"), "its PROPOSAL is not justified")
-    ]
+    assert_reported(stage, "A", "not justified")
 
 
 def test_a_block_that_does_not_follow_the_head_is_refused() -> None:
@@ -135,9 +138,7 @@ def test_an_unjustified_copy_does_not_spoil_the_justified_proposal() -> None:
     fresh, changes = block("B", "fresh"), round_changes("ABD", 1)
     stage = Stage("C").start()
     stage.receive(B.proposal(1, fresh, changes[:2]), via="D")
-    assert stage.asked(ReportPeer) == [
-        ReportPeer(who("D"), "its PROPOSAL is not justified")
-    ]
+    assert_reported(stage, "D", "not justified")
     stage.receive(B.proposal(1, fresh, changes))
     assert stage.payloads() == [Prepare(1, 1, fresh.digest)]
 

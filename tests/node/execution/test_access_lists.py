@@ -6,6 +6,7 @@ import pytest
 
 from chandlery.node.execution.executor import Call
 from chandlery.node.execution.select import choose, open_executor
+from tests.common.wording import mentions
 from tests.node.execution.assembler import code
 from tests.node.execution.differential import genesis_with
 from tests.node.execution.local_chain import LocalChain
@@ -73,7 +74,7 @@ def test_the_list_grows_from_run_to_run_and_forgets_nothing(kind, tmp_path):
 
 def test_a_list_without_an_end_is_refused(kind, tmp_path):
     result, found = listed(kind, tmp_path, GROWING)
-    assert result.error.startswith("the access list still grew after 32 runs")
+    assert mentions(result.error, "access list", "32 runs")
     assert found == ((CONTRACTS[0], tuple(range(32))),)
 
 

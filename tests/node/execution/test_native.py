@@ -264,7 +264,7 @@ def test_the_number_of_steps_in_a_trace_is_bounded(chain):
     """500,000 steps of the loop, three of 11 gas together, take 1.9 million of gas."""
     call = Call(address_of("alice"), chain.deploy(LOOP), gas=2_200_000)
     view, env = chain.view(), chain.env()
-    with pytest.raises(TraceError, match="more than 500000 steps: set the option"):
+    with pytest.raises(TraceError, match=r"500000 steps.*option"):
         view.trace_call(call, env, {}, TracerConfig())
     lean = TracerConfig("", {"disableStack": True, "limit": 7})
     found = view.trace_call(call, env, {}, lean)

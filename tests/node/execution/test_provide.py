@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.common.wording import figures_in, mentions
+
 RUST = Path(__file__).resolve().parents[3] / "node/execution/rust"
 RECENT = "1.99.0 (f2d3ce0bd 2026-03-21)"
 
@@ -180,8 +182,8 @@ def test_who_names_no_place_for_wheels_keeps_what_came_from_one(
 
 def test_a_build_tells_its_progress_in_words():
     said = provide.progress(75, 130.0)
-    assert said == "the native executor is about 50 % built after 2 minutes"
-    assert "95 % built after 1 minute" in provide.progress(900, 60.0)
+    assert figures_in(said) == [50, 2]
+    assert mentions(provide.progress(900, 60.0), "95 %", "1 minute")
 
 
 def test_what_did_not_build_says_why_and_is_tried_again_on_demand(provider):

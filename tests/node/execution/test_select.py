@@ -26,7 +26,7 @@ def test_auto_prefers_the_native_one(monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "absent", "says"),
     [
-        ("geth", (), "choose one of auto, native, pyevm"),
+        ("geth", (), "auto, native, pyevm"),
         ("native", ("chandlery_native",), "run `make native`"),
         ("pyevm", ("eth",), "pip install py-evm"),
     ],

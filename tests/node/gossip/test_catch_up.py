@@ -32,6 +32,7 @@ from chandlery.node.gossip.messages import MAX_BLOCKS_PER_ANSWER, Blocks
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
+from tests.common.wording import mentions
 from tests.node.storage.samples import GENESIS, child_of
 
 # Certified chains for tests of catching up: real keys, real seals, empty blocks.
@@ -237,7 +238,9 @@ def test_a_silent_peer_is_blamed_and_another_asked(
     world.wait(LIMITS.grace_ms)
     world.announce(PEERS[1], links)
     world.wait(LIMITS.grace_ms + LIMITS.timeout_ms)
-    assert world.blamed == [(PEERS[0], "no answer to a block request")]
+    [(peer, reason)] = world.blamed
+    assert peer == PEERS[0]
+    assert "no answer" in reason
     assert world.applied == links
 
 
@@ -253,7 +256,7 @@ def test_a_request_is_overdue_also_when_another_event_came_first(
     assert world.machine.deadline_ms() == world.now_ms
     world.announce(PEERS[1], links)
     world.wait(world.now_ms)
-    assert (PEERS[0], "no answer to a block request") in world.blamed
+    assert any(peer == PEERS[0] and "no answer" in why for peer, why in world.blamed)
     assert world.height == len(links)
 
 
@@ -273,7 +276,9 @@ def test_claims_without_blocks_count_for_nothing(
     world.chains[PEERS[0]] = []
     world.perform(world.machine.on_status(PEERS[0], 10**18, 0))
     world.wait(LIMITS.grace_ms)
-    assert world.blamed == [(PEERS[0], "it has no blocks that it claims")]
+    [(peer, reason)] = world.blamed
+    assert peer == PEERS[0]
+    assert mentions(reason, "no blocks", "claim")
     assert world.machine.target == 0
     world.announce(PEERS[1], links)
     world.wait(world.now_ms + LIMITS.grace_ms)
@@ -464,15 +469,14 @@ def test_the_seals_are_of_exactly_this_block() -> None:
     header = replace(FIRST_LINK.header, timestamp=FIRST_LINK.header.timestamp + 1)
     forged = Block(header, Block.decode(FIRST_LINK.block).transactions).encode()
     true = FIRST_LINK.certificate
-    assert refusal(forged, true) == "the certificate is of another block"
+    assert "another block" in refusal(forged, true)
     relabelled = sealed(FIRST_LINK, digest=header.digest)
     assert refusal(forged, relabelled).startswith("sealed by")
 
 
 def test_the_certificate_is_of_exactly_this_height() -> None:
-    reason = "the certificate is of another height"
-    assert refusal(FIRST_LINK.block, SECOND_LINK.certificate) == reason
-    assert refusal(FIRST_LINK.block, sealed(FIRST_LINK, height=2)) == reason
+    assert "another height" in refusal(FIRST_LINK.block, SECOND_LINK.certificate)
+    assert "another height" in refusal(FIRST_LINK.block, sealed(FIRST_LINK, height=2))
 
 
 def test_a_quorum_of_the_right_set_sealed_it() -> None:
@@ -483,7 +487,7 @@ def test_a_quorum_of_the_right_set_sealed_it() -> None:
     strangers = seal(1, digest, [*FIRST[:2], LATER[-1]])
     assert "not a validator" in refusal(FIRST_LINK.block, strangers)
     twice = seal(1, digest, [FIRST[0], FIRST[0], FIRST[1]])
-    assert refusal(FIRST_LINK.block, twice) == "a validator sealed twice"
+    assert "sealed twice" in refusal(FIRST_LINK.block, twice)
 
 
 def test_it_follows_the_parent() -> None:

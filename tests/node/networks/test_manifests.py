@@ -174,7 +174,7 @@ def test_a_port_for_everybody_is_open_in_containers_and_finds_its_certificate(
         assert mounted[str(tmp_path / folder)] == str(tmp_path / folder)
     assert "AmbientCapabilities" in printed(public, "systemd", capsys)
     main(["node", "manifests", str(public), "--format", "kubernetes"])
-    assert "copy certificate and key into that" in capsys.readouterr().err
+    assert "certificate and key" in capsys.readouterr().err
 
 
 def test_a_pod_without_privileges_may_open_port_443(

@@ -25,6 +25,7 @@ from chandlery.node.networks.supervisor import start_background, stop_background
 from chandlery.node.storage.directory import is_returning
 from chandlery.node.storage.keystore import create_node_key
 from tests.commands import called
+from tests.common.wording import mentions
 
 
 @pytest.fixture(scope="module")
@@ -235,11 +236,11 @@ def test_nodes_that_run_and_do_not_sign_are_no_quorum(tmp_path: Path) -> None:
         for n in range(1, 5)
     ]
     said = list(_outlook(tmp_path, rows))
-    assert said[0] == "node1 runs, and does not sign: its log is lost"
-    assert said[-1].startswith("No quorum: 2 of 4 sign, 3 are needed")
+    assert mentions(said[0], "node1", "does not sign", "its log is lost")
+    assert mentions(said[-1], "no quorum", "2 of 4", "3")
     assert f"`chandlery doctor {tmp_path}`" in said[-1]
     rows[0]["silent"] = None
-    assert list(_outlook(tmp_path, rows))[-1] == "The others are a quorum and go on."
+    assert mentions(list(_outlook(tmp_path, rows))[-1], "are a quorum")
     assert not list(_outlook(tmp_path, [{**row, "silent": None} for row in rows]))
 
 

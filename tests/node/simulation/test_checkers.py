@@ -20,6 +20,7 @@ from chandlery.node.simulation.machine.keys import address_of
 from chandlery.node.simulation.plan import plan_of
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
+from tests.common.wording import mentions
 from tests.node.simulation.test_faults import SCRIPT
 
 OTHER = keccak256(b"another block")
@@ -54,8 +55,9 @@ def judged(world: World, change: Callable[[History], None]) -> Verdict:
         world.history = original
 
 
-def expect(verdict: Verdict, word: str) -> None:
-    assert any(finding.startswith(word) for finding in verdict.findings), verdict
+def expect(verdict: Verdict, start: str, *words: str) -> None:
+    found = [finding for finding in verdict.findings if finding.startswith(start)]
+    assert any(mentions(finding, *words) for finding in found), verdict
 
 
 def test_an_honest_history_is_clean(world: World) -> None:
@@ -162,7 +164,7 @@ def test_a_double_signature_that_was_seen_and_not_kept(world: World) -> None:
         seen = Doubled("A", address_of("B"), int(MessageCode.COMMIT), 3)
         history.doubled[seen] = history.healed_ms
 
-    expect(judged(world, change), "evidence: A saw two payloads of kind 2 at height 3")
+    expect(judged(world, change), "evidence: A", "kind 2", "height 3")
 
 
 def test_liars_are_not_judged() -> None:

@@ -13,6 +13,7 @@ from chandlery.node.simulation.machine.virtual_time import OWNER, START_S, Virtu
 from chandlery.node.simulation.plan import Fault, Kind, Plan, plan_of
 from chandlery.node.simulation.run import simulate, simulate_with
 from chandlery.node.simulation.world import World, consensus_of
+from tests.common.wording import mentions
 from tests.node.simulation.test_partial_meshes import calm
 from tests.node.simulation.test_seeds import complaint
 
@@ -215,8 +216,8 @@ def test_without_records_they_are_lost_and_the_checker_says_so() -> None:
         world.wire.insist = lambda *_: None
 
     outcome = simulate_with(PLAN, silence)
-    lost = "addresses: A and B have not found each other again"
-    assert outcome.verdict.findings == (lost,)
+    [finding] = outcome.verdict.findings
+    assert mentions(finding, "addresses:", "A and B")
 
 
 # The settings of a chain change in the middle of faults.

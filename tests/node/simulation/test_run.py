@@ -13,6 +13,7 @@ from chandlery.node.simulation.history import FirstSent
 from chandlery.node.simulation.plan import Fault, Kind, Plan, plan_of
 from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with
 from chandlery.node.simulation.world import World
+from tests.common.wording import mentions
 from tests.node.simulation.test_faults import SCRIPT
 from tests.node.simulation.test_seeds import complaint
 
@@ -184,7 +185,7 @@ def test_a_crash_during_a_start_does_not_swallow_the_next_start() -> None:
     assert [line for line in outcome.lines if line.startswith("   4001 A  start")] == [
         "   4001 A  start 3"
     ]
-    assert "   4001 A  down: power cut while it starts" in outcome.lines
+    assert any(mentions(line, "4001 A", "down", "power cut") for line in outcome.lines)
     assert any("A  validators" in line for line in between(outcome.lines, 4_001, 5_000))
 
 

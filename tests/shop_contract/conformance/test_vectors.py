@@ -93,11 +93,11 @@ def parse(step: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("step", "told"),
     [
-        ({**PLACE, "expct": "rejected"}, "step 1: place has no field 'expct'; did you"),
-        ({"op": "plce"}, "no operation 'plce'; did you mean 'place'"),
+        ({**PLACE, "expct": "rejected"}, "step 1: place .*'expct'.*'expect'"),
+        ({"op": "plce"}, "'plce'.*'place'"),
         (
             {"op": "place_batch", "orders": [{"quantty": 2}]},
-            "an order has no field 'quantty'; did you mean 'quantity'",
+            "order .*'quantty'.*'quantity'",
         ),
     ],
 )

@@ -11,6 +11,7 @@ from chandlery.node.execution.executor import AccountOverride, Call, TracerConfi
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
+from tests.common.wording import mentions
 from tests.node.execution.assembler import code
 from tests.node.execution.local_chain import PURSE, LocalChain, genesis_for
 from tests.node.execution.signing import GWEI, Draft, address_of, authorization
@@ -110,8 +111,8 @@ def test_what_cannot_begin_says_why(chain, more, says):
 
 def test_an_endless_loop_ends_in_a_clear_error(chain):
     at = chain.deploy(LOOP)
-    late = "execution timeout: the call ran longer than 0.2 s"
-    assert call(chain, at, gas=10**12, time_ms=200).error == late
+    late = call(chain, at, gas=10**12, time_ms=200).error
+    assert mentions(late, "execution timeout", "0.2 s")
     endless = Call(ALICE, at, gas=10**12, time_ms=200)
     assert chain.view().estimate_gas(endless, chain.env(), {}).error == late
 

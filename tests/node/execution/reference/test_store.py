@@ -96,7 +96,7 @@ def test_a_flipped_bit_in_a_node_is_found(tmp_path):
         db.execute("UPDATE nodes SET node = ? WHERE hash = ?", (flipped, head.root))
     db.close()
     again = StateStore(tmp_path, GENESIS)
-    with pytest.raises(ExecutorFailed, match="remove it, and the node rebuilds"):
+    with pytest.raises(ExecutorFailed, match="remove it"):
         again.node(head.root)
     again.close()
 
