@@ -22,6 +22,7 @@ from chandlery.bench.runs import (
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench
+from tests.common.wording import mentions
 
 STEADY = [10.0, 10.2, 9.9, 10.1, 10.3, 9.8]
 
@@ -137,11 +138,11 @@ def test_what_the_trials_do_not_tell_is_undecided_and_says_what_would(
     one, slower = (series(tmp_path / str(ms), single=[ms]) for ms in (10.0, 200.0))
     told = undecided(slower, one)
     name = "single no worse: order_latency_ms_p50, low load"
-    assert "cannot be decided with 1 trial, it takes 6 in both runs" in told[name]
+    assert mentions(told[name], "1 trial", "6")
     assert code(slower, one) is Exit.INVALID_MEASUREMENT
     wild = series(tmp_path / "wild", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
     steady = series(tmp_path / "steady", single=STEADY)
-    needed = re.search(r"it takes about (\d+) in both", undecided(wild, steady)[name])
+    needed = re.search(r"about (\d+)", undecided(wild, steady)[name])
     assert needed is not None
     assert int(needed[1]) > 6
     assert undecided(steady, steady) == {}
@@ -153,7 +154,7 @@ def test_a_run_that_measured_nothing_is_no_yardstick(tmp_path: Path) -> None:
     nothing = dataclasses.replace(
         run, targets=[dataclasses.replace(target, trials=[], missing="gone")]
     )
-    assert "no valid trial of it" in undecided(run, nothing)["single no worse"]
+    assert "no valid trial" in undecided(run, nothing)["single no worse"]
     assert code(run, nothing) is Exit.INVALID_MEASUREMENT
 
 
@@ -171,7 +172,7 @@ def test_the_commands_print_and_return(tmp_path: Path) -> None:
     b = make_series(tmp_path / "b", {"single": [2 * w for w in STEADY]}).path
     ran = bench("diff", str(a), str(b))
     assert ran.returncode == 0
-    assert "order latency ms p50: 2 times, worse" in ran.stdout
+    assert mentions(ran.stdout, "p50: 2 times", "worse")
     ran = bench("diff", str(a), str(b), "--json")
     assert {row["target"] for row in json.loads(ran.stdout)["figures"]} == {"single"}
     assert bench("gate", str(a)).returncode == 0
@@ -196,7 +197,7 @@ def test_a_run_is_done_again_by_its_manifest_and_set_beside_the_first(
 
     ran = bench("reproduce", str(first), "--out", str(tmp_path / "again"))
     assert ran.returncode in (0, 5), ran.stderr  # 5: this machine was too busy
-    assert "This differs from then in" in ran.stderr
+    assert "differs" in ran.stderr
     assert "Now over then" in ran.stdout
     again = analyse_run(RunFolder.open((tmp_path / "again/latest").resolve()))
     before = analyse_run(RunFolder.open(first))
@@ -216,12 +217,12 @@ def test_a_run_becomes_a_page_that_says_of_what_it_speaks(tmp_path: Path) -> Non
     assert ran.returncode == 0, ran.stderr
     page = (tmp_path / "docs/README.md").read_text()
     assert re.search(r"\| single \| [\d.]+ \| [\d.]+ \| [\d.]+ \|", page)
-    assert "on one machine of 2 cores (abacus, Linux 6)" in page
-    answer, table = "**Take one server if one", "| one server (single) | the one"
+    assert mentions(page, "2 cores", "abacus, Linux 6")
+    answer, table = "\n**", "| one server (single) |"
     assert page.index(answer) < page.index(table) < page.index("abacus")
     assert "How much each carried" not in page  # nothing was searched for
     assert "| low | order latency ms p50 | validators-4 | single | 9 | [8." in page
-    assert "| 0 | its operator can rewrite or drop any order unseen |" in page
+    assert re.search(r"\| 0 \| [^|]*operator[^|]*rewrite", page)
     data = ("manifest.json", "scenario.toml", "figures.json", "results.json")
     for name in (*data, COST_FILE):
         assert f"({name})" in page

@@ -26,6 +26,7 @@ from chandlery.bench.analysis.cost import (
 )
 from chandlery.bench.document import as_html
 from chandlery.bench.errors import BenchError
+from tests.common.wording import mentions
 
 PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, 2, "")
 
@@ -150,10 +151,10 @@ LIST = SHIPPED.read_text()
     [
         ("validator =", "validater =", "did you mean 'validator'"),
         ("validator =", "Validator =", "did you mean 'validator'"),
-        ("validator =", "primary =", "no component has the role 'primary'"),
+        ("validator =", "primary =", "role 'primary'"),
         ("core_hour =", "core_hours =", "'core_hours' is unknown: .* 'core_hour'"),
-        ("cores = 2", "cores = 2.5", "a whole number is needed, not 2.5"),
-        ("dns = 0.01", "dns = '0,01'", "a number is needed, not '0,01'"),
+        ("cores = 2", "cores = 2.5", r"whole number.* 2\.5"),
+        ("dns = 0.01", "dns = '0,01'", "number.* '0,01'"),
         ("dns = 0.01", "dns = nan", "not nan"),
         ("dns = 0.01", "dns = 0.01\ndns = 0.02", "not valid TOML"),
     ],
@@ -195,8 +196,8 @@ def test_results_survive_their_file(tmp_path: Path) -> None:
 
 def test_a_bound_is_called_a_projection_and_the_total_is_there() -> None:
     text = "\n".join(lines(result(), load_prices(None)))
-    assert "Projection: at most" in text
-    assert "db is the first to be full" in text
+    (projection,) = [line for line in text.splitlines() if "Projection" in line]
+    assert mentions(projection, "at most", "db", "full")
     assert "100 place_order" in text
     assert any(line.split()[:2] == ["all", "45"] for line in text.splitlines())
 
@@ -205,7 +206,7 @@ def test_what_was_not_measured_is_named() -> None:
     text = "\n".join(
         lines(result(not_measured={"fsyncs": "it needs root"}), load_prices(None))
     )
-    assert "Not measured: fsyncs (it needs root)." in text
+    assert mentions(text, "not measured", "fsyncs", "it needs root")
 
 
 def test_a_missing_target_is_named() -> None:

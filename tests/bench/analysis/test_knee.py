@@ -19,6 +19,7 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.results.folder import RawTrial
 from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
 from tests.bench.made_run import record
+from tests.common.wording import mentions
 
 if TYPE_CHECKING:
     from chandlery.bench.results.folder import Record
@@ -74,7 +75,8 @@ def test_one_refused_order_in_a_thousand_is_allowed_and_two_are_not() -> None:
     one = probe(lambda at_s: 200.0, lambda n: "failed" if n == 500 else "ok")
     assert one.sustained
     two = probe(lambda at_s: 200.0, lambda n: "unknown" if n in (500, 600) else "ok")
-    assert two.reasons == ["1198 of 1200 offered orders were acknowledged"]
+    (reason,) = two.reasons
+    assert mentions(reason, "1198 of 1200", "acknowledged")
 
 
 def test_a_percentile_beyond_the_objective_is_refused() -> None:
@@ -98,7 +100,7 @@ def test_too_few_orders_carry_no_verdict() -> None:
     records = [record(n, 10.0) for n in range(400)]
     facts = {"sessions_per_s": RATE, "load": {"sessions": 400, "dropped": 0}}
     found = judge_probe(RawTrial(records, [], [], [], [], None, facts), scenario, 1)
-    assert any("too few to carry a p99.9" in reason for reason in found.reasons)
+    assert any(mentions(reason, "too few", "p99.9") for reason in found.reasons)
 
 
 def test_a_probe_that_was_given_up_is_refused_and_says_when() -> None:

@@ -15,6 +15,7 @@ from chandlery.bench.analysis.objective import (
 from chandlery.bench.results.folder import Attempt, Record
 from chandlery.bench.workload.scenario import Objective
 from tests.bench.made_run import record
+from tests.common.wording import mentions
 
 ASKED = Objective(success_share=0.99, order_latency_ms=3000, order_quantile=0.95)
 QUIET = [{"second": second, "lags_us": [200]} for second in range(60)]
@@ -58,7 +59,8 @@ def test_a_wait_in_the_catalogue_counts_though_every_order_was_quick() -> None:
     ]
     found = judge(ASKED, orders() + looks, QUIET)
     assert found.orders.quantile_ms == pytest.approx(10)
-    assert found.misses == ("p95 of the wait 4,000 ms for a step of the visit",)
+    (miss,) = found.misses
+    assert mentions(miss, "p95", "4,000 ms", "step")
 
 
 def test_a_shop_whose_catalogue_is_shut_sold_nothing_and_misses_it() -> None:

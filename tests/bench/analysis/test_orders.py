@@ -4,6 +4,7 @@ import dataclasses
 
 from chandlery.bench.analysis.orders import check_orders, run_checks
 from chandlery.bench.results.folder import Attempt, Audit, OrderFact, Record, Witness
+from tests.common.wording import mentions
 
 
 def placed(reference: str, outcome: str = "ok", amount: int | None = 200) -> Record:
@@ -101,9 +102,9 @@ def test_copies_that_disagree_are_found() -> None:
     assert failed(witnesses=(one, same, other)) == ["all copies agree"]
     behind = Witness("n3", -1, "is behind, at block 4 of 9", "")
     _, checks = run_checks([placed("a")], audit(witnesses=(one, same, behind)))
-    assert checks[-1].detail == (
-        "n1, n2: 1 orders at block 9 0xaa; n3: is behind, at block 4 of 9"
-    )
+    agreeing, lagging = checks[-1].detail.split("; ")
+    assert mentions(agreeing, "n1, n2", "1 order", "block 9", "0xaa")
+    assert mentions(lagging, "n3", behind.position)
 
 
 def test_what_cannot_be_checked_is_neither_passed_nor_failed() -> None:

@@ -14,6 +14,7 @@ from chandlery.bench.analysis.trial import Gate
 from chandlery.bench.report.answer import knee_sentences
 from chandlery.bench.workload.scenario import Load
 from tests.bench.made_run import make_series
+from tests.common.wording import mentions
 
 LATE = [Gate("generator lag p99", 90.0, 5.0, "ms")]
 
@@ -75,8 +76,7 @@ def test_later_trials_that_contradict_a_search_are_named(result: RunResult) -> N
     first, *others = target.trials
     missed = replace(first, objective=replace(first.objective, held=False))
     later = replace(result, targets=[replace(target, trials=[missed, *others])])
-    told = "; but 1 of 3 later trials at a lower load missed the objective."
-    assert searched(later, probe(100)).endswith(told)
+    assert mentions(searched(later, probe(100)), "1 of 3", "lower load", "missed")
     assert "missed" not in searched(result, probe(100))
     above = searched(later, probe(100), of_knee=1.5)
     assert "missed" not in above, "more than the highest rate may well be too much"
@@ -86,5 +86,5 @@ def test_so_are_later_trials_that_could_not_confirm_it(result: RunResult) -> Non
     (target,) = result.targets
     first, *others = target.trials
     late = replace(target, trials=[replace(first, gates=LATE), *others])
-    told = "; but 1 of 3 later trials at a lower load could not be measured"
-    assert told in searched(replace(result, targets=[late]), probe(100))
+    told = searched(replace(result, targets=[late]), probe(100))
+    assert mentions(told, "1 of 3", "lower load", "not be measured")

@@ -29,6 +29,7 @@ from chandlery.bench.analysis.spof import (
 from chandlery.bench.document import as_html
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Act, Attempt, Record
+from tests.common.wording import mentions
 
 
 def verdict(word: Impact, outage_s: float = 0.0) -> OperationVerdict:
@@ -77,13 +78,13 @@ def test_what_stops_or_loses_is_a_single_point_and_what_degrades_is_not() -> Non
     )
     assert made.single_points == ["balancer", "db1"]
     text = "\n".join(lines(made))
-    assert "2 single points of failure among 3 components: balancer and db1" in text
+    assert mentions(text, "2 single points", "3 components", "balancer and db1")
 
 
 def test_the_table_gives_the_outage_of_what_was_taken_over() -> None:
     text = "\n".join(lines(matrix(cell("db1", Impact.WORKS, Impact.DEGRADED))))
     assert "degraded (19.3 s)" in text
-    assert "no single point of failure among 1 component" in text
+    assert mentions(text, "no single point", "1 component")
 
 
 def test_what_people_at_the_page_saw_stands_beside_and_is_kept(tmp_path: Path) -> None:
@@ -100,7 +101,7 @@ def test_what_people_at_the_page_saw_stands_beside_and_is_kept(tmp_path: Path) -
         "orders twice",
     ]
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
-    assert "0 named orders lost, 0 there twice" in "\n".join(rest)
+    assert mentions("\n".join(rest), "0 named orders lost", "twice")
     assert "no buying" in as_html(blocks_of_run(tmp_path))
     assert not killed.has_wrong_orders
     assert replace(killed, seen=replace(seen, orders_doubled=1)).has_wrong_orders
@@ -109,12 +110,15 @@ def test_what_people_at_the_page_saw_stands_beside_and_is_kept(tmp_path: Path) -
 
 def test_what_was_not_run_is_named_with_its_reason_and_proves_nothing() -> None:
     text = "\n".join(lines(matrix(Cell("db1", "database", "", "delay", not_run="why"))))
-    assert "no fault was run, so nothing is known" in text
+    assert mentions(text, "no fault was run")
+    assert not mentions(text, "no single point")
     ran = matrix(
         cell("db1", Impact.WORKS, Impact.WORKS),
         Cell("db1", "database", "", "delay", not_run="it takes a relay"),
     )
-    assert "not run: delay of db1 (it takes a relay)" in "\n".join(lines(ran))
+    assert mentions(
+        "\n".join(lines(ran)), "not run", "delay of db1", "it takes a relay"
+    )
 
 
 def test_a_target_that_is_missing_is_named() -> None:

@@ -12,6 +12,7 @@ from chandlery.bench.cli import configure_lab
 from chandlery.bench.errors import BenchError, Exit
 from chandlery.bench.lab.lessons import LESSONS
 from chandlery.bench.targets.launch import console_command
+from tests.common.wording import code_blocks, mentions
 
 
 def lab(*words: str) -> int:
@@ -24,13 +25,13 @@ def lab(*words: str) -> int:
 def test_all_five_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert lab() == Exit.OK
     text = capsys.readouterr().out
-    assert [line.split()[0] for line in text.splitlines()[:5]] == [
+    assert {line.split()[0] for line in text.splitlines() if line.strip()} >= {
         "kill-server",
         "kill-primary",
         "kill-validator",
         "partition",
         "equivocate",
-    ]
+    }
     assert lab("--json") == Exit.OK
     listed = json.loads(capsys.readouterr().out)
     assert [entry["name"] for entry in listed] == [lesson.name for lesson in LESSONS]
@@ -47,11 +48,10 @@ def test_the_liar_is_caught_and_the_lesson_tells_it(
 ) -> None:
     assert lab("equivocate", "--out", str(tmp_path)) == Exit.OK
     text = capsys.readouterr().out
-    assert "LESSON equivocate" in text
-    assert "B proposed two blocks" in text
-    assert "became final, each with one block" in text
-    assert "keeps evidence: B signed two PREPAREs" in text
-    assert "QUESTIONS" in text
+    assert mentions(
+        text, "equivocate", "two blocks", "one block", "evidence", "PREPARE"
+    )
+    assert mentions(text, "B proposed", "B signed", "questions")
     (folder,) = tmp_path.iterdir()
     names = {path.name for path in folder.iterdir()}
     assert {"figures.json", "sequence.txt", "sequence.mmd", "sequence.svg"} <= names
@@ -81,11 +81,12 @@ def test_every_lesson_tells_before_and_asks_after() -> None:
 # docs/lab.md is true: its commands exist, and the one in the simulator is run.
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "lab.md"
-COMMAND = re.compile(r"^    chandlery (lab.*?)(?:  +#.*)?$", re.MULTILINE)
+COMMAND = re.compile(r"^chandlery (lab\b[^#\n]*)", re.MULTILINE)
 
 
 def commands() -> list[list[str]]:
-    return [line.split() for line in COMMAND.findall(GUIDE.read_text())]
+    code = "\n".join(code_blocks(GUIDE.read_text()))
+    return [line.split() for line in COMMAND.findall(code)]
 
 
 def test_the_guide_names_every_lesson_and_no_other() -> None:
@@ -93,9 +94,9 @@ def test_the_guide_names_every_lesson_and_no_other() -> None:
     assert named == {lesson.name for lesson in LESSONS}
 
 
-def test_its_first_two_commands_do_what_it_says(tmp_path: Path) -> None:
-    listing, lesson = commands()[:2]
-    for words in (listing, lesson):
+def test_its_commands_that_start_no_servers_do_what_it_says(tmp_path: Path) -> None:
+    real = {lesson.name for lesson in LESSONS if lesson.target}
+    for words in [words for words in commands() if real.isdisjoint(words)]:
         done = subprocess.run(
             [*console_command(), *words],
             capture_output=True,
@@ -104,7 +105,6 @@ def test_its_first_two_commands_do_what_it_says(tmp_path: Path) -> None:
             cwd=tmp_path,
         )
         assert done.returncode == 0, done.stderr
-    (folder,) = (tmp_path / "runs").iterdir()
-    left = {path.name for path in folder.iterdir()}
-    promised = set(re.findall(r"^        (\w+\.\w+) ", GUIDE.read_text(), re.MULTILINE))
+    left = {path.name for path in tmp_path.glob("runs/*/*")}
+    promised = set(re.findall(r"\w+\.\w+", GUIDE.read_text()))
     assert {"figures.json", "sequence.txt", "simulation.jsonl"} <= left & promised

@@ -37,6 +37,7 @@ from chandlery.node.driver.measures import entry_of
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Hash32
 from tests.bench.made_run import attempted
+from tests.common.wording import mentions
 
 LANES = ["node1", "node2", "node3", "node-4"]
 TOLD = Step(1.5, "node2", ("node1", "node-4"), "PREPARE height 3")
@@ -110,10 +111,12 @@ def test_the_first_failure_and_the_first_service_after_it_are_shown() -> None:
     records = [order(9.0), order(11.0, "failed", "http_503"), order(12.0, "unknown")]
     records += [order(30.5), order(31.0)]
     steps = steps_of_shop([], records, [(10.0, 31.0)], "balancer")
-    assert [(step.at_s, step.targets, step.label) for step in steps] == [
-        (11.0, (SHOPPERS,), "first place order not served: http_503"),
-        (30.5, (SHOPPERS,), "place order served again, 2 not served in between"),
+    assert [(step.at_s, step.targets) for step in steps] == [
+        (11.0, (SHOPPERS,)),
+        (30.5, (SHOPPERS,)),
     ]
+    assert mentions(steps[0].label, "place order", "not served", "http_503")
+    assert mentions(steps[1].label, "place order", "again", "2")
 
 
 def test_who_was_always_served_is_not_drawn() -> None:

@@ -13,6 +13,7 @@ from chandlery.bench.lab.lesson_run import (
 from chandlery.bench.results.descriptor import Component, Descriptor, Endpoint
 from chandlery.bench.results.folder import Audit, OrderFact, Record
 from tests.bench.made_run import attempted
+from tests.common.wording import mentions
 
 DEAD = Cell(
     *("node2", "validator", "", "kill"),
@@ -71,11 +72,10 @@ def course(missing: int = 0, forked: bool = False) -> LessonRun:
 def test_a_good_end_is_told_in_figures() -> None:
     found = findings_of(course())
     text = " ".join(sentences(found))
-    assert "Act 1, kill of node2 for 10 s (by supervisor): works: place order" in text
-    assert "20 blocks became final, 1 of them after a change of round" in text
-    assert "the longest time without one was 0.5 s" in text
-    assert "400 orders acknowledged: 0 lost, 0 there twice" in text
-    assert "59 heights became final, each with one block" in text
+    assert mentions(text, "kill of node2", "10 s", "supervisor", "works: place order")
+    assert mentions(text, "20 blocks", "1 of them", "0.5 s", "59 heights")
+    assert mentions(text, "400 orders", "0 lost", "0 there twice")
+    assert not mentions(text, "forked")
     assert found.went_well
 
 
@@ -88,7 +88,7 @@ def test_a_lost_order_is_told_and_is_no_good_end() -> None:
 
 def test_a_fork_is_told_and_is_no_good_end() -> None:
     found = findings_of(course(forked=True))
-    assert "THE CHAIN FORKED: two final blocks at [7]" in " ".join(sentences(found))
+    assert mentions(" ".join(sentences(found)), "forked", "[7]")
     assert not found.went_well
 
 

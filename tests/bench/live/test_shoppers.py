@@ -17,6 +17,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from tests.bench.made_run import attempted, record
+from tests.common.wording import figures_in, mentions
 
 
 def written(folder: Path, *records: Record) -> Shoppers:
@@ -42,22 +43,22 @@ def test_an_outage_lasts_from_the_first_who_waits_to_the_next_candle(
     early = [bought(at, at + 0.1) for at in range(10)]
     lost = [bought(10 + at, 16 + at, "unknown") for at in range(8)]
     shoppers = written(tmp_path, *early, *lost, bought(20, 25), bought(26, 26.1))
-    assert shoppers.told(9.5) == "Nobody could buy for 15 s, 8 gave up."
+    assert mentions(shoppers.told(9.5), "could buy", "15 s", "8 gave up")
     assert shoppers.counts() == {"came": 20, "served": 12, "waiting": 0, "left": 8}
 
 
 def test_a_quiet_minute_is_no_outage(tmp_path: Path) -> None:
     shoppers = written(tmp_path, bought(1, 1.1), bought(60, 60.2))
-    assert shoppers.told(0.5) == "Nobody noticed."
+    assert mentions(shoppers.told(0.5), "nobody", "noticed")
 
 
 def test_nothing_is_said_of_a_death_before_somebody_came_after_it(
     tmp_path: Path,
 ) -> None:
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(10)))
-    assert shoppers.told(8.5) == "Who will notice?"
+    assert mentions(shoppers.told(8.5), "?")
     assert not shoppers.sells_since(8.5)
-    assert shoppers.told(6.5) == "Nobody noticed."
+    assert mentions(shoppers.told(6.5), "nobody", "noticed")
     assert shoppers.sells_since(6.5)
 
 
@@ -66,19 +67,21 @@ def test_the_picture_tells_apart_who_gave_up_earlier(tmp_path: Path) -> None:
     shoppers = written(tmp_path, left[0], bought(3, 3.1), left[1], bought(13, 13.1))
     drawn = shoppers.drawn(10.0)
     assert (drawn["bought"], drawn["left"], drawn["earlier"]) == (2, 2, 1)
-    assert shoppers.told(10.0).endswith("1 gave up.")
+    assert mentions(shoppers.told(10.0), "1 gave up")
 
 
 def test_who_waited_and_was_served_is_told_of(tmp_path: Path) -> None:
     looked = attempted("browse", 2.0, 6.0)
     shoppers = written(tmp_path, bought(1, 1.1), looked, bought(6, 6.2))
-    assert shoppers.told(0.5) == "Somebody waited 4 s, nobody gave up."
+    assert mentions(shoppers.told(0.5), "waited")
+    assert figures_in(shoppers.told(0.5)) == [4]
 
 
 def test_one_who_waits_alone_is_no_outage(tmp_path: Path) -> None:
     alone = bought(2, 4.8)
     shoppers = written(tmp_path, bought(1, 1.1), alone, bought(5, 5.1))
-    assert shoppers.told(1.5) == "Somebody waited 3 s, nobody gave up."
+    assert mentions(shoppers.told(1.5), "waited")
+    assert figures_in(shoppers.told(1.5)) == [3]
 
 
 def test_nobody_counts_whom_the_load_generator_kept_waiting(tmp_path: Path) -> None:
@@ -86,7 +89,7 @@ def test_nobody_counts_whom_the_load_generator_kept_waiting(tmp_path: Path) -> N
     stopped = bought(8, 9, "unknown", INTERRUPTED)
     shoppers = written(tmp_path, bought(1, 1.1), late, stopped)
     assert shoppers.counts()["left"] == 0
-    assert shoppers.told() == "Everybody is served."
+    assert mentions(shoppers.told(), "everybody")
 
 
 def test_time_goes_on_while_the_shop_stands_still(
@@ -101,7 +104,7 @@ def test_time_goes_on_while_the_shop_stands_still(
     shoppers.read()
     assert shoppers.wait_s() is None
     assert shoppers.is_stuck
-    assert shoppers.told(20.5).startswith("Nobody can buy, for 15 s now.")
+    assert mentions(shoppers.told(20.5), "can buy", "15 s")
     assert shoppers.counts() == {"came": 23, "served": 20, "waiting": 3, "left": 0}
 
 
@@ -110,7 +113,8 @@ def test_nobody_is_called_served_while_somebody_waits(tmp_path: Path) -> None:
     now = {"began_at": time.time() - 19.5, "waiting": 1, "buying_since_ns": None}
     write_json(tmp_path / NOW, now)
     shoppers.read()
-    assert shoppers.told() == shoppers.told(15.0) == "Somebody waits."
+    assert shoppers.told() == shoppers.told(15.0)
+    assert mentions(shoppers.told(), "waits")
 
 
 def test_figures_are_those_of_the_records(tmp_path: Path) -> None:

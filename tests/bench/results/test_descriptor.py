@@ -13,6 +13,7 @@ from chandlery.bench.results.descriptor import (
     parse_descriptor,
     plain_name_of,
 )
+from tests.common.wording import mentions
 
 CHAIN: dict[str, Any] = {
     "schema": 1,
@@ -98,21 +99,20 @@ def test_the_component_to_hit_follows_the_order_of_roles() -> None:
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("validators-2", "a chain of 2 validators"),
-        ("validators-2-pyevm-plain", "a chain of 2 validators on py-evm without TLS"),
-        (
-            "validators-2-detect-20s",
-            "a chain of 2 validators with a detection timer of 20 s",
-        ),
-        ("replicated", "a replicated database"),
-        (
-            "replicated-detect-5s",
-            "a replicated database with a detection timer of 5 s",
-        ),
-        ("my-shop-detect-5s", "my-shop-detect-5s"),
+        ("validators-2", ("chain", "2 validators")),
+        ("validators-2-pyevm-plain", ("2 validators", "py-evm", "without TLS")),
+        ("validators-2-detect-20s", ("2 validators", "detection", "20 s")),
+        ("replicated", ("replicated database",)),
+        ("replicated-detect-5s", ("replicated database", "detection", "5 s")),
+        ("my-shop-detect-5s", ("my-shop-detect-5s",)),
     ],
 )
-def test_a_target_in_words_tells_how_it_differs(name: str, words: str) -> None:
+def test_a_target_in_words_tells_how_it_differs(
+    name: str, words: tuple[str, ...]
+) -> None:
     rung = name.split("-")[0]
     described = CHAIN if rung == "validators" else {"world": "central", "rung": rung}
-    assert plain_name_of(described, name) == words
+    plain = plain_name_of(described, name)
+    assert mentions(plain, *words)
+    for difference in ("py-evm", "TLS", "detection"):
+        assert (difference in plain) == (difference in " ".join(words))

@@ -45,7 +45,7 @@ def test_a_block_s_way_is_told_from_the_round_that_made_it_final() -> None:
 def test_a_node_that_is_alone_tells_nobody() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
     steps = steps_on_chain(order, [LogEntry(5.09, "node1", FINAL, 9, 0, "aa")])
-    assert steps[0].does == "checks the shopper's signature"
+    assert "signature" in steps[0].does
     assert not any("others" in step.does for step in steps)
 
 

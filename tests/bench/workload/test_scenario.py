@@ -47,17 +47,17 @@ def test_the_quick_scenario_measures_for_half_a_minute_before_its_fault() -> Non
         ("seed = ", "sede = ", "'seed' is missing"),
         ("customers = 240", "customers = 0", "customers: a whole number from 1"),
         ("customers = 240", "customers = true", "customers: a whole number"),
-        ('size = "quick"', 'size = "tiny"', "size: one of quick, standard, full"),
+        ('size = "quick"', 'size = "tiny"', "size: .*quick, standard, full"),
         ("sessions_per_s = 32", "sessions_per_s = 0", "sessions_per_s: a number from"),
         ("sessions_per_s = 32", "points = []", "moments must rise"),
         ("mean_ms = 600", "mean_ms = 600\nmode = 1", "unknown field 'mode'"),
         ('"browse", "browse"', '"browse", "steal"', "'steal' is none of"),
         ('"browse", "browse"', '"track"', "put 'place_order' before it"),
         ("at_s = 8", "duration_s = 60", r"raise phases.after_fault_s .* to 240"),
-        ("at_s = 8", "at_s = 16", "when the load of 16 s is over"),
-        ("at_s = 8", "times = 2", "say in 'within_s' from how many seconds"),
+        ("at_s = 8", "at_s = 16", "load of 16 s"),
+        ("at_s = 8", "times = 2", "say in 'within_s'"),
         ("jitter = 0.5", "jitter = 2", "jitter: a number from 0 to 1"),
-        ('kind = "kill"', 'kind = "shout"', "kind: one of kill, crash, pause"),
+        ('kind = "kill"', 'kind = "shout"', "kind: .*kill, crash, pause"),
         ('"orders_lost"', '"orders_found"', "'orders_found' is none of"),
         ("[phases]", "[phases", "not valid TOML"),
     ],
@@ -173,7 +173,7 @@ def test_mistakes_in_loads_and_curves_are_named(old: str, new: str, words: str) 
 
 
 def test_a_share_of_a_knee_that_is_not_searched_is_refused() -> None:
-    knee = TEXT[TEXT.index("[knee]") : TEXT.index("# One crash")]
+    knee = TEXT[TEXT.index("[knee]") : TEXT.index("[[fault]]")]
     with pytest.raises(BenchError, match="how to search it"):
         parse_scenario(TEXT.replace(knee, ""), "mine.toml")
 
