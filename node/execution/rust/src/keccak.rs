@@ -10,14 +10,37 @@ use std::cell::RefCell;
 
 use alloy_primitives::{B256, keccak256};
 
+use crate::simd::{self, Level};
+
 /// Bytes that one permutation takes in.
 const RATE: usize = 136;
 
 /// Whether four hashes together are cheaper than two of them one by one.
 pub fn takes_four() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return std::is_x86_feature_detected!("avx2");
-    #[cfg(not(target_arch = "x86_64"))]
+    simd::level() >= Level::Avx2
+}
+
+/// Whether the vector code of a supported level hashes fixed inputs correctly.
+#[cfg(target_arch = "x86_64")]
+#[allow(unsafe_code)]
+pub fn passes_self_test(level: Level) -> bool {
+    const OF_NOTHING: B256 = alloy_primitives::b256!(
+        "c5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470"
+    );
+    assert!(level >= Level::Avx2 && level.is_supported());
+    let text: Vec<u8> = (0..3 * RATE).map(|at| (at * 31) as u8).collect();
+    let four = [0, RATE - 1, RATE, 3 * RATE].map(|len| &text[..len]);
+    let is_wide = level == Level::Avx512;
+    // SAFETY: the processor supports the level.
+    let (together, alone) =
+        unsafe { (vector::hash(four, is_wide), vector::hash([four[3]], is_wide)) };
+    together[0] == OF_NOTHING
+        && together == four.map(keccak256)
+        && alone[0] == together[3]
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+pub fn passes_self_test(_: Level) -> bool {
     false
 }
 
@@ -25,9 +48,9 @@ pub fn takes_four() -> bool {
 #[allow(unsafe_code)]
 pub fn hash(input: &[u8]) -> B256 {
     #[cfg(target_arch = "x86_64")]
-    if vector::is_wide() {
+    if simd::level() == Level::Avx512 {
         // SAFETY: what has AVX-512 has AVX2.
-        return unsafe { vector::hash([input]) }[0];
+        return unsafe { vector::hash([input], true) }[0];
     }
     keccak256(input)
 }
@@ -80,7 +103,7 @@ fn by_four(items: &[&[u8]]) -> Vec<B256> {
         // A state without a string of its own repeats the last one's.
         let four = [0, 1, 2, 3].map(|at| items[group[at.min(group.len() - 1)]]);
         // SAFETY: the caller has seen that the processor has AVX2.
-        let found = unsafe { vector::hash(four) };
+        let found = unsafe { vector::hash(four, simd::level() == Level::Avx512) };
         group.iter().zip(found).for_each(|(at, hash)| hashes[*at] = hash);
     }
     hashes
@@ -119,13 +142,9 @@ mod vector {
         0x8000000080008008,
     ];
 
-    pub fn is_wide() -> bool {
-        std::is_x86_feature_detected!("avx512vl")
-    }
-
-    /// Of one string or four.
+    /// Of one string or four. With `is_wide` the processor must have AVX-512.
     #[target_feature(enable = "avx2")]
-    pub fn hash<const N: usize>(inputs: [&[u8]; N]) -> [B256; N] {
+    pub fn hash<const N: usize>(inputs: [&[u8]; N], is_wide: bool) -> [B256; N] {
         let mut state = [_mm256_setzero_si256(); 25];
         let mut hashes = [B256::ZERO; N];
         let last = inputs.map(|input| input.len() / RATE);
@@ -147,7 +166,7 @@ mod vector {
                 );
                 state[at] = _mm256_xor_si256(state[at], words);
             }
-            permute(&mut state);
+            permute(&mut state, is_wide);
             for (at, hash) in hashes.iter_mut().enumerate() {
                 if last[at] == number {
                     *hash = squeeze(&state, at);
@@ -197,8 +216,8 @@ mod vector {
 
     #[target_feature(enable = "avx2")]
     #[allow(unsafe_code)]
-    fn permute(state: &mut [__m256i; 25]) {
-        if is_wide() {
+    fn permute(state: &mut [__m256i; 25], is_wide: bool) {
+        if is_wide {
             // SAFETY: the processor has it.
             return unsafe { permute_wide(state) };
         }
@@ -261,7 +280,7 @@ mod vector {
     #[test]
     #[allow(unsafe_code)]
     fn both_permutations_are_the_same() {
-        if !is_wide() {
+        if !crate::simd::can_try(crate::simd::Level::Avx512) {
             return;
         }
         // SAFETY: the processor has both features, and any bytes are lanes.
@@ -293,6 +312,7 @@ mod tests {
 
     #[test]
     fn four_strings_or_one_of_any_length_hash_as_the_library_says() {
+        simd::can_try(Level::Avx2);
         for len in (0..=2 * RATE + 2).chain(5 * RATE - 2..5 * RATE + 3) {
             check(&[0, 1, 2, 3].map(|seed| text(len, seed)));
             check(&[text(len, 4)]);

@@ -13,6 +13,8 @@
 //! view trace scratch brief statetest
 //! ```
 //!
+//! `simd` tests `keccak` and `signers`, and tells them which of their code to run.
+//!
 //! That is: tools; senders of transactions, receipts as JSON; the state, a persistent trie
 //! with checkpoints in a file; the EVM over a state, and what it wants of transactions;
 //! executed blocks, committed, pending and past, on a node and on a dev chain; reads.
@@ -48,6 +50,7 @@ pub mod remote;
 pub mod saver;
 pub mod scratch;
 pub mod signers;
+pub mod simd;
 pub mod state;
 pub mod statetest;
 pub mod store;

@@ -15,6 +15,7 @@ mod view;
 use alloy_primitives::keccak256;
 use native::phases::{NAMES, spent_ns};
 use native::signers::{Signed, recover_from};
+use native::simd::{self, Level};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
@@ -33,6 +34,17 @@ fn phases() -> std::collections::HashMap<&'static str, u64> {
 #[pyo3(name = "keccak256")]
 fn keccak256_of<'py>(py: Python<'py>, data: &[u8]) -> Bound<'py, PyBytes> {
     PyBytes::new(py, keccak256(data).as_slice())
+}
+
+/// Selects the code for signatures and keccak: "library", "avx2" or "avx512". Returns the
+/// level in use, and one that failed its self-test, if any.
+#[pyfunction]
+fn select_crypto(wanted: &str) -> PyResult<(&'static str, Option<&'static str>)> {
+    let Some(wanted) = Level::named(wanted) else {
+        return Err(Usage::new_err("the level is library, avx2 or avx512"));
+    };
+    let (chosen, failed) = simd::select(wanted);
+    Ok((chosen.name(), failed.map(Level::name)))
 }
 
 /// Who signed the hash: sooner if it is the one that is expected. None if s is in its upper
@@ -101,6 +113,7 @@ pub fn fill(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(phases, module)?)?;
     module.add_function(wrap_pyfunction!(keccak256_of, module)?)?;
     module.add_function(wrap_pyfunction!(recover_signer, module)?)?;
+    module.add_function(wrap_pyfunction!(select_crypto, module)?)?;
     module.add_function(wrap_pyfunction!(inspect_transaction, module)?)?;
     module.add_function(wrap_pyfunction!(receipts::receipts_json, module)?)?;
     module.add_function(wrap_pyfunction!(run_state_test, module)?)

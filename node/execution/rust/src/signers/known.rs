@@ -30,9 +30,13 @@ pub fn signer(likely: Address, signed: &Signed) -> Option<Address> {
         }
         return Some(signer);
     };
-    let factors = factors_of_key(signed)?;
-    let [x, y] = compiled!(4, comb.sum(&factors))?;
-    (x == signed.r && y.bit(0) == signed.is_odd).then_some(likely)
+    is_by(&comb, signed).then_some(likely)
+}
+
+/// Whether the signature is without doubt that of the comb's key.
+pub fn is_by(comb: &Comb, signed: &Signed) -> bool {
+    let point = factors_of_key(signed).and_then(|it| compiled!(4, comb.sum(&it)));
+    point.is_some_and(|[x, y]| x == signed.r && y.bit(0) == signed.is_odd)
 }
 
 fn comb_of(signer: Address) -> Option<Arc<Comb>> {

@@ -1,5 +1,5 @@
 //! Who signed, for many signatures at once: four at a time where the machine has AVX2,
-//! eight with AVX-512.
+//! eight with AVX-512 (see `simd`).
 //!
 //! libsecp256k1 is right, this is fast, and they give the same answers: whatever is
 //! unusual here (r is no point's x, a sum met one of its exceptions, a key is not on the
@@ -27,6 +27,7 @@ mod tests;
 
 use alloy_primitives::Address;
 
+use crate::simd::{self, Level};
 pub use signature::{HALF_ORDER, ORDER, Signed, authorized, recover};
 
 /// Fewer are not worth eight lanes, for which some processors lower their clock a while.
@@ -35,11 +36,17 @@ const MANY: usize = 13;
 
 /// Who signed each, or nobody.
 pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
+    recover_all_at(simd::level(), signed)
+}
+
+/// The same at a level that the processor supports.
+#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
+fn recover_all_at(level: Level, signed: &[Signed]) -> Vec<Option<Address>> {
     let mut signers = vec![None; signed.len()];
     #[cfg(target_arch = "x86_64")]
-    if signed.len() >= MANY && lanes::is_supported::<8>() {
+    if signed.len() >= MANY && level == Level::Avx512 {
         signers = keys::addresses_of(&keys::keys_of::<8>(signed));
-    } else if signed.len() > 1 && lanes::is_supported::<4>() {
+    } else if signed.len() > 1 && level >= Level::Avx2 {
         signers = keys::addresses_of(&keys::keys_of::<4>(signed));
     }
     for (signer, signed) in signers.iter_mut().zip(signed) {
@@ -54,8 +61,46 @@ pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 pub fn recover_from(likely: Address, signed: &Signed) -> Option<Address> {
     #[cfg(target_arch = "x86_64")]
-    if lanes::is_supported::<4>() {
+    if simd::level() >= Level::Avx2 {
         return known::signer(likely, signed).or_else(|| recover(signed));
     }
     recover(signed)
+}
+
+/// Whether the vector code of a supported level finds the keys of fixed signatures, and
+/// recognises a known key, as libsecp256k1 does.
+#[cfg(target_arch = "x86_64")]
+pub fn passes_self_test(level: Level) -> bool {
+    use alloy_primitives::{U256, keccak256};
+
+    assert!(level >= Level::Avx2 && level.is_supported());
+    let signed: Vec<Signed> = (0..8_u8)
+        .map(|seed| {
+            let [r, s] =
+                [0, 1].map(|part| U256::from_be_bytes(keccak256([seed, part]).0));
+            let (is_odd, hash) = (seed % 2 == 0, keccak256([seed]));
+            Signed { r: r >> 1, s: s >> 2, is_odd, hash }
+        })
+        .collect();
+    let keys = match level {
+        Level::Avx512 => keys::keys_of::<8>(&signed),
+        _ => keys::keys_of::<4>(&signed),
+    };
+    let address_of = |key: [U256; 2]| {
+        Address::from_word(keccak256(key.map(|it| it.to_be_bytes::<32>()).concat()))
+    };
+    let mut pairs = signed.iter().zip(keys);
+    let agree =
+        pairs.clone().all(|(signed, key)| key.map(address_of) == recover(signed));
+    let Some((signed, Some(key))) = pairs.find(|(_, key)| key.is_some()) else {
+        return false;
+    };
+    let (comb, other) =
+        (point::Comb::new(key), Signed { is_odd: !signed.is_odd, ..*signed });
+    agree && known::is_by(&comb, signed) && !known::is_by(&comb, &other)
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+pub fn passes_self_test(_: Level) -> bool {
+    false
 }

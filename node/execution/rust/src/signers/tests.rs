@@ -1,4 +1,5 @@
-//! Against libsecp256k1 and plain arithmetic, on a machine with AVX2; elsewhere nothing.
+//! Against libsecp256k1 and plain arithmetic, on a machine with AVX2. A path that the
+//! processor lacks is reported as not tried.
 
 use alloy_primitives::{B256, U256, keccak256, uint};
 use revm::context_interface::transaction::{Authorization, SignedAuthorization};
@@ -33,14 +34,14 @@ fn signature_of(point: U256, generator: U256, is_odd: bool) -> Option<Signed> {
 /// Who signed, without asking the library in case of doubt.
 fn by_lanes(signed: &[Signed]) -> Vec<Option<Address>> {
     let found = keys::keys_of::<4>(signed);
-    if lanes::is_supported::<8>() {
+    if simd::can_try(Level::Avx512) {
         assert_eq!(keys::keys_of::<8>(signed), found);
     }
     keys::addresses_of(&found)
 }
 
 fn has_avx2() -> bool {
-    is_x86_feature_detected!("avx2")
+    simd::can_try(Level::Avx2)
 }
 
 #[test]
@@ -56,6 +57,43 @@ fn signers_are_those_that_the_library_names() {
     for count in 0..26 {
         assert_eq!(recover_all(&signed[..count]), expected[..count]);
     }
+}
+
+/// Seeded signatures in batches of every size, and real ones of a few known keys.
+fn compare_with_the_library(count: u64) {
+    let levels = [Level::Avx2, Level::Avx512].map(|it| simd::can_try(it).then_some(it));
+    let mut first = 0;
+    for size in (1..=64).cycle() {
+        if first >= count {
+            break;
+        }
+        let signed: Vec<Signed> = (first..first + size).map(signature).collect();
+        let expected: Vec<_> = signed.iter().map(recover).collect();
+        for level in levels.into_iter().flatten() {
+            assert_eq!(recover_all_at(level, &signed), expected, "from seed {first}");
+        }
+        let key = SecretKey::from_byte_array(keccak256([size as u8]).0).unwrap();
+        let hash = keccak256(first.to_be_bytes());
+        let made = SECP256K1.sign_ecdsa_recoverable(Message::from_digest(hash.0), &key);
+        let (id, rs) = made.serialize_compact();
+        let bytes = [&rs[..], &[i32::from(id) as u8]].concat();
+        let vote = Signed::parse(hash, &bytes.try_into().unwrap()).unwrap();
+        let signer = recover(&vote).unwrap();
+        assert_eq!(recover_from(signer, &vote), Some(signer), "seed {first}");
+        assert_eq!(recover_from(signer, &signed[0]), expected[0], "seed {first}");
+        first += size;
+    }
+}
+
+#[test]
+fn ten_thousand_signatures_agree_with_the_library() {
+    compare_with_the_library(10_000);
+}
+
+#[test]
+#[ignore = "takes a minute or two; `make test-long` runs it"]
+fn a_million_signatures_agree_with_the_library() {
+    compare_with_the_library(1_000_000);
 }
 
 #[test]
@@ -226,7 +264,7 @@ fn arithmetic_holds_for_the_largest_limbs() {
 }
 
 fn check_largest_limbs<const N: usize>() {
-    if !lanes::is_supported::<N>() {
+    if !simd::can_try(if N == 8 { Level::Avx512 } else { Level::Avx2 }) {
         return;
     }
     let one = U256::ONE;

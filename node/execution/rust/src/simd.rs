@@ -1,0 +1,132 @@
+//! Selects the code for signatures and keccak: the libraries, or our own vector code.
+//!
+//! Vector code runs only if the processor has its instructions and it has passed a
+//! known-answer test in this process. Otherwise the next lower level is used. AVX-512 is
+//! off unless it is asked for, because continuous integration cannot always run it.
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// The environment's form of the node's setting `[executor] crypto`.
+const VARIABLE: &str = "CHANDLERY_EXECUTOR_CRYPTO";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// libsecp256k1, and the keccak of alloy.
+    Library,
+    Avx2,
+    Avx512,
+}
+
+const LEVELS: [Level; 3] = [Level::Library, Level::Avx2, Level::Avx512];
+
+impl Level {
+    pub fn name(self) -> &'static str {
+        ["library", "avx2", "avx512"][self as usize]
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        LEVELS.into_iter().find(|level| level.name() == name)
+    }
+
+    /// Whether this processor has the instructions.
+    pub fn is_supported(self) -> bool {
+        match self {
+            Self::Library => true,
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx2 => is_x86_feature_detected!("avx2"),
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx512 => {
+                is_x86_feature_detected!("avx512f")
+                    && is_x86_feature_detected!("avx512vl")
+            }
+            #[cfg(not(target_arch = "x86_64"))]
+            _ => false,
+        }
+    }
+}
+
+/// A level's known-answer test. It must not ask for the current `level`.
+pub type SelfTest = fn(Level) -> bool;
+
+/// The highest level up to `wanted` that may run, and the level that failed its test, if
+/// one did. A level also uses the code of those below it.
+fn best(wanted: Level, passes: SelfTest) -> (Level, Option<Level>) {
+    let mut chosen = Level::Library;
+    for level in [Level::Avx2, Level::Avx512] {
+        if level > wanted || !level.is_supported() {
+            break;
+        }
+        if !passes(level) {
+            return (chosen, Some(level));
+        }
+        chosen = level;
+    }
+    (chosen, None)
+}
+
+fn passes_self_tests(level: Level) -> bool {
+    crate::keccak::passes_self_test(level) && crate::signers::passes_self_test(level)
+}
+
+const UNSELECTED: u8 = u8::MAX;
+static SELECTED: AtomicU8 = AtomicU8::new(UNSELECTED);
+static DEFAULT: LazyLock<Level> = LazyLock::new(|| {
+    let named = std::env::var(VARIABLE).ok().and_then(|name| Level::named(&name));
+    let (chosen, failed) = best(named.unwrap_or(Level::Avx2), passes_self_tests);
+    if let Some(failed) = failed {
+        let (failed, chosen) = (failed.name(), chosen.name());
+        eprintln!("the {failed} code failed its self-test here; {chosen} is used");
+    }
+    chosen
+});
+
+/// Uses the best level up to `wanted` from now on. Returns it, and a level that failed.
+pub fn select(wanted: Level) -> (Level, Option<Level>) {
+    let found = best(wanted, passes_self_tests);
+    SELECTED.store(found.0 as u8, Ordering::Relaxed);
+    found
+}
+
+/// The level in use, which this processor supports.
+pub fn level() -> Level {
+    let selected = usize::from(SELECTED.load(Ordering::Relaxed));
+    LEVELS.get(selected).copied().unwrap_or_else(|| *DEFAULT)
+}
+
+/// For tests: whether a level can be tried here. It says so if not, past the capture of
+/// the test harness, so that a skipped path does not look like a pass.
+#[cfg(test)]
+pub fn can_try(level: Level) -> bool {
+    use std::io::Write;
+    if !level.is_supported() {
+        let test = std::thread::current();
+        let (test, level) = (test.name().unwrap_or_default(), level.name());
+        writeln!(std::io::stderr(), "{test}: NOT TRIED with {level}").unwrap();
+    }
+    level.is_supported()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_supported_level_passes_its_self_test() {
+        for level in LEVELS.into_iter().filter(|level| can_try(*level)) {
+            assert_eq!(best(level, passes_self_tests), (level, None));
+        }
+    }
+
+    #[test]
+    fn a_level_that_fails_is_not_used_and_neither_is_any_above_it() {
+        if can_try(Level::Avx2) {
+            let found = best(Level::Avx512, |level| level != Level::Avx2);
+            assert_eq!(found, (Level::Library, Some(Level::Avx2)));
+        }
+        if can_try(Level::Avx512) {
+            let found = best(Level::Avx512, |level| level != Level::Avx512);
+            assert_eq!(found, (Level::Avx2, Some(Level::Avx512)));
+        }
+    }
+}
