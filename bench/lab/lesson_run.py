@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chandlery.bench.analysis.orders import OrderVerdict, check_orders
 from chandlery.bench.analysis.spof import Cell, Impact, Span, usual_p99s
@@ -38,6 +38,7 @@ from chandlery.bench.lab.diagrams import (
     steps_of,
     steps_of_shop,
 )
+from chandlery.bench.lab.model import Account, Lesson
 from chandlery.bench.results.descriptor import PRIMARY, Descriptor
 from chandlery.bench.results.folder import NS_PER_S, Audit, Record
 from chandlery.bench.session import SteadyLoad, SteadySession, steady_load
@@ -46,29 +47,11 @@ from chandlery.bench.targets.launch import console_command
 from chandlery.common.commands import table_lines
 from chandlery.common.documents import Unreadable, parse_json
 
-if TYPE_CHECKING:
-    from chandlery.bench.lab.lessons import Lesson
-
 EVENTS_SETTING = "CHANDLERY_LOG_EVENTS"
 LOAD_S_MAX = 300.0
 QUIET_S = 4.0
 BEFORE_S = 20.0
 HEADER = ["act", "operation", "did", "served", "of", "p99", "usual p99", "longest gap"]
-
-
-@dataclass(frozen=True, slots=True)
-class Account:
-    """What a lesson that was given tells: its figures, a table and sentences, and the
-    participants and steps of its diagram. `went_well` is True if no invariant was
-    violated, whatever was broken; `files` says what was written down."""
-
-    figures: dict[str, Any]
-    table: Sequence[str]
-    sentences: Sequence[str]
-    lanes: Sequence[str]
-    steps: Sequence[Step]
-    went_well: bool
-    files: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +88,7 @@ class Findings:
         return self.orders.passes and not self.forked
 
 
-async def give(lesson: "Lesson", folder: Path, progress: Progress) -> Account:
+async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
     """Run the lesson and tell of it."""
     course = await run_lesson(lesson, folder, progress)
     found = findings_of(course)
@@ -122,7 +105,7 @@ async def give(lesson: "Lesson", folder: Path, progress: Progress) -> Account:
     )
 
 
-async def run_lesson(lesson: "Lesson", folder: Path, progress: Progress) -> LessonRun:
+async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> LessonRun:
     """Start the target, run every act, read everything back, stop the target."""
     faults = {act.fault for act in lesson.acts}
     load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
@@ -363,7 +346,7 @@ class EquivocationFindings:
 
 
 async def give_in_simulator(
-    lesson: "Lesson", folder: Path, progress: Progress
+    lesson: Lesson, folder: Path, progress: Progress
 ) -> Account:
     """Run the lesson and tell of it; drawn is the first height with two proposals."""
     found = await asyncio.to_thread(run_equivocation, folder)

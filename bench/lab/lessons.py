@@ -13,53 +13,18 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError, Exit, Fields, nearest
 from chandlery.bench.lab.diagrams import write_diagram
+from chandlery.bench.lab.model import Account, Lesson
 from chandlery.bench.results.folder import folder_for, write_json
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.installed import ROOT, documents
 
-if TYPE_CHECKING:
-    from chandlery.bench.lab.lesson_run import Account
-
 TEXTS = Path(__file__).with_suffix(".toml")
 WIDTH = 88
-
-
-@dataclass(frozen=True, slots=True)
-class Act:
-    """One fault: its target, and its minimum and maximum duration. `who` is a
-    component's name or a role ("primary")."""
-
-    fault: str
-    who: str
-    hold_s: float
-    hold_s_max: float
-    say: str
-
-
-@dataclass(frozen=True, slots=True)
-class Question:
-    """A question to the class, and where to find its answer."""
-
-    text: str
-    look: str
-
-
-@dataclass(frozen=True, slots=True)
-class Lesson:
-    """One lesson. `target` is started for it ("" for the simulator)."""
-
-    name: str
-    title: str
-    about_s: int
-    before: tuple[str, ...]
-    questions: tuple[Question, ...]
-    target: str = ""
-    acts: tuple[Act, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +100,7 @@ def before(lesson: Lesson) -> list[str]:
     return lines
 
 
-def after(lesson: Lesson, account: "Account", diagram: Sequence[str]) -> list[str]:
+def after(lesson: Lesson, account: Account, diagram: Sequence[str]) -> list[str]:
     """The measurements, the diagram and the questions."""
     lines = ["", "WHAT WAS MEASURED", ""]
     if account.table:
