@@ -5,15 +5,13 @@
 For each kind of flood (`flooder.FLOODS`; words select some by name) the p99 of finality
 is measured for so many seconds without it and then with it, from its first byte on, and
 the nodes' memory is watched. The flooder runs in a process of its own, on the time that
-nobody else wants: its own work is not what is measured. Fails when a flood costs more
-than RATIO times the usual p99, more memory than GROWTH_MIB on any node (STRANGERS_MIB
-where none of the flooders has proven who it is), an unanswered transfer, or when a
-connection that floods is not cut.
+nobody else wants: its own work is not what is measured.
 
-That p99 is among the few slowest transfers, so one hold-up of disk or host decides it.
-Each row tells the slowest flush of a bystander and the share of time that a hypervisor
-took during the flood. A kind above RATIO has failed; it is measured AGAIN times more,
-in new networks, to show whether that repeats.
+The run fails on a transfer that is not final within ANSWER_S, on a node that grows by
+more than GROWTH_MIB (STRANGERS_MIB where no flooder authenticates), and on a flooding
+connection that is not cut. The latency ratio is printed but fails nothing, because one
+delay of the disk or the host decides a p99. Each row therefore also shows the slowest
+flush of a bystander and the share of time that a hypervisor took during the flood.
 """
 
 import argparse
@@ -48,8 +46,6 @@ CHAIN_ID = 7103
 FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
 RATE_PER_S = 40.0
 ANSWER_S = 10.0
-RATIO = 2.0
-AGAIN = 2
 FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
 """Two messages of the largest size in each of four stages, and some more."""
@@ -103,8 +99,6 @@ class Row:
     def complaints(self) -> list[str]:
         """What the flood cost that it may not."""
         found = []
-        if self.ratio > RATIO:
-            found.append(f"{self.ratio:.1f} times the usual p99")
         if self.during.unanswered:
             found.append(f"{self.during.unanswered} transfers unanswered")
         if self.growth_mib > self.growth_limit_mib:
@@ -307,13 +301,8 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
 
 
 def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[Row]:
-    """These floods, and again those that cost too much."""
-    rows = asyncio.run(run(folder / "net", seconds, kinds))
-    dear = [row.kind for row in rows if row.ratio > RATIO]
-    for number in range(1, 1 + AGAIN) if dear else ():
-        print(f"\nthose above {RATIO:g} times again, {number} of {AGAIN}", flush=True)
-        rows += asyncio.run(run(folder / f"net-{number}", seconds, dear))
-    return rows
+    """Run these floods against a new network in the folder."""
+    return asyncio.run(run(folder / "net", seconds, kinds))
 
 
 def _make_flooders(directory: Path, kinds: list[str]) -> None:

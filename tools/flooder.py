@@ -24,6 +24,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import uvloop
@@ -93,6 +94,17 @@ class Blind:
         return ZERO_ADDRESS
 
 
+class NotingConnector(aiohttp.TCPConnector):
+    """Keeps the transport of its newest connection, for writing raw bytes to it."""
+
+    transport: asyncio.Transport | None = None
+
+    async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **options)
+        self.transport = connection.transport
+        return connection
+
+
 class Flooder:
     """One flooder and one node that it floods."""
 
@@ -105,6 +117,7 @@ class Flooder:
         self.key = PrivateKey.generate()
         self.domain = SigningDomain(genesis.chain_id, genesis.digest)
         self.intake = ConsensusIntake(place.address, self.domain, Blind())
+        self.connector: NotingConnector
         self.height = 1
         self.heard: deque[bytes] = deque(maxlen=HEARD)
         """Consensus messages of the node, as they came."""
@@ -149,8 +162,8 @@ class Flooder:
     @contextlib.asynccontextmanager
     async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
         """For one connection after the other."""
-        connector = aiohttp.TCPConnector(ssl=TLS, force_close=True)
-        async with aiohttp.ClientSession(connector=connector) as made:
+        self.connector = NotingConnector(ssl=TLS, force_close=True)
+        async with aiohttp.ClientSession(connector=self.connector) as made:
             yield made
 
     async def hello(self, session: aiohttp.ClientSession) -> tuple[int, bytes, Hello]:
@@ -238,8 +251,7 @@ def saying(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> Talk:
 async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
     """A message of eight megabytes that comes a byte a second."""
     size = limits.MAX_FRAME_BYTES - 1
-    connection = socket._conn
-    transport = connection.transport if connection else None
+    transport = flooder.connector.transport
     if transport is None:
         return
     transport.write(b"\x82\xff" + size.to_bytes(8, "big") + bytes(4))
@@ -271,8 +283,7 @@ async def _raw(
     then: bytes,
 ) -> None:
     """Bytes below the WebSocket's frames."""
-    connection = socket._conn
-    transport = connection.transport if connection else None
+    transport = flooder.connector.transport
     if transport is None:
         return
     transport.write(first)

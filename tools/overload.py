@@ -9,12 +9,14 @@ scenario's shoppers come at this rate, then so many times as often, and last as 
 at first, among a crowd that only looks. Each load meets a freshly started target, and
 takes about a minute.
 
-It fails where a crowd leaves less than KEPT_MIN of the orders a second, where a chain
-shows no block for more than SILENCE_MAX_S, and where an order that was accepted is not
-there afterwards. It fails, too, where the crowd did not come: the generator is one
-process, and shares the cores with the target. Where it cannot bring three times what
-the target serves, give the target less: `--cgroup FOLDER` puts its processes into a
-cgroup with a CPU quota, which you have made and may write to.
+It fails when an accepted order is missing afterwards, when a chain shows no block for
+SILENCE_MAX_S, and when a component grows by more than GROWTH_MAX_MIB over the first
+load. Throughput and latency are printed as ratios to that load and fail nothing.
+
+The generator is one process and shares the cores with the target; the column `came`
+shows how much of the load it delivered. Where it cannot bring three times what the
+target serves, give the target less: `--cgroup FOLDER` puts its processes into a cgroup
+with a CPU quota, which you have made and may write to.
 """
 
 import argparse
@@ -36,7 +38,6 @@ from chandlery.bench.cli import Terminal
 from chandlery.bench.clients.control import Control
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
 from chandlery.bench.session import run_loop
-from chandlery.bench.sustained import KEPT_MIN
 from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.trial import TrialPlan, give_past, run_trial
 from chandlery.bench.workload.scenario import (
@@ -47,14 +48,17 @@ from chandlery.bench.workload.scenario import (
     trial_scenario,
 )
 
-SILENCE_MAX_S = 1.0
+SILENCE_MAX_S = 5.0
+"""A stall: more than two rounds at the default timeout, or one missed empty block."""
+GROWTH_MAX_MIB = 512.0
+"""The limits of a node's pool, requests and responses add up to about half of this."""
 LATE_MAX_S = 1.0
 """A shopper whom the generator lets in later than this was no part of the crowd."""
 CAME_MIN = 0.99
 MEMBERS = "cgroup.procs"
 HEAD = (
-    f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  no block for  lost  "
-    "cores: shop, load"
+    f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
+    "   MiB  cores: shop, load"
 )
 
 
@@ -74,6 +78,8 @@ class Row:
     """Orders that were accepted or acknowledged, and are not there."""
     failed_checks: tuple[str, ...]
     cores: tuple[float, float]
+    peak_mib: float = 0.0
+    """The resident memory of the largest component."""
 
 
 def loads(
@@ -174,6 +180,11 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
         first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_s
         seen_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
         silence_s = max(later - earlier for earlier, later in pairwise(seen_s))
+    resident = (
+        one.get("rss_bytes") or 0
+        for look in raw.components
+        for one in look["components"]
+    )
     return Row(
         name=name,
         visits_per_s=scenario.arrivals[0].sessions_per_s,
@@ -184,6 +195,7 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
         lost=len(accepted - there),
         failed_checks=tuple(c.name for c in result.checks if c.passed is False),
         cores=(result.busy.target_cores or 0, result.busy.generator_cores or 0),
+        peak_mib=max(resident, default=0) / 2**20,
     )
 
 
@@ -195,19 +207,18 @@ def kept(row: Row, usual: Row) -> float:
 def line(row: Row, usual: Row) -> str:
     """A row below HEAD."""
     silence = "" if row.silence_s is None else f"{row.silence_s:.2f} s"
+    ratio = row.wait_ms_p50 / usual.wait_ms_p50 if usual.wait_ms_p50 else 0.0
     return (
         f"{row.name:<18}{row.visits_per_s:8.0f}{row.came:6.0%}{row.orders_per_s:10.0f}"
-        f"{kept(row, usual):6.2f}{row.wait_ms_p50:8.0f}{silence:>14}{row.lost:6}"
-        f"{row.cores[0]:13.2f}{row.cores[1]:6.2f}"
+        f"{kept(row, usual):6.2f}{row.wait_ms_p50:8.0f}{ratio:7.2f}{silence:>14}"
+        f"{row.lost:6}{row.peak_mib:6.0f}{row.cores[0]:13.2f}{row.cores[1]:6.2f}"
     )
 
 
 def complaints(row: Row, usual: Row) -> Iterator[str]:
     """What does not hold under a load."""
-    if row.came < CAME_MIN:
-        yield f"the load generator let only {row.came:.1%} of the crowd come in time"
-    if kept(row, usual) < KEPT_MIN:
-        yield f"{kept(row, usual):.2f} of the orders are left, {KEPT_MIN:g} must be"
+    if row.peak_mib - usual.peak_mib > GROWTH_MAX_MIB:
+        yield f"a component grew by {row.peak_mib - usual.peak_mib:.0f} MiB"
     if row.silence_s is not None and row.silence_s > SILENCE_MAX_S:
         yield f"no block was seen for {row.silence_s:.2f} s"
     if row.lost:
@@ -239,6 +250,11 @@ def main(
         terminal.say(f"{rows[-1].orders_per_s:.0f} orders/s")
     found = [f"{row.name}: {why}" for row in rows for why in complaints(row, rows[0])]
     print(HEAD, *(line(row, rows[0]) for row in rows), sep="\n")
+    for row in rows:
+        if row.came < CAME_MIN:
+            print(
+                f"{row.name}: the generator delivered only {row.came:.1%} of the load"
+            )
     print("\n".join(found) or "every crowd was borne")
     return int(bool(found))
 

@@ -38,29 +38,16 @@ def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.Row:
     return flood.Row(kind, before, during, Tally(made=1))
 
 
-@pytest.mark.parametrize(
-    ("ratios", "said"),
-    [
-        ([2.0], []),
-        ([9.0, 1.2, 2.0], ["pings: 9.0 times the usual p99"]),
-        ([2.1, 1.2, 3.0], [f"pings: {by} times the usual p99" for by in (2.1, 3.0)]),
-    ],
-)
-def test_a_dear_flood_is_measured_again_and_has_failed_anyway(
-    tmp_path: Path, monkeypatch, ratios: list[float], said: list[str]
-) -> None:
-    left = {"pings": iter(ratios), "replays": iter([1.0])}
-
-    async def run(directory: Path, _: float, kinds: list[str]) -> list[flood.Row]:
-        directory.mkdir()
-        return [row_of(kind, next(left[kind])) for kind in kinds]
-
-    monkeypatch.setattr(flood, "run", run)
-    rows = flood.run_all(tmp_path, SECONDS, list(left))
-    assert (len(rows), flood.complaints(rows)) == (1 + len(ratios), said)
-    assert {len(row.line()) for row in rows} == {len(flood.HEADER)}
+def test_latency_is_printed_and_fails_nothing() -> None:
+    row = row_of("pings", 9)
+    assert flood.complaints([row]) == []
+    assert "9.00" in row.line()
+    assert len(row.line()) == len(flood.HEADER)
 
 
-def test_no_second_try_makes_up_for_an_unanswered_transfer() -> None:
-    rows = [row_of("pings", 1, unanswered=3), row_of("pings", 1), row_of("pings", 1)]
-    assert flood.complaints(rows) == ["pings: 3 transfers unanswered"]
+def test_an_unanswered_transfer_and_grown_memory_fail() -> None:
+    row = row_of("pings", 1, unanswered=3)
+    grown = replace(row, during=replace(row.during, peak_mib={"node1": 1_000}))
+    lost, memory = flood.complaints([grown])
+    assert "3 transfers unanswered" in lost
+    assert "grew by 900 MiB" in memory

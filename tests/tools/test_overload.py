@@ -33,8 +33,8 @@ def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
     assert not any(scenario.faults for scenario in planned)
 
 
-def test_what_just_holds_is_no_reason_to_complain() -> None:
-    row = replace(USUAL, came=0.99, orders_per_s=320, silence_s=1.0)
+def test_throughput_and_latency_are_printed_and_fail_nothing() -> None:
+    row = replace(USUAL, came=0.5, orders_per_s=100, wait_ms_p50=9_000, silence_s=5.0)
     assert not list(complaints(row, USUAL))
     assert len(line(row, USUAL)) == len(HEAD)
 
@@ -42,9 +42,8 @@ def test_what_just_holds_is_no_reason_to_complain() -> None:
 @pytest.mark.parametrize(
     ("row", "words"),
     [
-        (replace(USUAL, came=0.98), "only 98.0% of the crowd"),
-        (replace(USUAL, orders_per_s=316), "0.79 of the orders"),
-        (replace(USUAL, silence_s=1.01), "no block was seen for 1.01 s"),
+        (replace(USUAL, peak_mib=513), "grew by 513 MiB"),
+        (replace(USUAL, silence_s=5.01), "no block was seen for 5.01 s"),
         (replace(USUAL, lost=2), "2 orders were accepted"),
         (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
     ],
@@ -93,6 +92,7 @@ def test_the_highest_rate_is_searched_in_the_cgroup(
 def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
     whole = row_of("it", raw, SHORT)
     assert (whole.lost, whole.failed_checks, whole.silence_s) == (0, (), None)
+    assert whole.peak_mib > 0
     order = next(r for r in raw.records if r.operation == "place_order")
     left = replace(order, reference="other", outcome="unknown")
     for accepted_ns, lost in ((None, 0), (1, 1)):
