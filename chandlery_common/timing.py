@@ -32,15 +32,21 @@ def wait_until(
 
 class TokenBucket:
     """Refills at `per_s` tokens per second up to `most`, by default those of a second;
-    full at first."""
+    full at first. `clock` gives seconds, by default those of `time.monotonic`."""
 
-    __slots__ = ("_at_s", "_left", "_most", "_per_s")
+    __slots__ = ("_at_s", "_clock", "_left", "_most", "_per_s")
 
-    def __init__(self, per_s: float, most: float | None = None) -> None:
+    def __init__(
+        self,
+        per_s: float,
+        most: float | None = None,
+        clock: Callable[[], float] | None = None,
+    ) -> None:
+        self._clock = clock
         self._per_s = per_s
         self._most = float(per_s if most is None else most)
         self._left = self._most
-        self._at_s = time.monotonic()
+        self._at_s = time.monotonic() if clock is None else clock()
 
     def take(self, amount: float = 1) -> bool:
         """Take tokens if there are as many; False takes none."""
@@ -53,7 +59,7 @@ class TokenBucket:
     def spend(self, amount: float) -> float:
         """Take tokens in any case; returns for how many seconds the bucket is overdrawn
         now, 0 if it is not."""
-        now_s = time.monotonic()
+        now_s = time.monotonic() if self._clock is None else self._clock()
         gained = (now_s - self._at_s) * self._per_s
         self._at_s = now_s
         self._left = left = min(self._most, self._left + gained) - amount

@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -55,8 +56,7 @@ class P2pConfig:
     max_followers: int = 16
     """Nodes that nobody invited, on a network that is open to them."""
     standby_ms: int = 25
-    """Among near validators, one whose votes a block should not need waits so long for
-    the others to decide it; 0: it always votes at once."""
+    """Retired: accepted and ignored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +81,11 @@ class RpcConfig:
     max_websockets: int = 100
     max_subscriptions: int = 1_000
     """ethers makes one for each event that a page listens to."""
-    rate_per_s: int = 20_000
-    """Requests a second and client address, with a burst of as many."""
+    rate_per_s: int = 200_000
+    """Calls per second and client address, with a burst of as many. Each call of a
+    batch counts."""
+    trusted_proxies: tuple[str, ...] = ()
+    """Addresses or CIDR ranges of proxies whose X-Forwarded-For names the client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +99,11 @@ class PublicConfig:
     key: str = ""
     """PEM files; with them the port speaks HTTPS. They are read again when renewed."""
     rate_per_s: int = 200
-    """Requests a second and client address."""
+    """Calls per second and client address."""
     url: str = ""
     """Under which everybody reaches it; other nodes and the shop's page are told."""
+    trusted_proxies: tuple[str, ...] = ()
+    """As `[rpc] trusted_proxies`, for this port."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +127,9 @@ class ExecutorConfig:
     """Approximate memory limit of the native executor's state."""
     checkpoint_blocks: int = 128
     """After a crash at most about so many blocks are executed again (native)."""
+    crypto: str = "avx2"
+    """The native executor's code for signatures and keccak: "library" for libsecp256k1
+    and alloy, or our vector code up to "avx2" or "avx512" if the processor has it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +179,7 @@ class NodeConfig:
 CHOICES = {
     "executor.kind": ("auto", "native", "pyevm"),
     "executor.verify_with": ("", "native", "pyevm"),
+    "executor.crypto": ("library", "avx2", "avx512"),
     "log.level": ("debug", "info", "warning", "error"),
     "log.format": ("auto", "json", "plain"),
 }
@@ -316,6 +325,14 @@ def _section_values(
     }
 
 
+def _is_network(text: str) -> bool:
+    try:
+        ip_network(text, strict=False)
+    except ValueError:
+        return False
+    return True
+
+
 def _checked(key: str, value: Any, source: str) -> Any:
     expected = type(_default(key))
     if isinstance(value, list):
@@ -329,6 +346,8 @@ def _checked(key: str, value: Any, source: str) -> Any:
         raise ConfigError(f"{source}: expected texts in quotes, got {got}")
     if key.endswith(".host") and value.count(":") == 1:
         raise ConfigError(f"{source}: expected a host without its port, got {got}")
+    if key.endswith(".trusted_proxies") and not all(map(_is_network, value)):
+        raise ConfigError(f"{source}: expected IP addresses or CIDR ranges, got {got}")
     if key in CHOICES and value not in CHOICES[key]:
         raise ConfigError(f"{source}: expected one of {CHOICES[key]}, got {value!r}")
     if key.endswith(".port") and not 0 <= value <= 65_535:

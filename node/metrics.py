@@ -46,6 +46,7 @@ Histograms = Mapping[str, Mapping[str, Durations]]
 
 LABELS = {
     "rpc_requests": ("method", "JSON-RPC requests answered"),
+    "rpc_refusals": ("reason", "JSON-RPC messages refused by a limit, by reason"),
     "peer_messages_sent": ("kind", "messages sent to peers"),
     "peer_messages_received": ("kind", "messages received from peers"),
     "peer_bytes_sent": ("kind", "bytes sent to peers, by message"),
@@ -53,7 +54,7 @@ LABELS = {
     "peer_refusals": ("reason", "peers and messages refused, by reason"),
     "commit_rounds": ("round", "blocks committed, by round"),
     "late_messages": ("kind", "consensus messages of heights that were final already"),
-    "standby": ("outcome", "blocks for which this validator stood by"),
+    "standby": ("outcome", "retired: it has no samples"),
     "evidence": ("kind", "double signatures noticed since the start"),
     "pool_refused": ("reason", "transactions not admitted, by reason"),
     "pool_dropped": ("reason", "transactions dropped from the pool, by reason"),
@@ -61,6 +62,7 @@ LABELS = {
 HISTOGRAMS = {
     "round_seconds": ("", "how long consensus rounds lasted"),
     "durable_write_seconds": ("", "durable writes: waiting, writing and fsync"),
+    "loop_lag_seconds": ("", "event loop iterations while JSON-RPC is served"),
     "step_seconds": ("event", "steps of the consensus engine, by event"),
 }
 

@@ -11,15 +11,14 @@ messages, each at the price that it has here in the same minute, and the EVM's t
 order comes alone, in a block of its own; what idle nodes use is taken off.
 
 Compiled code has no frames to be found at, so these nodes are interpreted. What
-compiling saves is measured with two nodes of each kind in one network; what standing by
-saves, with two networks that get orders in turn. `--python` measures one thing instead:
-nodes of another environment (another build of Python, another commit) beside these.
+compiling saves is measured with two nodes of each kind in one network. `--python`
+measures one thing instead: nodes of another environment (another build of Python,
+another commit) compared with these.
 """
 
 import argparse
 import asyncio
 import json
-import math
 import os
 import signal
 import socket
@@ -44,7 +43,6 @@ from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.compiled.loading import SWITCH
-from chandlery.node.config import P2pConfig
 from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover
@@ -333,24 +331,6 @@ def _every_other_share(network: Network, seconds: float) -> float:
     return _share(network.processes[::2], network.processes[1::2], ordering)
 
 
-def standby_share(directory: Path, seconds: float) -> float:
-    """The CPU of a network over that of one where all vote on every block."""
-    name, consensus = "CHANDLERY_P2P_STANDBY_MS", ConsensusConfig()
-    standing_by = _with(name, str(P2pConfig().standby_ms))
-    with (
-        running(directory / "usual", consensus, standing_by) as usual,
-        running(directory / "voting", consensus, _with(name, "0")) as voting,
-    ):
-        shops = [(network, warm_shop(network)) for network in (usual, voting)]
-
-        async def in_turn() -> None:
-            for _ in range(math.ceil(seconds / ORDER_EVERY_S / VALIDATORS)):
-                for network, shop in shops:
-                    await order(network, shop, VALIDATORS)
-
-        return _share(usual.processes, voting.processes, in_turn())
-
-
 def _with(variable: str, *values: str) -> Start:
     """Starts nodes that are not sampled, each with the next of the values."""
     turns = cycle(values)
@@ -533,8 +513,6 @@ def main(seconds: float, python: str | None = None) -> None:
             print(table(title, parts, needs), flush=True)
         if share := compiled_share(directory / "compiled", seconds):
             print(f"compiled nodes take {share:.2f} of that, beside interpreted ones")
-        share = standby_share(directory, seconds)
-        print(f"a network takes {share:.2f} of one where no validator stands by")
 
 
 def with_chandlery(python: str) -> str:

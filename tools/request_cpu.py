@@ -3,7 +3,7 @@
     python -m tools.request_cpu [--requests 100000] [--python PROGRAM]
 
 CONNECTIONS clients ask `eth_chainId` at once, each with a new id, of a node of four and
-of a bare server that only parses (httptools on uvloop, as the node) and answers. They
+of a bare server that only parses (httptools on uvloop) and answers. They
 take turns of ROUNDS requests a client, so all meet the same machine. With `--python`, a
 node of another environment (another commit) is asked too. Linux only.
 """

@@ -136,9 +136,6 @@ class NodeChain(Chain):
         self._pending: tuple[object, Pending] | None = None
         """What it was made of, and what came of it."""
 
-    def is_deciding(self) -> bool:
-        return self._driver.pacing.is_deciding
-
     def stop(self) -> None:
         """Finish the reads under way."""
         self._readers.shutdown(wait=True, cancel_futures=True)

@@ -17,8 +17,6 @@ from chandlery.node.primitives.types import Hash32
 
 POOL_FILE = "pool.journal"
 MAX_OBSOLETE_BYTES = 1_000_000
-AT_ONCE_BYTES = 65_536
-"""The system takes so many sooner than a thread is woken and wakes the loop again."""
 ACCEPTED, GONE = b"+", b"-"
 _HEAD = struct.Struct(">II")
 _CHECKSUMS = {kind: zlib.crc32(kind) for kind in (ACCEPTED, GONE)}
@@ -42,10 +40,8 @@ class FilePoolJournal:
     a killed process loses nothing, a power failure may lose the newest seconds.
     """
 
-    def __init__(self, path: Path, at_once_bytes: int = 0) -> None:
-        """`add` itself appends so many bytes; it must not run beside `write` then."""
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._at_once_bytes = at_once_bytes
         self._waiting: dict[Hash32, bytes] = {}
         """Accepted transactions that are still in the pool."""
         self._waiting_bytes = 0
@@ -78,9 +74,6 @@ class FilePoolJournal:
             if tx_hash not in self._waiting:
                 self._keep(tx_hash, raw)
                 self._unwritten.extend(_record(ACCEPTED, raw))
-        size = sum(map(len, self._unwritten))
-        if size <= self._at_once_bytes and not self._is_outdated(size):
-            self.write()
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:

@@ -34,7 +34,6 @@ from chandlery.node.app.diagnosis import (
     least_wait_ms,
 )
 from chandlery.node.app.journals import (
-    AT_ONCE_BYTES,
     POOL_FILE,
     FilePoolJournal,
     KnownNodes,
@@ -66,13 +65,14 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import RefusedForSafety
 from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import Executor, StateSettings
-from chandlery.node.execution.select import open_executor
+from chandlery.node.execution.select import open_executor, select_crypto
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.records import RecordKind, is_location
 from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.dispatch import KeptAnswers
+from chandlery.node.rpc.cache import ResponseCache
+from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.directory import (
     StateDirectory,
@@ -191,6 +191,7 @@ def run_node(config: NodeConfig) -> int:
     reopen_on_hangup()
     _take_descriptors()
     keep_freed_memory()
+    select_crypto(config.executor.crypto)
     try:
         check_access(config.directory)
         check_not_halted(config.directory)
@@ -297,8 +298,9 @@ async def open_node(
         )
         if is_returning(config.directory):
             chain.why_silent = WHY_SILENT
-        rpc = RpcService(chain, config.rpc, config.directory, config.public)
-        rpc.dispatcher.kept = KeptAnswers(chain, rpc.call_at_once)
+        scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
+        rpc = RpcService(chain, config.rpc, config.directory, config.public, scheduler)
+        rpc.dispatcher.cache = ResponseCache(chain, rpc.call_at_once)
         collector = _collector(chain, driver, rpc, mesh)
         names = config.rpc.allowed_hosts
         admin = AdminServer(config.metrics, chain.status, collector, names)
@@ -306,7 +308,7 @@ async def open_node(
         watch = _tell_of_troubles(chain, disk, config.directory)
         for duty in (watch, give_back()):
             stack.callback(asyncio.create_task(duty).cancel)
-        await mesh.start(driver.inbox, lambda: bool(driver.head.hashes))
+        await mesh.start(driver.inbox)
         stack.push_async_callback(mesh.stop)
         await rpc.start()
         stack.push_async_callback(rpc.stop)
@@ -392,7 +394,7 @@ def _open_ports(
         events = EventLog(directory.logs / "events.jsonl")
         stack.callback(events.close)
         on_event = events.write
-    journal = FilePoolJournal(config.directory / POOL_FILE, AT_ONCE_BYTES)
+    journal = FilePoolJournal(config.directory / POOL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
         *(SystemClock(), lanes, store, safety, executor, mesh),
@@ -448,7 +450,6 @@ def _settings(config: NodeConfig) -> DriverSettings:
         endpoint=endpoint,
         endpoint_at=endpoint_finder(config.p2p),
         public_url=url,
-        standby_ms=config.p2p.standby_ms,
     )
 
 
@@ -474,6 +475,7 @@ def _collector(
     def counters() -> Counters:
         return {
             "rpc_requests": rpc.dispatcher.requests,
+            "rpc_refusals": rpc.refusals,
             "pool_dropped": driver.status().pool_dropped,
             **driver.measures.counters(),
             **mesh.counters(),

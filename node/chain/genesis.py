@@ -60,7 +60,7 @@ class ConsensusConfig:
     """From the first executable transaction to the proposal, where the interval was
     chosen."""
     min_block_interval_ms: int = 100
-    """This default stands for as needed (`node/driver/commits.py`)."""
+    """This default stands for as needed (`node/driver/pacing.py`)."""
     empty_block_period_ms: int = 5_000
     round_timeout_ms: int = 2_000
     round_timeout_cap_factor: int = 8

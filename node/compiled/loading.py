@@ -36,8 +36,8 @@ ROOMS = {
     "node.chain": "block validators",
     "node.consensus": "codec effects engine events height messages round_state safety "
     "timers",
-    "node.driver": "commits context driver heads loop measures peers ports proposals "
-    "signatures standby transactions",
+    "node.driver": "commits context driver heads loop measures pacing participation "
+    "peers ports proposals signatures transactions",
     "node.gossip": "catch_up gossip messages",
     "node.primitives": "secp256k1",
     "node.storage": "system",

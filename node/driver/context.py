@@ -14,11 +14,11 @@ from chandlery.node.chain.block import Block, HeaderRules
 from chandlery.node.chain.changes import ReleaseTooOld, Schedule, read_changes
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
-from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.events import RECENT_COINBASES, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
-from chandlery.node.driver.measures import Measures, Participation
+from chandlery.node.driver.measures import Measures
+from chandlery.node.driver.participation import Participation
 from chandlery.node.driver.ports import (
     BlockStore,
     Clock,
@@ -348,8 +348,8 @@ class DriverSettings:
     """Without an endpoint: HOST:PORT at an IP address that peers see, or empty."""
     public_url: str = ""
     """Where everybody may ask its JSON-RPC port; published if it is set."""
-    standby_ms: int = P2pConfig().standby_ms
-    """How long votes that a block should not need are kept back."""
+    standby_ms: int = 0
+    """Retired: accepted and ignored."""
 
 
 def _unheard(*_: object) -> None:
@@ -415,9 +415,9 @@ class Context:
     measures: Measures = field(default_factory=Measures)
     head_since_ms: int = 0
     disk_full: bool = False
-    admit_now: Callable[[], int] = _none_wait
-    """Begins to admit the transactions that have arrived, and tells how many they are;
-    set once there is an intake."""
+    unadmitted: Callable[[], int] = _none_wait
+    """Counts the transactions that have arrived and are not in the pool yet; set once
+    there is an intake."""
     foreign_signature_ms: int | None = None
     """When peers last held a signature of this validator that its log lacks."""
     executor_lane: ExecutorLane = field(init=False)

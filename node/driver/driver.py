@@ -24,10 +24,9 @@ from chandlery.node.consensus.effects import (
     ValidateBlock,
 )
 from chandlery.node.consensus.engine import Engine, EngineStatus
-from chandlery.node.consensus.events import Event
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.consensus.timers import EngineConfig
-from chandlery.node.driver.commits import Commits, Pacing, recover
+from chandlery.node.driver.commits import Commits
 from chandlery.node.driver.context import (
     Context,
     DriverPorts,
@@ -36,10 +35,12 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
-from chandlery.node.driver.measures import SigningReport
+from chandlery.node.driver.pacing import Pacing
+from chandlery.node.driver.participation import SigningReport
 from chandlery.node.driver.peers import Peers
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.driver.proposals import Fetching, Proposals
+from chandlery.node.driver.recovery import recover
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.primitives.types import Address, Hash32
@@ -168,7 +169,7 @@ class Driver:
         """What the mesh calls (`node.driver.ports.Inbox`)."""
         self._loop = self._make_loop()
         context.post = self._loop.post
-        context.admit_now = admission.admit_now
+        context.unadmitted = admission.unadmitted
         self.submit = admission.submit
         self.heads, self.admitted = context.heads, context.admitted
         self.dropped = context.dropped
@@ -201,7 +202,10 @@ class Driver:
             header = ports.store.header_at(number)
             if header is not None:
                 context.recent_coinbases.append(header.coinbase)
-        context.participation.resume(context)
+        context.participation.note_seals(ports.store, context.domain, ports.verifier)
+        context.participation.resume(
+            context.head, context.recent_coinbases, context.is_validator
+        )
         self._admit()
         # Before clients can ask for their next nonce, which counts what waits.
         await self._admission.restore(ports.journal.load())
@@ -229,6 +233,7 @@ class Driver:
         executable, gapped = context.pool.counts
         own, safety = context.ports.signer.address, context.ports.safety.load()
         foreign_ms = context.foreign_signature_ms
+        peers = tuple(context.ports.network.peers())
         return DriverStatus(
             engine=self._engine.status(),
             height=context.height,
@@ -236,7 +241,7 @@ class Driver:
             timestamp=context.head.header.timestamp,
             last_commit_age_ms=context.head_age_ms,
             starts_in_s=context.starts_in_s,
-            peers=tuple(context.ports.network.peers()),
+            peers=peers,
             sync_target=machine.target,
             is_syncing=machine.is_active,
             pool_executable=executable,
@@ -249,7 +254,7 @@ class Driver:
             pool_dropped={k.name.lower(): n for k, n in context.dropped_counts.items()},
             evidence=self._evidence_count,
             lost_logs=self.inbox.lost_logs.lost,
-            participation=context.participation.report(context),
+            participation=context.participation.report(own, context.head, peers),
             consensus=context.consensus,
             next_change=context.schedule.after(context.height + 1),
             was_validator=own in context.genesis.validators or bool(safety.records),
@@ -266,14 +271,12 @@ class Driver:
         self._engine = Engine(EngineConfig.following_need(own, consensus), safety)
         handlers: dict[type[Effect], Callable[[Any], None]] = {
             BuildBlock: self._proposals.on_build,
-            ValidateBlock: self._proposals.on_validate,
+            ValidateBlock: self._on_validate,
             ObtainBlock: self._proposals.on_obtain,
             CommitBlock: self._commits.on_commit,
             RecordEvidence: self._on_evidence,
         }
-        return EngineLoop(
-            self._engine, context, handlers, self._on_records, self._answer_of
-        )
+        return EngineLoop(self._engine, context, handlers, self._on_records)
 
     def _on_records(self, records: Sequence[SafetyRecord]) -> None:
         """These are about to be signed and sent."""
@@ -286,15 +289,11 @@ class Driver:
         if not self._commits.begun and self.inbox.own.is_confirmed:
             self._commits.begin()
 
-    def _answer_of(self, effect: Effect) -> Event | None:
-        """The verdict on a block that was executed here already, such as our own."""
-        if not isinstance(effect, ValidateBlock):
-            return None
-        self.pacing.on_proposed(effect.height, len(effect.block.transaction_hashes))
-        return self._proposals.verdict_on(effect)
+    def _on_validate(self, effect: ValidateBlock) -> None:
+        self.pacing.on_proposed(effect.height)
+        self._proposals.on_validate(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:
-        self._proposals.standby.on_head()
         self.inbox.catching_up.resume()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if has_new_validators or bloom & CONTRACT_BITS == CONTRACT_BITS:

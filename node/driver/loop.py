@@ -8,7 +8,6 @@ MAX_QUEUED are dropped and recovered by resending.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -49,11 +48,6 @@ MAX_QUEUED_HASHES = 250_000
 PERSISTED = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
 
-def _unknown(_: Effect) -> Event | None:
-    """Every answer takes time."""
-    return None
-
-
 class Steps(Protocol):
     """The part of the engine that the loop uses."""
 
@@ -67,8 +61,7 @@ class RefusedForSafety(Exception):
 
 
 class EngineLoop:
-    """Processes the engine's events; `handlers` perform long-running effects, except
-    those whose answer is known at once (`answer_of`)."""
+    """Processes the engine's events; `handlers` perform long-running effects."""
 
     def __init__(
         self,
@@ -76,7 +69,6 @@ class EngineLoop:
         context: Context,
         handlers: Mapping[type[Effect], Callable[[Any], None]],
         on_records: Callable[[Sequence[SafetyRecord]], None],
-        answer_of: Callable[[Effect], Event | None] = _unknown,
     ) -> None:
         self.engine = engine
         self._context = context
@@ -90,7 +82,6 @@ class EngineLoop:
             Halt: self._halt,
         }
         self._on_records = on_records
-        self._answer_of = answer_of
         self._events: list[Event] = []
         self._queued_hashes = 0
         self._waiter: asyncio.Future[list[Effect]] | None = None
@@ -136,7 +127,7 @@ class EngineLoop:
             self._queued_hashes = 0
             effects += self._step_all(batch)
             while effects:
-                effects = self._without_superseded(self._with_answers(effects))
+                effects = self._without_superseded(effects)
                 await self._persist(effects)
                 batch = self._perform(effects)
                 effects = self._step_all(batch)
@@ -164,20 +155,6 @@ class EngineLoop:
             for item in (event, *effects):
                 record(entry_of(item))
         return effects
-
-    def _with_answers(self, effects: list[Effect]) -> list[Effect]:
-        """Replace effects whose answer is known by what the engine makes of it. That
-        comes last: the engine has asked for the others before, and records, votes and
-        timers must keep its order."""
-        found: list[Effect] = []
-        waiting = deque(effects)
-        while waiting:
-            effect = waiting.popleft()
-            if answer := self._answer_of(effect):
-                waiting += self._step(answer)
-            else:
-                found.append(effect)
-        return found
 
     def _without_superseded(self, effects: list[Effect]) -> list[Effect]:
         """Drop votes for a height at which another block is already final.

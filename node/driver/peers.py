@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from chandlery.common.timing import TokenBucket
 from chandlery.node.consensus.events import MessageReceived, PeerConnected
 from chandlery.node.consensus.messages import (
     CommitMessage,
@@ -60,33 +61,14 @@ MAX_SERVING = 2
 BYTES_PER_S = 16_000_000
 LEAST_BLOCK_BYTES = 16_000
 """A smaller block counts as so much: reading it costs more than sending it."""
-AHEAD_MS = 500
-"""A peer that was quiet gets so much at once."""
+BURST_BYTES = BYTES_PER_S // 2
+"""What a peer that was quiet is sent without a delay."""
 PART_BLOCKS = 16
 PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
 BETWEEN_PARTS_MS = PART_BYTES * 1000 // BYTES_PER_S
 """A range is read in such parts, none of which holds up a vote for long."""
-SLOWER_AT_WORK = 2
-"""Times as long between them while blocks hold transactions."""
 
 log = logging.getLogger(__name__)
-
-
-class ResponsePacing:
-    """When each peer may get its next large answer; all times in milliseconds."""
-
-    def __init__(self) -> None:
-        self._paid_ms: dict[Address, int] = {}
-
-    def wait_ms(self, peer: Address, size: int, now_ms: int) -> int:
-        """How long to delay an answer of this size, which is counted from now on."""
-        paid_ms = max(now_ms, self._paid_ms.get(peer, 0))
-        self._paid_ms[peer] = paid_ms + size * 1000 // BYTES_PER_S
-        return max(0, paid_ms - now_ms - AHEAD_MS)
-
-    def forget(self, peer: Address) -> None:
-        """Forget a peer."""
-        self._paid_ms.pop(peer, None)
 
 
 class Serving:
@@ -107,11 +89,11 @@ class Serving:
         self._gossip = gossip
         self._observed = observed
         self._reading: dict[Address, int] = {}
-        self._pace = ResponsePacing()
+        self._budgets: dict[Address, TokenBucket] = {}
 
     def on_disconnected(self, peer: Address) -> None:
         """A peer has disconnected."""
-        self._pace.forget(peer)
+        self._budgets.pop(peer, None)
 
     def on_get_transactions(self, peer: Address, request: GetTransactions) -> None:
         """Transactions from the pool and from blocks in progress."""
@@ -141,14 +123,26 @@ class Serving:
                 answer = Blocks(request.request_id, await self._range(peer, request))
             else:
                 answer = BlockByDigest(request.request_id, self._block(request.digest))
-            wait_ms = self._pace.wait_ms(peer, _size(answer), self._context.now_ms)
-            if wait_ms:
-                await asyncio.sleep(wait_ms / 1000)
+            if wait_s := self._charge(peer, _size(answer)):
+                await asyncio.sleep(wait_s)
             self._context.ports.network.send(peer, answer)
         finally:
             self._reading[peer] -= 1
             if not self._reading[peer]:
                 del self._reading[peer]
+
+    def _charge(self, peer: Address, size: int) -> float:
+        """Charge an answer; return the seconds that it waits for earlier ones."""
+        budget = self._budgets.get(peer)
+        if budget is None:
+            budget = TokenBucket(BYTES_PER_S, BURST_BYTES, self._now_s)
+            self._budgets[peer] = budget
+        wait_s = budget.spend(0)
+        budget.spend(size)
+        return wait_s
+
+    def _now_s(self) -> float:
+        return self._context.now_ms / 1000
 
     async def _range(
         self, peer: Address, request: GetBlocks
@@ -160,9 +154,8 @@ class Serving:
         size = 0
         while height < end:
             if found:
-                slower = SLOWER_AT_WORK if self._context.head.hashes else 1
-                turns = slower * self._reading[peer]  # its ranges share one pace
-                await asyncio.sleep(turns * BETWEEN_PARTS_MS / 1000)
+                ranges = self._reading[peer]  # they share one pace
+                await asyncio.sleep(ranges * BETWEEN_PARTS_MS / 1000)
             part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
             for stored in part:
                 size += len(stored.block) + len(stored.certificate)
@@ -226,7 +219,7 @@ class SyncRunner:
 
     def _follows_quorum(self) -> bool:
         """Whether a node that does not sign hears one for every block. Links with a
-        quorum are too few: some stand by, and each proposes in its turn."""
+        quorum are too few, because each validator proposes in its turn."""
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()
         return sum(p.address in validators for p in peers) == len(validators)

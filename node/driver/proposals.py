@@ -21,7 +21,6 @@ from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBl
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.context import Body, Context, Requests, reference_of
-from chandlery.node.driver.standby import Standby
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -91,7 +90,7 @@ class Fetching:
             return reference_of(stashed), stashed.transactions
         hashes = reference.transaction_hashes
         found, missing = self._held(hashes)
-        arrived = self._context.admit_now() if missing else 0
+        arrived = self._context.unadmitted() if missing else 0
         waits = min(math.ceil(arrived / ADMITTED_MEANWHILE), MAX_ADMISSION_WAITS)
         while missing and waits:
             await asyncio.sleep(ADMISSION_S)
@@ -264,7 +263,6 @@ class Proposals:
         self._context = context
         self._fetching = fetching
         self._checking: dict[Hash32, ValidateBlock] = {}
-        self.standby = Standby(context)
 
     def on_build(self, effect: BuildBlock) -> None:
         """-> BlockBuilt"""
@@ -346,11 +344,8 @@ class Proposals:
             time_ms=max(1, consensus.build_time_ms << effect.patience >> halvings),
         )
 
-    def verdict_on(self, effect: ValidateBlock) -> BlockValidated | None:
-        """What needs no execution any more; None if the block is still to be
-        checked."""
-        if effect.height != self._context.height + 1:
-            return None
+    def _known_verdict(self, effect: ValidateBlock) -> BlockValidated | None:
+        """Return the verdict if it needs no execution."""
         refused = self._refusal_of_header(effect)
         if refused:
             return self._verdict(effect, *refused)
@@ -361,7 +356,7 @@ class Proposals:
         digest = effect.block.digest
         if effect.height != self._context.height + 1:
             return
-        if verdict := self.verdict_on(effect):
+        if verdict := self._known_verdict(effect):
             self._context.post(verdict)
         elif digest in self._checking:
             # One answer is enough; it must say whether a quorum committed the block.
@@ -466,7 +461,7 @@ class Proposals:
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> None:
         if effect.height == self._context.height + 1:
-            self.standby.tell(effect, self._verdict(effect, reason, depends_on_clock))
+            self._context.post(self._verdict(effect, reason, depends_on_clock))
 
     def _verdict(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False

@@ -24,8 +24,8 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import Admission, Refusal
 
 if TYPE_CHECKING:  # a dev chain has pool answers, but no consensus
-    from chandlery.node.driver.commits import Pacing
     from chandlery.node.driver.context import Context
+    from chandlery.node.driver.pacing import Pacing
     from chandlery.node.driver.proposals import Fetching
 
 AFTER_COMMIT_MS = 1_000
@@ -145,11 +145,6 @@ MAX_BATCH = 2_048
 FEW, FEW_BYTES = 2, 4_096
 """So many transactions, of so many bytes in all, are checked sooner than a thread is
 woken and wakes the loop again."""
-CROWD, CROWD_MS = 256, 1_000
-"""For so long after a block with so many transactions, the next is hundreds of
-milliseconds away."""
-GATHERING_MS = 100
-"""What peers send waits so long then, or until a CROWD has come."""
 LOOKED_AT_WHEN_FULL = 256
 MAX_JUNK = 16
 """Transactions in one batch that nobody could have admitted, before its sender is
@@ -176,9 +171,7 @@ class TransactionIntake:
     """Admits transactions to the pool in batches, recovering their senders in bulk.
 
     What arrives in one turn of the loop is one batch. A larger one is processed on a
-    thread; meanwhile, arriving transactions form the next. Between large blocks, what
-    peers send waits for company, for a client's batch, or for a proposal that names it:
-    each batch finds cold caches, which costs as much as a dozen transactions.
+    thread; meanwhile, arriving transactions form the next.
     Clients get an answer for each transaction; peers get none. The queue is bounded
     in number and bytes: beyond that, clients are told that the node is busy, and
     peers' batches are dropped (gossip repairs this).
@@ -206,8 +199,7 @@ class TransactionIntake:
         self._count = self._bytes = 0
         # While the pool is full: the height, and how many were processed since.
         self._looked_at = (-1, 0)
-        self._is_running = self._is_due = self._is_gathering = False
-        self._alarm = context.alarm(self._begin)
+        self._is_running = False
 
     async def submit(self, raws: Sequence[bytes]) -> list[Answer]:
         """Transactions of a client: one answer each, in order. Admitted ones are in the
@@ -219,7 +211,6 @@ class TransactionIntake:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[list[Answer]] = loop.create_future()
         self._enqueue(_Waiting(list(raws), None, answer))
-        self._begin()
         return await answer
 
     def _has_room(self, raws: Sequence[bytes]) -> bool:
@@ -255,19 +246,9 @@ class TransactionIntake:
         if not raws or not self._has_room(raws):
             return
         self._enqueue(_Waiting(list(raws), peer, None))
-        context = self._context
-        is_crowded = (
-            len(context.head.hashes) >= CROWD and context.head_age_ms < CROWD_MS
-        )
-        if not is_crowded or self._count >= CROWD:
-            self._begin()
-        elif not self._is_gathering:
-            self._is_gathering = True
-            self._alarm.set(context.now_ms + GATHERING_MS)
 
-    def admit_now(self) -> int:
-        """Gather no longer; how many have arrived that the pool does not have yet."""
-        self._begin()
+    def unadmitted(self) -> int:
+        """Count the transactions that have arrived and are not in the pool yet."""
         return self._count
 
     def close(self) -> None:
@@ -282,21 +263,14 @@ class TransactionIntake:
         self._waiting.append(waiting)
         self._count += len(waiting.raws)
         self._bytes += sum(map(len, waiting.raws))
-
-    def _begin(self) -> None:
-        """All that waits is due."""
-        self._is_due = bool(self._waiting)
-        if self._is_due and not self._is_running:
+        if not self._is_running:
             self._is_running = True
             self._context.tasks.spawn(self._run())
 
     async def _run(self) -> None:
         try:
-            while self._is_due:
+            while self._waiting:
                 self._admitting = self._next_batch()
-                if not self._waiting:
-                    self._is_due = self._is_gathering = False
-                    self._alarm.set(None)
                 await self._admit(self._admitting)
         finally:
             self._is_running = False

@@ -194,6 +194,21 @@ def _open_as_it_is(
     return PyEvmExecutor(directory, genesis, settings=settings)
 
 
+def select_crypto(wanted: str) -> None:
+    """Apply `[executor] crypto`. Vector code that fails its self-test is not used."""
+    native = sys.modules.get("chandlery_native")
+    if native is None:
+        return
+    if not hasattr(native, "select_crypto"):
+        if wanted == "library":
+            remedy = how_to_get_native()
+            log.warning("this native executor ignores [executor] crypto: %s", remedy)
+        return
+    chosen, failed = native.select_crypto(wanted)
+    if failed:
+        log.error("the %s code failed its self-test here; %s is used", failed, chosen)
+
+
 def cpu_s() -> dict[str, float]:
     """CPU seconds of all threads of the native package since the process began:
     recover, execute, roots, commit, checkpoint; empty where it is not loaded."""

@@ -1,4 +1,4 @@
-"""Who may ask the JSON-RPC port: hosts, web pages, bearers of the token, strangers."""
+"""Access control for the JSON-RPC ports: hosts, origins, the token, proxies, TLS."""
 
 import hmac
 import logging
@@ -9,14 +9,16 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 from typing import Any
+
+from aiohttp import web
 
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.node.config import PublicConfig, RpcConfig
 from chandlery.node.rpc.errors import UNAUTHORIZED
-from chandlery.node.rpc.http import Request, Response, refusal
+from chandlery.node.rpc.http import refusal
 from chandlery.node.rpc.params import shown
 
 logger = logging.getLogger(__name__)
@@ -28,6 +30,8 @@ OTHER_SITES = ("cross-site", "same-site")
 origin."""
 MAX_TOLD = 16
 """Origins whose preflight is logged, once each."""
+MAX_PROXIES = 16
+"""Entries of X-Forwarded-For that are read."""
 ANY = "*"
 
 
@@ -67,6 +71,42 @@ def is_address(host: str) -> bool:
     return True
 
 
+class TrustedProxies:
+    """Finds the address by which a client is rate-limited.
+
+    Each proxy appends the address that it sees to X-Forwarded-For, and a client may
+    have written anything before that. So the client is the last address in the chain
+    that is not a trusted proxy.
+    """
+
+    def __init__(self, networks: Iterable[str]) -> None:
+        """`networks` are addresses or CIDR ranges."""
+        self._networks = [ip_network(network, strict=False) for network in networks]
+
+    def client_of(self, request: web.BaseRequest) -> str:
+        """Return the client's address."""
+        remote = request.remote or ""
+        client = _parse_address(remote) if self._networks else None
+        if client is None:
+            return remote
+        hops = ",".join(request.headers.getall("X-Forwarded-For", ())).split(",")
+        for hop in reversed(hops[-MAX_PROXIES:]):
+            is_trusted = any(client in network for network in self._networks)
+            if not is_trusted or (before := _parse_address(hop)) is None:
+                break
+            client = before
+        return str(client)
+
+
+def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
+    """Some proxies add a port, and dual-stack sockets map IPv4 into IPv6."""
+    try:
+        address = ip_address(host_name(text))
+    except ValueError:
+        return None
+    return address.ipv4_mapped or address if address.version == 6 else address
+
+
 class Origins:
     """Protects the node from other web pages in a user's browser (CSRF, CORS); `listed`
     comes from the settings.
@@ -90,21 +130,24 @@ class Origins:
         self._listed = frozenset(one for entry in listed for one in _spellings(entry))
         self._told: set[str] = set()
 
-    def may_command(self, request: Request) -> bool:
+    def may_command(self, request: web.BaseRequest) -> bool:
         """True if the request may have an effect."""
         if request.method in SAFE_METHODS or self.is_trusted(request):
             return True
         kind = request.headers.get("content-type", "").partition(";")[0]
         return kind.strip().lower() in JSON_TYPES
 
-    def is_trusted(self, request: Request) -> bool:
+    def is_trusted(self, request: web.BaseRequest) -> bool:
         """True if it comes from a program, one of the node's pages, or a listed
         origin."""
         origin = request.headers.get("origin")
         if not origin:
             site = request.headers.get("sec-fetch-site")
             return site not in OTHER_SITES or ANY in self._listed
-        own = origin.partition("://")[2].lower() == request.host.lower()
+        own = (
+            origin.partition("://")[2].lower()
+            == request.headers.get("host", "").lower()
+        )
         return own or self.is_listed(origin)
 
     def is_listed(self, origin: str) -> bool:
@@ -112,22 +155,24 @@ class Origins:
         is_listed = ANY in self._listed or origin.lower() in self._listed
         return is_listed or self._also(origin)
 
-    def let_read(self, request: Request, answer: Response) -> None:
-        """Allow listed pages to read any response."""
+    def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
+        """Allow listed pages to read any response, errors included."""
+        answer.headers["Vary"] = "Origin"
         origin = request.headers.get("origin")
-        if origin and self.is_listed(origin):
+        if origin and origin.isascii() and self.is_listed(origin):
             answer.headers["Access-Control-Allow-Origin"] = origin
             if "Retry-After" in answer.headers:
                 answer.headers["Access-Control-Expose-Headers"] = "Retry-After"
 
-    def preflight(self, request: Request) -> Response:
+    def preflight(self, request: web.BaseRequest) -> web.Response:
         """The response to a browser's preflight request."""
         asked = request.headers
         origin = asked.get("origin", "")
         if not self.is_trusted(request):
             self._tell(origin)
-            return Response(status=204)
-        wanted = asked.get("access-control-request-headers")
+            return web.Response(status=204)
+        wanted = asked.get("access-control-request-headers", "")
+        wanted = wanted if wanted.isascii() else ""
         headers = {
             "Access-Control-Allow-Methods": "POST",
             "Access-Control-Allow-Headers": wanted or "Authorization, Content-Type",
@@ -135,7 +180,7 @@ class Origins:
         }
         if "access-control-request-private-network" in asked:
             headers["Access-Control-Allow-Private-Network"] = "true"
-        return Response(status=204, headers=headers)
+        return web.Response(status=204, headers=headers)
 
     def _tell(self, origin: str) -> None:
         """Log how to allow a page, which the browser's console does not say."""
@@ -207,6 +252,7 @@ def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
         allowed_hosts=("*",),
         cors_origins=("*",),
         rate_per_s=public.rate_per_s,
+        trusted_proxies=public.trusted_proxies,
     )
 
 
@@ -295,13 +341,13 @@ class Token:
             )
         self._expected = f"Bearer {token}".encode() if token else b""
 
-    def refuse(self, request: Request) -> Response | None:
+    def refuse(self, request: web.BaseRequest) -> web.Response | None:
         """The response to a request without the right token."""
         if not self._expected or request.method == "OPTIONS":
             return None
         if request.path not in ASKING:
             return None
-        given = request.headers.get("authorization", "").encode()
+        given = request.headers.get("authorization", "").encode(errors="replace")
         if hmac.compare_digest(given, self._expected):
             return None
         words = "this node wants its token: send the header Authorization: Bearer TOKEN"

@@ -148,10 +148,6 @@ class Chain(ABC):
     def status(self) -> dict[str, Any]:
         """Round state, peers, sync: what `qbft_status` answers."""
 
-    def is_deciding(self) -> bool:
-        """Whether validators have just begun a block."""
-        return False
-
     def evidence(self) -> list[dict[str, Any]]:
         """Double signatures on record."""
         return []

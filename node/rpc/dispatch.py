@@ -14,14 +14,15 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import Any, TypeAlias
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
 
 import orjson
 
 from chandlery.common.documents import MAX_DEPTH, is_deeper
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.rpc.chain import Chain
+from chandlery.node.rpc.cache import CACHEABLE_METHODS, ResponseCache
 from chandlery.node.rpc.errors import (
     BATCH_TIMED_OUT,
     BATCH_TOO_LARGE,
@@ -29,6 +30,7 @@ from chandlery.node.rpc.errors import (
     INVALID_REQUEST,
     PARSE_ERROR,
     RpcError,
+    error_answer,
     invalid_params,
     method_not_found,
 )
@@ -39,6 +41,7 @@ Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
 Methods: TypeAlias = Mapping[str, Handler]
 BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
 """Parameters of many requests -> the result of each, or the RpcError it deserves."""
+Proceed: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
 BATCH_TIME_S = 30.0
@@ -56,13 +59,35 @@ SLOW = frozenset(
 )
 ONE_BY_ONE = "one by one"
 MAX_VALUES = 100_000
-"""In a body: one of two bytes takes seventy when it is parsed."""
-QUICK_BYTES = 16_384
-"""Longer requests are not looked up among kept answers."""
-AT_ONCE_S = 0.002
-"""What is left of a batch after so long is answered beside the loop."""
+"""JSON values in one message. A value of two bytes takes seventy once it is parsed."""
+MAX_REFUSED_IDS = 10_000
+"""Requests of an oversized batch that are refused under their own id."""
+STARTED_TOGETHER = 32
+"""Calls of a batch that are started in one iteration of the event loop."""
+SLOW_BULK_CALLS = 32
+"""Calls per invocation of a slow bulk handler, which parses them on the event loop."""
 MAX_NESTING = 100
 """Levels that are encoded in one go; orjson takes 254."""
+
+
+class Summary(NamedTuple):
+    """A message as the limits see it. An invalid request has the method ""."""
+
+    methods: list[str]
+    ids: list[Any]
+    """The ids of the requests that expect an answer."""
+    is_batch: bool
+
+    def refusal(self, error: RpcError) -> bytes | None:
+        """Return the error under each id; None if there are only notifications."""
+        answers = [_failure(request_id, error) for request_id in self.ids]
+        if not answers:
+            return None
+        return _encode(answers if self.is_batch else answers[0])
+
+
+async def _never_wait() -> None:
+    """In-process callers have the event loop to themselves."""
 
 
 class Dispatcher:
@@ -79,7 +104,7 @@ class Dispatcher:
         self._bulk = {n: each for n, each in (bulk or {}).items() if n in methods}
         self.requests: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
-        self.kept: KeptAnswers | None = None
+        self.cache: ResponseCache | None = None
         """Set it where state changes with blocks alone."""
 
     @property
@@ -98,164 +123,109 @@ class Dispatcher:
         for name in methods:
             self._bulk.pop(name, None)
 
-    def at_once(self, body: bytes) -> bytes | None:
-        """The answer, if all that is asked was answered since the last block, or takes
-        next to no time."""
-        kept = self.kept
-        if kept is None or len(body) > QUICK_BYTES:
-            return None
-        number = _number_in(body)
-        if number:  # clients ask the same with ever new ids
-            body = body[: number.start(1)] + b"0" + body[number.end(1) :]
-        known = kept.whole(body)
-        if known is None:
-            try:
-                request = orjson.loads(body)
-            except ValueError:
-                return None
-            known = self._kept_answers(kept, request)
-            if known is None:
-                return None
-            kept.keep_whole(body, *known)
-        answer, names = known
-        for name in names:
-            self.requests[name] = self.requests.get(name, 0) + 1
-        return answer.replace(b'"id":0', b'"id":' + number[1], 1) if number else answer
+    def summarize(self, body: bytes) -> Summary:
+        """Return what the limits need to know of a message, valid or not."""
+        if _has_too_many_values(body):
+            return _summary_by_edges(body)
+        try:
+            message = orjson.loads(body)
+        except ValueError:
+            message = None
+        if not isinstance(message, list) or not message:
+            return _summary_of([message], is_batch=False)
+        if len(message) > self._max_batch:
+            return _summary_of(message[:MAX_REFUSED_IDS], is_batch=True)
+        return _summary_of(message, is_batch=True)
 
-    def _kept_answers(
-        self, kept: "KeptAnswers", request: Any
-    ) -> tuple[bytes, list[str]] | None:
-        """The answer to a request or a batch, and the methods asked for; None unless
-        all of it is kept, or is found within AT_ONCE_S."""
-        requests = request if type(request) is list else [request]
-        until_s = time.monotonic() + AT_ONCE_S
-        if not 0 < len(requests) <= self._max_batch:
-            return None
-        parts, names, size = [], [], 0
-        for each in requests:
-            try:
-                request_id, name, params = _envelope(each)
-            except RpcError:
-                return None
-            question = kept.question(name, params)
-            if question is None or "id" not in each:
-                return None
-            result = kept.find(question)
-            if result is None and time.monotonic() < until_s:
-                result = kept.make(question)
-            if result is None:
-                return None
-            parts.append(_ANSWER % (orjson.dumps(request_id), result))
-            names.append(name)
-            size += len(parts[-1])
-            if size > MAX_BATCH_BYTES:
-                return None
-        is_batch = requests is request
-        return (b"[" + b",".join(parts) + b"]" if is_batch else parts[0]), names
-
-    async def answer(self, body: bytes, extra: Methods | None = None) -> bytes | None:
+    async def answer(
+        self, body: bytes, extra: Methods | None = None, proceed: Proceed = _never_wait
+    ) -> bytes | None:
         """The answer to one HTTP body or WebSocket message; None for notifications.
 
-        `extra` are methods that only this connection has (subscriptions).
+        `extra` are methods that only this connection has (subscriptions). `proceed` is
+        awaited before each call of a batch, so that other work can run in between.
         """
-        if len(body) > MAX_VALUES and _values_in(body) > MAX_VALUES:
-            message = f"more than {MAX_VALUES:,} values in {len(body):,} bytes"
-            return _encode(_failure(None, RpcError(INVALID_REQUEST, message)))
+        if _has_too_many_values(body):
+            words = f"more than {MAX_VALUES:,} values in {len(body):,} bytes"
+            return self.summarize(body).refusal(RpcError(INVALID_REQUEST, words))
         try:
             request = orjson.loads(body)
         except ValueError as error:
-            return _encode(
-                _failure(None, RpcError(PARSE_ERROR, f"parse error: {error}"))
-            )
-        if isinstance(request, list):
-            return await self._answer_batch(request, extra)
-        answer = await self._answer_one(request, extra)
-        return None if answer is None else _encode(answer)
+            return error_answer(PARSE_ERROR, f"parse error: {error}")
+        if not isinstance(request, list):
+            answer = self._cached(request) or await self._answer_one(request, extra)
+            return None if answer is None else _encode(answer)
+        if not request:
+            return error_answer(INVALID_REQUEST, "empty batch")
+        if len(request) > self._max_batch:
+            words = f"batch too large: {len(request)}, at most {self._max_batch}"
+            summary = _summary_of(request[:MAX_REFUSED_IDS], is_batch=True)
+            return summary.refusal(RpcError(INVALID_REQUEST, words))
+        return await self._answer_batch(_Batch(request, extra, proceed))
 
-    async def _answer_batch(
-        self, requests: list[Any], extra: Methods | None
-    ) -> bytes | None:
-        if not requests:
-            return _encode(_failure(None, RpcError(INVALID_REQUEST, "empty batch")))
-        if len(requests) > self._max_batch:
-            message = f"batch too large: {len(requests)}, at most {self._max_batch}"
-            return _encode(_failure(None, RpcError(INVALID_REQUEST, message)))
-        answers = _Answers(requests)
-        groups: dict[str, list[int]] = {}
-        work: list[Coroutine[Any, Any, None]] = []
-        for at, request in enumerate(requests):
-            kind = self._kind_of(request)
-            if not kind:
-                work.append(self._answer_some([at], answers, extra))
-            elif kind in groups:
-                groups[kind].append(at)
+    async def _answer_batch(self, batch: "_Batch") -> bytes | None:
+        groups: dict[str | int, list[int]] = {}
+        for at, request in enumerate(batch.requests):
+            await batch.proceed()
+            if (cached := self._cached(request)) is not None:
+                batch.put(at, cached)
             else:
-                groups[kind] = group = [at]
-                answer = self._answer_some if kind == ONE_BY_ONE else self._answer_alike
-                work.append(answer(group, answers, extra))
-        if len(work) == 1:
-            await work[0]  # without a task, which takes as long as a short answer
-        else:
-            await asyncio.gather(*work)
-        return answers.encoded()
+                groups.setdefault(self._group_of(request) or at, []).append(at)
+        if len(groups) == 1:  # a task would take as long as a short call
+            await self._answer_group(*groups.popitem(), batch)
+        elif groups:
+            async with asyncio.TaskGroup() as tasks:
+                for number, (name, group) in enumerate(groups.items(), 1):
+                    tasks.create_task(self._answer_group(name, group, batch))
+                    if number % STARTED_TOGETHER == 0:
+                        await asyncio.sleep(0)
+                        await batch.proceed()
+        return batch.encoded()
 
-    def _kind_of(self, request: Any) -> str:
-        """What is answered together with a request of a batch: those of its method, or
-        all slow ones; "" for none."""
-        name = request.get("method") if isinstance(request, dict) else None
-        if not isinstance(name, str):
-            return ""
+    def _group_of(self, request: Any) -> str:
+        """Return the request's bulk method, ONE_BY_ONE for a slow one, or "" for one
+        that runs on its own."""
+        name = _method_of(request)
         if name in self._bulk:
             return _name_of(request)
         return ONE_BY_ONE if _is_slow(name) else ""
 
-    async def _answer_some(
-        self, group: list[int], answers: "_Answers", extra: Methods | None
+    async def _answer_group(
+        self, name: str | int, group: list[int], batch: "_Batch"
     ) -> None:
-        """Answer requests one after another, while the batch has time left."""
-        until = time.monotonic() + BATCH_TIME_S
-        for at in group:
-            request = answers.requests[at]
-            if time.monotonic() < until:
-                answers.put(at, await self._answer_one(request, extra))
+        """Answer requests one part after another, while the batch has time and room."""
+        is_bulk = isinstance(name, str) and name in self._bulk
+        size = 1 if not is_bulk else SLOW_BULK_CALLS if name in SLOW else len(group)
+        until_s = time.monotonic() + BATCH_TIME_S
+        for first in range(0, len(group), size):
+            await batch.proceed()
+            part = group[first : first + size]
+            if time.monotonic() >= until_s:
+                batch.fail(part, RpcError(BATCH_TIMED_OUT, "request timed out"))
+            elif batch.is_full:
+                batch.fail(part, RpcError(BATCH_TOO_LARGE, "response too large"))
+            elif is_bulk:
+                await self._answer_bulk(str(name), part, batch)
             else:
-                late = RpcError(BATCH_TIMED_OUT, "request timed out")
-                answers.put(at, _failure(_id_of(request), late))
+                request = batch.requests[part[0]]
+                batch.put(part[0], await self._answer_one(request, batch.extra))
 
-    async def _answer_alike(
-        self, group: list[int], answers: "_Answers", _: Methods | None
-    ) -> None:
-        """Answer many well-formed requests of one method in one call, those alone for
-        which no answer is kept."""
-        name, kept = answers.requests[group[0]]["method"], self.kept
-        self.requests[name] = self.requests.get(name, 0) + len(group)
-        new: dict[int, Question | None] = {}
-        for at in group:
-            request = answers.requests[at]
-            question = known = None
-            if kept is not None:
-                question = kept.question(name, request.get("params"))
-                known = None if question is None else kept.find(question)
-            if known is None:
-                new[at] = question
-            elif "id" in request:
-                answers.put(at, _result(request["id"], orjson.Fragment(known)))
-        if not new:
-            return
-        block = kept and kept.block()
+    async def _answer_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
+        """Answer well-formed requests of one method in one call."""
+        self._count(name, len(part))
+        requests = [batch.requests[at] for at in part]
+        block = self.cache.block() if self.cache else None
         try:
-            params = [answers.requests[at].get("params") for at in new]
-            found = await self._bulk[name](params)
+            found = await self._bulk[name]([each.get("params") for each in requests])
         except Exception:
             # As for single requests, a bug in a handler must not close the connection.
-            logger.exception("%s failed for %d requests", name, len(new))
+            logger.exception("%s failed for %d requests", name, len(part))
             bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
-            found = [bug] * len(new)
-        for (at, question), result in zip(new.items(), found, strict=True):
-            if kept and block and question and not isinstance(result, RpcError):
-                kept.keep(question, _encode(result), block)
-            if "id" in answers.requests[at]:
-                answers.put(at, _result(answers.requests[at]["id"], result))
+            found = [bug] * len(part)
+        for at, request, result in zip(part, requests, found, strict=True):
+            stored = self._stored(name, request.get("params"), result, block)
+            if "id" in request:
+                batch.put(at, _result(request["id"], stored))
 
     async def _answer_one(
         self, request: Any, extra: Methods | None
@@ -265,12 +235,13 @@ class Dispatcher:
         except RpcError as error:
             return _failure(_id_of(request), error)
         handler = self._methods.get(name) or (extra or {}).get(name)
-        known = name if handler else "unknown"
-        self.requests[known] = self.requests.get(known, 0) + 1
+        self._count(name if handler else "unknown")
         try:
             if handler is None:
                 raise method_not_found(name)
-            result = await self._result_of(name, handler, params)
+            # The handler takes the state of this head before anything else can run.
+            block = self.cache.block() if self.cache else None
+            result = self._stored(name, params, await handler(params), block)
         except RpcError as error:
             return _failure(request_id, error) if "id" in request else None
         except Exception:
@@ -278,32 +249,60 @@ class Dispatcher:
             logger.exception("%s failed", name)
             bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
             return _failure(request_id, bug) if "id" in request else None
-        if "id" not in request:
+        return _result(request_id, result) if "id" in request else None
+
+    def _cached(self, request: Any) -> dict[str, Any] | None:
+        """Return the answer if the cache has it."""
+        name = _method_of(request)
+        if self.cache is None or name not in CACHEABLE_METHODS or "id" not in request:
             return None
-        return _result(request_id, result)
+        try:
+            request_id, _, params = _envelope(request)
+        except RpcError:
+            return None
+        key = self.cache.key(name, params) if name in self._methods else None
+        result = key and self.cache.find(key)
+        if not result:
+            return None
+        self._count(name)
+        return _result(request_id, orjson.Fragment(result))
 
-    async def _result_of(self, name: str, handler: Handler, params: Any) -> Any:
-        kept = self.kept
-        question = None if kept is None else kept.question(name, params)
-        if kept is None or question is None:
-            return await handler(params)
-        known = kept.find(question)
-        if known is None:
-            # The handler takes the state of the head before anything else can run.
-            block = kept.block()
-            known = _encode(await handler(params))
-            kept.keep(question, known, block)
-        return orjson.Fragment(known)
+    def _stored(self, name: str, params: Any, result: Any, block: Hash32 | None) -> Any:
+        """Cache a result if possible; return it in the form that encodes fastest."""
+        key = self.cache and self.cache.key(name, params)
+        if not (self.cache and key and block) or isinstance(result, RpcError):
+            return result
+        encoded = _encode(result)
+        self.cache.store(key, encoded, block)
+        return orjson.Fragment(encoded)
+
+    def _count(self, name: str, calls: int = 1) -> None:
+        self.requests[name] = self.requests.get(name, 0) + calls
 
 
-class _Answers:
-    """The answers of a batch, encoded as they arrive, with a limit on their total
-    size."""
+class _Batch:
+    """The requests of a batch and their answers, which are encoded as they arrive and
+    limited in their total size."""
 
-    def __init__(self, requests: list[Any]) -> None:
+    def __init__(
+        self, requests: list[Any], extra: Methods | None, proceed: Proceed
+    ) -> None:
         self.requests = requests
+        self.extra = extra
+        self.proceed = proceed
         self._parts: list[bytes] = [b""] * len(requests)
         self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the answers have exceeded MAX_BATCH_BYTES."""
+        return self._bytes > MAX_BATCH_BYTES
+
+    def fail(self, part: list[int], error: RpcError) -> None:
+        """Answer these requests with an error instead of running them."""
+        for at in part:
+            if _expects_answer(self.requests[at]):
+                self._parts[at] = _encode(_failure(_id_of(self.requests[at]), error))
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
         """The answer to a request; None for a notification."""
@@ -311,7 +310,7 @@ class _Answers:
             return
         part = _encode(answer)
         self._bytes += len(part)
-        if self._bytes > MAX_BATCH_BYTES:
+        if self.is_full:
             error = RpcError(BATCH_TOO_LARGE, "response too large")
             part = _encode(_failure(_id_of(self.requests[at]), error))
         self._parts[at] = part
@@ -322,15 +321,29 @@ class _Answers:
         return b"[" + b",".join(given) + b"]" if given else None
 
 
-_ANSWER = b'{"jsonrpc":"2.0","id":%b,"result":%b}'
-_NUMBERED = re.compile(rb'"id": ?(0|[1-9][0-9]{0,17})[,}]')
+_SCALAR = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
+_MEMBER = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR
+_ID = rb'\s*"id"\s*:\s*(%b)\s*' % _SCALAR
+_LEADING_ID = re.compile(rb"\s*\[?\s*\{(?:%b,)*%b," % (_MEMBER, _ID))
+_TRAILING_ID = re.compile(rb",%b(?:,%b)*\}\s*\]?\s*\Z" % (_ID, _MEMBER))
+_EDGE_BYTES = 512
 
 
-def _number_in(body: bytes) -> re.Match[bytes] | None:
-    """The whole number that is the body's id, if it has one at all; None unless that is
-    certain without parsing: where nothing is escaped, a name has one spelling."""
-    is_plain = body.count(b'"id"') == 1 and body.find(b"\\") < 0
-    return _NUMBERED.search(body) if is_plain else None
+def _summary_by_edges(body: bytes) -> Summary:
+    """Summarize a message that is too large to parse. Clients write the id before or
+    after the parameters, so it is near one end. A batch yields one id, as in geth."""
+    head, tail = body[:_EDGE_BYTES], body[-_EDGE_BYTES:]
+    found = _LEADING_ID.match(head) or _TRAILING_ID.search(tail)
+    request_id = None
+    if found is not None:
+        with suppress(ValueError):
+            request_id = orjson.loads(found[1])
+    is_batch = request_id is not None and head.lstrip().startswith(b"[")
+    return Summary([""], [request_id], is_batch)
+
+
+def _has_too_many_values(body: bytes) -> bool:
+    return len(body) > MAX_VALUES and _values_in(body) > MAX_VALUES
 
 
 def _values_in(body: bytes) -> int:
@@ -340,6 +353,20 @@ def _values_in(body: bytes) -> int:
 
 def _is_slow(name: str) -> bool:
     return name in SLOW or name.startswith(("debug_", "trace_"))
+
+
+def _summary_of(requests: list[Any], is_batch: bool) -> Summary:
+    ids = [_id_of(request) for request in requests if _expects_answer(request)]
+    return Summary([_method_of(request) for request in requests], ids, is_batch)
+
+
+def _expects_answer(request: Any) -> bool:
+    return not _method_of(request) or "id" in request
+
+
+def _method_of(request: Any) -> str:
+    name = request.get("method") if isinstance(request, dict) else None
+    return name if isinstance(name, str) else ""
 
 
 def _name_of(request: Any) -> str:
@@ -428,103 +455,3 @@ def _with_parts_encoded(answer: Any) -> Any:
     for parent, key, member in reversed(parts):
         parent[key] = orjson.Fragment(orjson.dumps(member))
     return answer
-
-
-OF_A_BLOCK = frozenset(
-    {
-        "eth_blockNumber",
-        "eth_call",
-        "eth_chainId",
-        "eth_feeHistory",
-        "eth_gasPrice",
-        "eth_getBalance",
-        "eth_getBlockByHash",
-        "eth_getBlockByNumber",
-        "eth_getBlockReceipts",
-        "eth_getCode",
-        "eth_getProof",
-        "eth_getStorageAt",
-        "eth_getTransactionCount",
-        "eth_maxPriorityFeePerGas",
-        "net_version",
-        "web3_clientVersion",
-    }
-)
-"""Methods that know nothing but final blocks and the state after them."""
-MAX_BYTES = 8 << 20
-"""Questions and answers together; what is beyond is computed again."""
-
-Question = tuple[str, bytes]
-Whole = tuple[bytes, list[str]]
-"""The answer to a message, and the methods that it asks for."""
-
-
-class KeptAnswers:
-    """Answers that hold until the next block, kept as they are sent.
-
-    Whoever opens a shop's page asks what the last visitor asked: names, prices and
-    stock. Between two blocks the answers are the same, so each is computed and encoded
-    once.
-
-    Only for chains whose state changes with blocks alone: not for dev chains.
-    """
-
-    def __init__(
-        self, chain: Chain, call: Callable[[bytes], bytes | None] = lambda _: None
-    ) -> None:
-        """`call` gives the encoded result of eth_call, where it can at once."""
-        self._chain = chain
-        self._call = call
-        self._block: Hash32 | None = None
-        self._answers: dict[Question, bytes] = {}
-        self._whole: dict[bytes, Whole] = {}
-        self._bytes = 0
-
-    def question(self, name: str, params: Any) -> Question | None:
-        """What an answer is kept for; None if it may change before the next block."""
-        if name not in OF_A_BLOCK or (isinstance(params, list) and "pending" in params):
-            return None
-        return name, orjson.dumps(params)
-
-    def find(self, question: Question) -> bytes | None:
-        """The encoded result."""
-        self.block()
-        return self._answers.get(question)
-
-    def make(self, question: Question) -> bytes | None:
-        """The encoded result of a brief call, which is kept from now on."""
-        name, params = question
-        result = self._call(params) if name == "eth_call" else None
-        if result is not None:
-            self.keep(question, result, self.block())
-        return result
-
-    def block(self) -> Hash32:
-        """The one for which answers are kept now."""
-        block = self._chain.head.digest
-        if block != self._block:
-            self._block, self._bytes = block, 0
-            self._answers, self._whole = {}, {}
-        return block
-
-    def keep(self, question: Question, result: bytes, block: Hash32) -> None:
-        """A result that was computed from `block` on; late ones are dropped, and null,
-        since what is not there yet may be in a moment."""
-        size = len(question[1]) + len(result)
-        is_newest = block == self.block()
-        if is_newest and self._bytes + size <= MAX_BYTES and result != b"null":
-            if question not in self._answers:
-                self._bytes += size
-            self._answers[question] = result
-
-    def whole(self, message: bytes) -> Whole | None:
-        """The answer to a message that came before, byte for byte."""
-        self.block()
-        return self._whole.get(message)
-
-    def keep_whole(self, message: bytes, answer: bytes, names: list[str]) -> None:
-        """An answer that was put together from kept ones."""
-        size = len(message) + len(answer)
-        if self._bytes + size <= MAX_BYTES:
-            self._bytes += size
-            self._whole[message] = answer, names

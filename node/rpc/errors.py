@@ -17,7 +17,6 @@ METHOD_NOT_FOUND = -32601
 INVALID_PARAMS = -32602
 INTERNAL_ERROR = -32603
 SERVER_ERROR = -32000
-RESOURCE_NOT_FOUND = -32001
 BATCH_TIMED_OUT = -32002
 BATCH_TOO_LARGE = -32003
 LIMIT_EXCEEDED = -32005
@@ -62,7 +61,8 @@ def server_error(message: str) -> RpcError:
 
 def error_answer(code: int, message: str) -> bytes:
     """The response to something that is not a valid request."""
-    error = RpcError(code, message).to_json()
+    # Headers are decoded with surrogates, which JSON cannot hold.
+    error = RpcError(code, message.encode(errors="replace").decode()).to_json()
     return orjson.dumps({"jsonrpc": "2.0", "id": None, "error": error})
 
 

@@ -1,850 +1,406 @@
-"""HTTP/1.1 on the JSON-RPC port: requests and responses, and what limits them.
+"""HTTP for the JSON-RPC port: aiohttp's low-level server with the limits that it lacks.
 
-Names of header fields are in lower case. A field that comes twice is one, joined by a
-comma (RFC 9110, section 5.3), so that a second Host is no name that anybody allowed.
-
-Source: RFC 9112.
+`Connection` bounds what one client can hold, `read_body` bounds a request's body, and
+`send` writes a large response piece by piece. Every error is a JSON-RPC response.
 """
 
 import asyncio
+import gc
 import gzip
 import logging
-import time
+import math
 import zlib
-from collections import deque
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from email.utils import formatdate
-from functools import lru_cache
+from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
-from typing import Protocol, cast
-from urllib.parse import unquote, urlsplit
+from typing import Any, cast
 
-import httptools
+from aiohttp import web
 
+from chandlery.common.connections import drop_frames
 from chandlery.node.rpc.errors import (
     INTERNAL_ERROR,
     INVALID_REQUEST,
     LIMIT_EXCEEDED,
     error_answer,
 )
-from chandlery.node.rpc.turns import ClientTurns, is_order, is_waiting, start
-
-JSON = "application/json"
-BODILESS = (204, 304)
-PACKED = "Content-Encoding"
-PACKING = 1
-LARGE_BYTES = 16 * 1024
-BRIEF_S = 1
-"""After so many seconds, a client that was refused for lack of time may ask again."""
-
-
-@dataclass(slots=True)
-class Request:
-    """A request; its body is added once it is there."""
-
-    method: str
-    target: str
-    headers: Mapping[str, str]
-    remote: str = ""
-    body: bytes = b""
-
-    @property
-    def host(self) -> str:
-        """The Host field."""
-        return self.headers.get("host", "")
-
-    @property
-    def path(self) -> str:
-        """Decoded, without the query."""
-        return split_target(self.target)[0]
-
-    @property
-    def query(self) -> str:
-        """As it came, without the question mark."""
-        return split_target(self.target)[1]
-
-    @property
-    def wants_websocket(self) -> bool:
-        """True for the request that opens one."""
-        wish = self.headers.get("upgrade")
-        return wish is not None and wish.lower() == "websocket" and self.method == "GET"
-
-
-@dataclass(slots=True)
-class Response:
-    """A response. One that `closes` ends the connection."""
-
-    body: bytes = b""
-    status: int = 200
-    content_type: str = JSON
-    headers: dict[str, str] = field(default_factory=dict)
-    closes: bool = False
-
-
-def refusal(status: int, message: str, code: int = INVALID_REQUEST) -> Response:
-    """The response to something that is not a valid request."""
-    return Response(error_answer(code, message), status)
-
-
-def come_back(status: int, body: bytes) -> Response:
-    """The response to what may be asked again in a moment."""
-    return Response(body, status, headers={"Retry-After": str(BRIEF_S)})
-
-
-@lru_cache(64)
-def split_target(target: str) -> tuple[str, str]:
-    """Path and query of a request's first line."""
-    if not target.startswith("/"):  # as proxies are asked
-        parts = urlsplit(target)
-        return unquote(parts.path) or "/", parts.query
-    path, _, query = target.partition("?")
-    return (unquote(path) if "%" in path else path), query
-
-
-def pack(request: Request, response: Response) -> None:
-    """Compress what is large, for browsers alone: these may be far away, while programs
-    beside the node would only lose time. Proofs share most of their bytes."""
-    if len(response.body) < LARGE_BYTES or PACKED in response.headers:
-        return
-    asked = request.headers
-    if "sec-fetch-mode" in asked and "gzip" in asked.get("accept-encoding", ""):
-        response.body = gzip.compress(response.body, PACKING, mtime=0)
-        response.headers[PACKED] = "gzip"
-
-
-def encode(response: Response, connection: str = "", has_body: bool = True) -> bytes:
-    """The bytes of a response; `connection` is the field of that name. To HEAD, it has
-    no body."""
-    status, body = response.status, response.body
-    head = _opening(status, response.content_type, int(time.time()))
-    if status not in BODILESS:
-        head += f"Content-Length: {len(body)}\r\n"
-    for name, value in response.headers.items():
-        head += f"{name}: {value}\r\n"
-    if connection:
-        head += f"Connection: {connection}\r\n"
-    raw = (head + "\r\n").encode("latin-1", "replace")
-    return raw + body if has_body else raw
-
-
-@lru_cache(64)
-def _opening(status: int, content_type: str, now_s: int) -> str:
-    """How responses begin for a second."""
-    kind = "" if status in BODILESS else f"Content-Type: {content_type}\r\n"
-    date = formatdate(now_s, usegmt=True)
-    phrase = HTTPStatus(status).phrase
-    return f"HTTP/1.1 {status} {phrase}\r\nDate: {date}\r\nVary: Origin\r\n{kind}"
-
-
-SMALL_REQUEST_BYTES = 16_384
-MAX_REQUESTS_BYTES = 64_000_000
-
-
-class PendingRequests:
-    """Limits the memory of requests that are being received or answered; `held_bytes`
-    is the current total.
-
-    Many connections could each send a large request slowly, or request something slow,
-    and together use gigabytes. So the part of each request above SMALL_REQUEST_BYTES is
-    counted until it is answered, and beyond MAX_REQUESTS_BYTES further ones are
-    refused. Small requests are always allowed, and so is a single large one.
-    """
-
-    def __init__(self) -> None:
-        self.held_bytes = 0
-
-    def fits(self, size: int, counted: int = 0) -> bool:
-        """True if there is room for a request of this size, of which `counted` bytes
-        have begun already."""
-        more = _counted(size) - _counted(counted)
-        others = self.held_bytes - _counted(counted)
-        return not (more and others) or self.held_bytes + more <= MAX_REQUESTS_BYTES
-
-    def begin(self, size: int) -> None:
-        """So many bytes are being received or answered; they are counted until
-        `end`."""
-        if size > SMALL_REQUEST_BYTES:
-            self.held_bytes += size - SMALL_REQUEST_BYTES
-
-    def end(self, size: int) -> None:
-        """The request is answered or abandoned."""
-        if size > SMALL_REQUEST_BYTES:
-            self.held_bytes -= size - SMALL_REQUEST_BYTES
-
-
-def _counted(size: int) -> int:
-    return max(0, size - SMALL_REQUEST_BYTES)
-
-
-SMALL_RESPONSE_BYTES = 65_536
-MAX_UNREAD_BYTES = 128_000_000
-PIECE_BYTES = 262_144
-PIECE_TIME_S = 30.0
-"""For a reader to take a piece."""
-UNREAD = error_answer(LIMIT_EXCEEDED, "too many large answers are not read yet")
-
-
-class UnreadResponses:
-    """Limits the memory of responses that clients have not read yet; `held_bytes` is
-    the current total of all connections.
-
-    A client that requests much and reads slowly makes the node buffer it. So large
-    responses are counted until they are read, and beyond MAX_UNREAD_BYTES clients are
-    told to read first. A single response of any size is always allowed. HTTP clients
-    must also keep reading.
-    """
-
-    def __init__(self) -> None:
-        self.held_bytes = 0
-
-    def fits(self, answer: bytes) -> bool:
-        """True if there is room for the response."""
-        is_small = len(answer) <= SMALL_RESPONSE_BYTES
-        all_bytes = self.held_bytes + len(answer)
-        return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_BYTES
-
-    @contextmanager
-    def _holding(self, count: int) -> Iterator[None]:
-        self.held_bytes += count
-        try:
-            yield
-        finally:
-            self.held_bytes -= count
-
-    async def send(self, answer: bytes, flow: "Flow") -> None:
-        """Write a response piece by piece, as the client reads it. Raises
-        ConnectionError if it does not."""
-        with self._holding(len(answer)):
-            for at in range(0, len(answer), PIECE_BYTES):
-                flow.write(answer[at : at + PIECE_BYTES])
-                await flow.drained(PIECE_TIME_S)
-
-
-class Flow:
-    """Writes to a connection, and tells when its client has read enough for more.
-
-    The protocol of the connection passes `pause` and `resume` on to it.
-    """
-
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self.transport = transport
-        self._room: asyncio.Event | None = None
-        self.is_lost = False
-
-    @property
-    def is_full(self) -> bool:
-        """True while the client has much to read."""
-        return self._room is not None
-
-    def write(self, data: bytes) -> None:
-        """Send as soon as possible; nothing once the connection is gone."""
-        if not self.is_lost:
-            self.transport.write(data)
-
-    async def drained(self, patience_s: float | None = None) -> None:
-        """Wait until there is room. Raises ConnectionError if the connection ends, as
-        it does when nothing is read for so long."""
-        if self._room is not None:
-            try:
-                async with asyncio.timeout(patience_s):
-                    await self._room.wait()
-            except TimeoutError:
-                self.transport.abort()
-                raise ConnectionResetError("the client does not read") from None
-        if self.is_lost:
-            raise ConnectionResetError("the connection is gone")
-
-    def pause(self) -> None:
-        """The client has to read first."""
-        self._room = asyncio.Event()
-
-    def resume(self) -> None:
-        """There is room again."""
-        if self._room is not None:
-            self._room.set()
-            self._room = None
-
-    def lose(self) -> None:
-        """The connection has ended."""
-        self.is_lost = True
-        self.resume()
-
-
-BODY_TIMEOUT_S = 30.0
-MAX_HEAD_BYTES = 16_384
-SHORT_BYTES = 65_536
-"""The rest of a refused body is read, if it is no longer than this, so that the
-connection can be kept."""
-END = b"\r\n\r\n"
-MAX_KNOWN = 512
-MAX_KNOWN_BYTES = 2_048
-UNUSUAL = ("connection", "content-encoding", "expect", "transfer-encoding", "upgrade")
-"""Fields that change how a request is read."""
-GZIP_OR_ZLIB, RAW = 47, -15
-"""What zlib is to expect."""
-NO_ROOM = error_answer(LIMIT_EXCEEDED, "too many large requests at a time")
-
-
-class HeadTooLarge(Exception):
-    """More than MAX_HEAD_BYTES."""
-
-    def __init__(self) -> None:
-        super().__init__(f"more than {MAX_HEAD_BYTES} bytes before the body")
-
-
-@dataclass(frozen=True, slots=True)
-class RequestHead:
-    """What comes before a body, and how long that is."""
-
-    method: str
-    target: str
-    fields: Mapping[str, str]
-    length: int
-
-
-class KnownHeads(dict[bytes, RequestHead]):
-    """Heads of ordinary small requests, as they were sent, at most MAX_KNOWN."""
-
-    def learn(self, sent: bytes, request: Request) -> None:
-        """Remember a head that came in one piece with its body and nothing else."""
-        fields = request.headers
-        end = sent.find(END) + len(END)
-        length = int(fields.get("content-length", "0"))
-        is_small = (
-            length <= SMALL_REQUEST_BYTES
-        )  # others have to be counted as they come
-        is_ordinary = is_small and fields.keys().isdisjoint(UNUSUAL)
-        if is_ordinary and end + length == len(sent) and end <= MAX_KNOWN_BYTES:
-            if len(self) >= MAX_KNOWN:
-                self.clear()
-            head = RequestHead(request.method, request.target, fields, length)
-            self[sent[:end]] = head
-
-
-class Limits(Protocol):
-    """What a site sets for requests that arrive."""
-
-    heads: KnownHeads
-    bodies: PendingRequests
-    max_body_bytes: int
-
-    def refuse(self, request: Request) -> Response | None:
-        """Whether its head alone is reason to refuse it."""
-        ...
-
-
-class Receiver(Protocol):
-    """Who is told of requests."""
-
-    def on_request(
-        self, request: Request, refused: Response | None, keeps: bool
-    ) -> None:
-        """A whole one, counted in `bodies` from now on. `keeps`: others may follow."""
-        ...
-
-    def on_broken(self, request: Request, refused: Response) -> None:
-        """One that is not read to its end; nothing can follow."""
-        ...
-
-    def on_expected(self) -> None:
-        """The client waits for leave to send the body."""
-        ...
-
-    def on_websocket(self, rest: bytes) -> None:
-        """The last request wants to open one; what follows belongs to it."""
-        ...
-
-
-class RequestReader:
-    """Reads the requests of one connection, parsed by httptools (llhttp).
-
-        reader = RequestReader(site, remote, connection)
-        reader.feed(data)  # calls connection.on_request for each whole request
-
-    Requests may come in pieces, chunked, compressed or after `Expect: 100-continue`.
-    What is not HTTP, too large or too slow is refused as soon as that is known
-    (`on_broken`). Clients repeat themselves: a head that was read before, on whichever
-    connection, is not parsed again (`KnownHeads`).
-
-    Source: RFC 9112.
-    """
-
-    def __init__(self, limits: Limits, remote: str, receiver: Receiver) -> None:
-        self._limits = limits
-        self._remote = remote
-        self._receiver = receiver
-        self._parser = httptools.HttpRequestParser(self)
-        self._timer: asyncio.TimerHandle | None = None
-        self._target = b""
-        self._fields: dict[str, str] = {}
-        self._head_bytes = 0
-        self._request: Request | None = None
-        self._refusal: Response | None = None
-        self._pieces: list[bytes] = []
-        self._size = 0
-        self._alone = b""
-        """What came in one piece, from the beginning of a request on."""
-
-    @property
-    def is_amid_body(self) -> bool:
-        """True if the head of a request is there, and more is to come."""
-        return self._request is not None
-
-    def feed(self, data: bytes) -> None:
-        """Bytes that have arrived."""
-        if self._request is None and not self._head_bytes:
-            end = data.find(END) + len(END)
-            head = self._limits.heads.get(data[:end])
-            if head is not None and len(data) == end + head.length:
-                self._on_known(head, data[end:])
-                return
-            self._alone = data
-        try:
-            self._parser.feed_data(data)
-        except httptools.HttpParserUpgrade as upgrade:
-            self._on_upgrade(data[upgrade.args[0] :])
-        except httptools.HttpParserCallbackError as error:
-            if not isinstance(error.__context__, HeadTooLarge):
-                raise
-            self._break_off(refusal(431, str(error.__context__)))
-        except httptools.HttpParserError as error:
-            self._break_off(refusal(400, f"this is not HTTP: {error}"))
-        else:
-            if self._request is not None:
-                self._on_part(self._request)
-            elif self._head_bytes:
-                self._on_part_of_head(len(data))
-        finally:
-            self._alone = b""
-
-    def _on_known(self, head: RequestHead, body: bytes) -> None:
-        request = Request(head.method, head.target, head.fields, self._remote, body)
-        refused = self._limits.refuse(request)
-        self._limits.bodies.begin(len(body))
-        self._receiver.on_request(request, refused, keeps=True)
-
-    def forget(self) -> None:
-        """Drop what has arrived of a request."""
-        if self._size:
-            self._limits.bodies.end(self._size)
-        self._request, self._pieces, self._size = None, [], 0
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def close(self) -> None:
-        """Nothing more is fed. The parser holds this reader in a cycle, which must not
-        hold the connection."""
-        self.forget()
-        del self._receiver
-
-    def _break_off(self, refused: Response) -> None:
-        request = self._request or Request("", "/", {})
-        self.forget()
-        self._receiver.on_broken(request, refused)
-
-    def _on_part_of_head(self, size: int) -> None:
-        """The parser tells of whole fields only."""
-        self._head_bytes += size
-        if self._head_bytes > 2 * MAX_HEAD_BYTES:
-            self._break_off(refusal(431, str(HeadTooLarge())))
-
-    def _on_part(self, request: Request) -> None:
-        """More of the body is to come."""
-        if self._refusal is not None:
-            length = request.headers.get("content-length", "")
-            is_short = length.isdecimal() and int(length[:9]) <= SHORT_BYTES
-            if not is_short or "expect" in request.headers:
-                self._break_off(self._refusal)
-                return
-        if self._timer is None:
-            late = refusal(408, f"the body did not come within {BODY_TIMEOUT_S:g} s")
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(BODY_TIMEOUT_S, self._break_off, late)
-
-    # Callbacks of the parser
-
-    def on_message_begin(self) -> None:
-        self._target, self._fields, self._head_bytes = b"", {}, 1
-
-    def on_url(self, part: bytes) -> None:
-        self._target += part
-        self._head_bytes += len(part)
-        if self._head_bytes > MAX_HEAD_BYTES:
-            raise HeadTooLarge
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._head_bytes += len(name) + len(value) + 4
-        if self._head_bytes > MAX_HEAD_BYTES:
-            raise HeadTooLarge
-        fields = self._fields
-        key, text = name.decode("latin-1").lower(), value.decode("latin-1")
-        fields[key] = f"{fields[key]}, {text}" if key in fields else text
-
-    def on_headers_complete(self) -> None:
-        method, fields = self._parser.get_method().decode(), self._fields
-        target = self._target.decode("latin-1")
-        self._request = request = Request(method, target, fields, self._remote)
-        self._head_bytes = 0
-        self._refusal = self._limits.refuse(request)
-        if "expect" in fields and self._refusal is None:
-            if fields["expect"].lower() == "100-continue":
-                self._receiver.on_expected()
-            else:
-                self._refusal = refusal(417, "only 100-continue can be expected")
-
-    def on_body(self, piece: bytes) -> None:
-        if self._refusal is not None:
-            return
-        before, size = self._size, self._size + len(piece)
-        bodies, most = self._limits.bodies, self._limits.max_body_bytes
-        if size > most:
-            self._refusal = _too_large(most)
-        elif not bodies.fits(size, before):
-            self._refusal = come_back(503, NO_ROOM)
-        else:
-            self._pieces.append(piece)
-            self._size = size
-            bodies.begin(size)
-            bodies.end(before)
-
-    def on_message_complete(self) -> None:
-        request, refused = self._request, self._refusal
-        assert request is not None
-        if self._parser.should_upgrade() and not request.wants_websocket:
-            return  # see _on_upgrade
-        if refused is None:
-            request.body = b"".join(self._pieces)
-            if "content-encoding" in request.headers:
-                refused = self._unpack(request)
-        self.forget()
-        self._limits.bodies.begin(len(request.body))
-        keeps = self._parser.should_keep_alive()
-        if keeps and refused is None and self._alone:
-            self._limits.heads.learn(self._alone, request)
-        self._receiver.on_request(request, refused, keeps)
-
-    def _unpack(self, request: Request) -> Response | None:
-        most = self._limits.max_body_bytes
-        try:
-            plain = _unpacked(request.body, request.headers["content-encoding"], most)
-        except (zlib.error, ValueError) as error:
-            return refusal(400, f"the body is not what its head says: {error}")
-        if len(plain) > most:
-            return _too_large(most)
-        request.body = plain
-        return None
-
-    def _on_upgrade(self, rest: bytes) -> None:
-        request = self._request
-        if request is None:
-            self._receiver.on_websocket(rest)
-            return
-        # Another protocol is not spoken here, which the client learns from an answer to
-        # the request itself (RFC 9110, section 7.8): it is read again without the wish.
-        self.forget()
-        self._parser = httptools.HttpRequestParser(self)
-        lines = [f"{request.method} {request.target} HTTP/1.1"]
-        for name, value in request.headers.items():
-            if name not in ("upgrade", "connection"):
-                lines.append(f"{name}: {value}")
-        self.feed("\r\n".join((*lines, "", "")).encode("latin-1") + rest)
-
-
-def _too_large(most: int) -> Response:
-    return refusal(413, f"the body is larger than {most} bytes")
-
-
-def _unpacked(body: bytes, encoding: str, most: int) -> bytes:
-    """No more than a byte above `most`. Raises ValueError and zlib.error."""
-    if encoding.lower() == "identity":
-        return body
-    if encoding.lower() not in ("gzip", "x-gzip", "deflate"):
-        raise ValueError(f"'{encoding[:20]}' is not understood here, but gzip is")
-    # Some send deflate without the frame of zlib that belongs to it.
-    is_raw = encoding.lower() == "deflate" and body[:1] and body[0] & 15 != 8
-    unpacker = zlib.decompressobj(RAW if is_raw else GZIP_OR_ZLIB)
-    plain = unpacker.decompress(body, most + 1)
-    if not unpacker.eof and len(plain) <= most:
-        raise ValueError("it ends too early")
-    return plain
-
+from chandlery.node.rpc.gate import REFUSALS, SMALL_RESPONSE_BYTES, RequestGate
+from chandlery.node.rpc.params import shown
+from chandlery.node.rpc.scheduler import Priority, Ticket
 
 logger = logging.getLogger(__name__)
 
+JSON = "application/json"
 KEEPALIVE_S = 75.0
-"""Also for the head of a request."""
+"""Time for an idle connection to send the head of a request; nginx's default."""
+BODY_TIMEOUT_S = 30.0
+"""Time for a request's body to arrive; geth's read timeout."""
 LINGER_S = 5.0
-MAX_PIPELINED = 64
-CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
-BUSY = error_answer(LIMIT_EXCEEDED, "the node is busy: ask again in a second")
+"""The rest of a refused body is discarded for this long, so that a client that is still
+sending can read the refusal."""
+MAX_HEAD_BYTES = 16_384
+"""The request line and the headers together."""
+MAX_PIPELINED_BYTES = 2_000_000
+"""What a client may send ahead while one of its requests is being answered."""
+PIECE_BYTES = 262_144
+"""Bodies are decompressed and written in pieces, between which other work runs."""
+PIECE_TIME_S = 30.0
+"""A client that reads less than a piece in this time is disconnected."""
+HALF_CLOSED_POLL_S = 0.05
+"""Interval at which a connection that sends no more is closed if it is idle."""
+MIN_COMPRESSED_BYTES = 16_384
+GZIP_OR_ZLIB, RAW_DEFLATE = 47, -15
+"""Values of zlib's `wbits`."""
+NO_LOG: Any = None
+"""Turns aiohttp's access log off, which its annotation does not allow for."""
+
+Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
-class Upgraded(Protocol):
-    """What speaks on a connection after its upgrade."""
-
-    def data_received(self, data: bytes) -> None: ...
-
-    def connection_lost(self) -> None: ...
+def json_response(body: bytes, status: int = 200) -> web.Response:
+    """Return a response with an encoded JSON body."""
+    return web.Response(body=body, status=status, headers={"Content-Type": JSON})
 
 
-class Site(Limits, Protocol):
-    """What is served on a port."""
-
-    turns: ClientTurns
-    answers: UnreadResponses
-    connections: set["HttpConnection"]
-
-    def at_once(self, request: Request) -> Response | None:
-        """The response, if it is known already."""
-        ...
-
-    async def answer(self, request: Request) -> Response: ...
-
-    def upgrade(self, request: Request, flow: Flow) -> Response | Upgraded:
-        """Open a WebSocket, or refuse to."""
-        ...
-
-    def dress(self, request: Request, response: Response) -> None:
-        """Add the fields that every response has."""
-        ...
+def refusal(status: int, message: str, code: int = INVALID_REQUEST) -> web.Response:
+    """Return the response to something that is not a valid request."""
+    return json_response(error_answer(code, message), status)
 
 
-class HttpConnection(asyncio.Protocol):
-    """One HTTP/1.1 connection of the JSON-RPC port.
+def retry_later(body: bytes, after_s: int = 1) -> web.Response:
+    """Return a refusal that clients retry. ethers retries status 429 only."""
+    response = json_response(body, 429)
+    # ethers reads a number without a leading zero as milliseconds and would use up its
+    # retries at once. With the zero it backs off exponentially (its utils/fetch.ts).
+    response.headers["Retry-After"] = f"0{after_s}"
+    return response
 
-    Requests are answered one at a time and in order, however they arrive, and in turns
-    with those of all other connections (`turns`). Who is refused while it still sends
-    has time to read why before the connection ends.
 
-    Source: RFC 9112.
+def last_words(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
+    """Return the bytes of a refusal for a connection that has no request."""
+    body = error_answer(code, message)
+    head = (
+        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {JSON}\r\n"
+        f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    )
+    return head.encode() + body
+
+
+class HttpServer(web.Server):
+    """Creates a `Connection` for each client; `open` has those that have not ended."""
+
+    def __init__(self, handler: Handler) -> None:
+        super().__init__(handler, request_factory=_new_request)
+        self.loop = asyncio.get_running_loop()
+        self.open: set[Connection] = set()
+
+    def __call__(self) -> "Connection":
+        return Connection(self)
+
+    async def close(self, timeout_s: float) -> None:
+        """Complete the running requests, then end every connection."""
+        self.pre_shutdown()
+        await self.shutdown(timeout_s / 2)  # it waits twice
+        for connection in list(self.open):
+            connection.abort()
+
+
+def _new_request(
+    message: Any, payload: Any, protocol: web.RequestHandler, writer: Any, task: Any
+) -> web.BaseRequest:
+    cast("Connection", protocol).expect(math.inf)
+    return web.BaseRequest(message, payload, protocol, writer, task, task.get_loop())
+
+
+class Connection(web.RequestHandler):
+    """One client's connection.
+
+    aiohttp limits each header but not their sum, waits for ever for a client that does
+    not read, and logs a traceback for every malformed request. This class closes these
+    gaps, and still answers a client that has shut down its sending side.
     """
 
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._flow: Flow
-        self._reader: RequestReader
-        self._loop: asyncio.AbstractEventLoop
-        """Asking for the running one is a system call before Python 3.12."""
-        self._idle_since_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-        # Whole requests, each with whether the connection is kept after it.
-        self._waiting: deque[tuple[Request, Response | None, bool]] = deque()
-        self._is_answering = False
-        self._owes_continue = False
-        self._is_deaf = False
-        self._has_ended = False
-        self._early: list[bytes] | None = None
-        """What a client sends before its WebSocket is open."""
-        self._upgraded: Upgraded | None = None
-        self._sending: asyncio.Task[None] | None = None
+    def __init__(self, server: HttpServer) -> None:
+        super().__init__(
+            server,
+            loop=server.loop,
+            access_log=NO_LOG,
+            auto_decompress=False,  # `read_body` does it, within the limits
+            keepalive_timeout=KEEPALIVE_S,
+            lingering_time=LINGER_S,
+            max_line_size=MAX_HEAD_BYTES,
+            max_field_size=MAX_HEAD_BYTES,
+            read_bufsize=MAX_HEAD_BYTES,
+        )
+        self._server = server
+        self._is_serving = True
+        self._is_malformed = False
+        self._socket: asyncio.Transport | None = None
+        self._is_idle = True
+        self._allowed_bytes: float = MAX_HEAD_BYTES
+        self._unread_timer: asyncio.TimerHandle | None = None
 
-    # Callbacks of the event loop
+    def expect(self, size: float, is_idle: bool = False) -> None:
+        """Set how many further bytes the client may send in the present state."""
+        self._allowed_bytes, self._is_idle = size, is_idle
+
+    def abort(self) -> None:
+        """End the connection without sending what is buffered."""
+        if self._socket is not None:
+            self._socket.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A TCP transport; uvloop's do not subclass asyncio's.
-        self._flow = Flow(cast("asyncio.Transport", transport))
-        peer = transport.get_extra_info("peername")
-        remote = str(peer[0]) if isinstance(peer, tuple) else ""
-        self._reader = RequestReader(self._site, remote, self)
-        self._site.connections.add(self)
-        self._loop = loop = asyncio.get_running_loop()
-        self._idle_since_s = loop.time()
-        self._timer = loop.call_later(KEEPALIVE_S, self._end_if_idle)
+        self._socket = cast("asyncio.Transport", transport)  # uvloop's is no subclass
+        self._server.open.add(self)
+        super().connection_made(transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._server.open.discard(self)
+        self._socket = None
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
+        super().connection_lost(exc)
+        self._release()
+
+    def _release(self) -> None:
+        """Reset aiohttp's state once the connection and its task have both ended.
+
+        Queued parse errors and a WebSocket's heartbeat refer back to this object. As
+        cycles they would hold megabytes until garbage is collected, which is rare.
+        """
+        if self._socket is None and not self._is_serving:
+            super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
+            super().connection_lost(None)
+            if self._is_malformed or not self._is_idle:
+                gc.collect(1)  # each parse error is a young cycle that holds its bytes
 
     def data_received(self, data: bytes) -> None:
-        if self._upgraded is not None:
-            self._upgraded.data_received(data)
-        elif self._early is not None:
-            self._early.append(data)
-        elif not self._is_deaf:
-            self._reader.feed(data)
+        try:
+            super().data_received(data)
+        except ValueError as error:
+            self._end(400, f"the request's target is not a URL: {shown(str(error))}")
+        self._allowed_bytes -= len(data)
+        if self._allowed_bytes < 0:
+            # If these bytes completed a head, its request begins before the check.
+            asyncio.get_running_loop().call_soon(self._check_allowance)
 
-    def eof_received(self) -> bool:
-        """A client may send no more and still read, but not over TLS or WebSocket."""
-        self._has_ended = True
-        is_plain = self._flow.transport.get_extra_info("ssl_object") is None
-        return is_plain and self._is_answering and self._upgraded is None
+    def _check_allowance(self) -> None:
+        if self._allowed_bytes < 0 and self._is_idle:
+            self._end(431, f"more than {MAX_HEAD_BYTES} bytes before the body")
+        elif self._allowed_bytes < 0:
+            self.abort()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._site.connections.discard(self)
-        self._flow.lose()
-        self._reader.close()
-        for request, _, _ in self._waiting:
-            self._site.bodies.end(len(request.body))
-        self._waiting.clear()
-        if self._upgraded is not None:
-            self._upgraded.connection_lost()
+    def _end(self, status: int, message: str, code: int = INVALID_REQUEST) -> None:
+        """Close the connection, with a refusal unless a response is under way."""
+        if self.transport is not None and self._is_idle:
+            self.transport.write(last_words(status, message, code))
+        self.force_close()
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Keep a plain connection open for the responses that are still due."""
+        has_nothing = self._is_idle and self._allowed_bytes == MAX_HEAD_BYTES
+        if has_nothing or self.ssl_context is not None:
+            return False
+        asyncio.get_running_loop().call_later(HALF_CLOSED_POLL_S, self._close_if_done)
+        return True
+
+    def _close_if_done(self) -> None:
+        if self._is_idle or self._allowed_bytes == math.inf:  # nothing more will come
+            self.force_close()
+        elif self.transport is not None:
+            self.eof_received()
 
     def pause_writing(self) -> None:
-        self._flow.pause()
+        super().pause_writing()
+        self._check_reading(math.inf)
 
     def resume_writing(self) -> None:
-        self._flow.resume()
+        super().resume_writing()
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
 
-    # What the reader tells
-
-    def on_request(
-        self, request: Request, refused: Response | None, keeps: bool
-    ) -> None:
-        self._owes_continue = False
-        self._waiting.append((request, refused, keeps))
-        if not self._is_answering:
-            self._await_turn()
-        elif len(self._waiting) == MAX_PIPELINED:
-            self._flow.transport.pause_reading()
-
-    def on_broken(self, request: Request, refused: Response) -> None:
-        self._is_deaf = True
-        self.on_request(request, refused, keeps=False)
-
-    def on_expected(self) -> None:
-        if self._is_answering:
-            self._owes_continue = True
+    def _check_reading(self, unread_before: float) -> None:
+        unread = self._socket.get_write_buffer_size() if self._socket else 0
+        if unread_before - unread < PIECE_BYTES:
+            self.abort()
         else:
-            self._flow.write(CONTINUE)
+            later = asyncio.get_running_loop().call_later
+            self._unread_timer = later(PIECE_TIME_S, self._check_reading, unread)
 
-    def on_websocket(self, rest: bytes) -> None:
-        self._early = [rest]
-        self._flow.transport.pause_reading()
-
-    # Answering
-
-    def _await_turn(self) -> None:
-        self._is_answering = True
-        request, refused, keeps = self._waiting[0]
-        turns = self._site.turns
-        orders, waits = is_order(request.body), is_waiting(request.body)
-        if refused is None and not turns.has_room(orders, waits):
-            self._waiting[0] = request, come_back(503, BUSY), keeps
-        turns.add(self._take_turn, orders, waits)
-
-    def _take_turn(self) -> None:
-        if not self._waiting:  # the client has left
-            return
-        request, refused, keeps = self._waiting.popleft()
-        if refused is None and request.wants_websocket:
-            self._open_websocket(request)
-            return
-        found: Response | asyncio.Task[Response] | None
+    async def start(self) -> None:
         try:
-            found = refused or self._site.at_once(request)
-            if found is None:
-                found = start(self._site.answer(request))
-        except Exception as error:
-            found = _failed(request, error)
-        if isinstance(found, Response):
-            self._reply(request, found, keeps)
-        else:
-            found.add_done_callback(lambda done: self._on_answer(request, done, keeps))
+            await super().start()
+        except ValueError as error:  # from the constructor of the request
+            self._is_idle = True
+            self._end(400, f"the request's target is not a URL: {shown(str(error))}")
+        finally:
+            self._is_serving = False
+            self._release()
 
-    def _on_answer(
-        self, request: Request, done: "asyncio.Task[Response]", keeps: bool
-    ) -> None:
-        if done.cancelled():  # the server stops
-            self._site.bodies.end(len(request.body))
-            self._flow.transport.abort()
-            return
-        error = done.exception()
-        response = done.result() if error is None else _failed(request, error)
-        self._reply(request, response, keeps)
+    async def finish_response(
+        self,
+        request: web.BaseRequest,
+        resp: web.StreamResponse,
+        start_time: float | None,
+    ) -> tuple[web.StreamResponse, bool]:
+        has_ended = request.content.is_eof()
+        if not has_ended:
+            resp.force_close()  # the rest of the body is discarded for LINGER_S
+        self.expect(MAX_PIPELINED_BYTES if has_ended else math.inf)
+        finished = await super().finish_response(request, resp, start_time)
+        if has_ended:
+            self.expect(MAX_HEAD_BYTES, is_idle=True)
+        return finished
 
-    def _reply(self, request: Request, response: Response, keeps: bool) -> None:
-        flow, site = self._flow, self._site
-        site.bodies.end(len(request.body))
-        if not site.answers.fits(response.body):
-            response = come_back(503, UNREAD)
-        site.dress(request, response)
-        pack(request, response)
-        keeps = keeps and not response.closes
-        field = "" if keeps else "close"
-        if keeps and request.headers.get("connection", "").lower() == "keep-alive":
-            field = "keep-alive"  # HTTP/1.0 wants to hear it
-        data = encode(response, field, request.method != "HEAD")
-        if len(data) > SMALL_RESPONSE_BYTES or flow.is_full:
-            self._sending = asyncio.create_task(self._send(data, keeps))
-            return
-        flow.write(data)
-        self._go_on(keeps)
-
-    async def _send(self, data: bytes, keeps: bool) -> None:
-        try:
-            await self._site.answers.send(data, self._flow)
-        except ConnectionError:
-            return
-        self._go_on(keeps)
-
-    def _go_on(self, keeps: bool) -> None:
-        """An answer is sent: what comes next?"""
-        if self._flow.is_lost:
-            return
-        if not keeps:
-            self._end()
-        elif self._waiting:
-            if len(self._waiting) == MAX_PIPELINED - 1:
-                self._flow.transport.resume_reading()
-            self._await_turn()
-        elif self._has_ended:
-            self._flow.transport.close()
-        else:
-            self._is_answering = False
-            self._idle_since_s = self._loop.time()
-            if self._owes_continue:
-                self._owes_continue = False
-                self._flow.write(CONTINUE)
-
-    def _end(self) -> None:
-        """Who still sends may read the answer first: at once, closing would lose it."""
-        transport = self._flow.transport
-        if self._is_deaf and not self._has_ended and transport.can_write_eof():
-            transport.write_eof()
-            self._is_answering = False
-            self._loop.call_later(LINGER_S, transport.abort)
-        else:
-            self._is_deaf = True
-            transport.close()
-
-    def _open_websocket(self, request: Request) -> None:
-        found = self._site.upgrade(request, self._flow)
-        early, self._early = self._early, None
-        if early is not None:
-            self._flow.transport.resume_reading()
-        if isinstance(found, Response):
-            self._is_deaf = True
-            self._reply(request, found, keeps=False)
-            return
-        self._upgraded = found
-        for data in early or ():
-            found.data_received(data)
-
-    def _end_if_idle(self) -> None:
-        """Looks rarely, instead of setting a timer for each request."""
-        if self._upgraded is not None:
-            return
-        loop, left_s = self._loop, KEEPALIVE_S
-        if not (self._is_answering or self._reader.is_amid_body):
-            left_s += self._idle_since_s - loop.time()
-        if left_s <= 0:
-            self._flow.transport.close()
-        else:
-            self._timer = loop.call_later(left_s, self._end_if_idle)
-
-    def stop(self, at_once: bool) -> None:
-        """The server stops: end the connection, if not at once then when it is idle."""
-        if at_once:
-            self._flow.transport.abort()
-        elif not self._is_answering:
-            self._flow.transport.close()
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Answer a malformed request quietly; log only the node's own faults."""
+        if status < 500:
+            self._is_malformed = self._is_idle = True
+            reason = shown((message or "").partition("\n")[0])
+            self._end(status, f"this is not valid HTTP: {reason}")
+        elif not isinstance(exc, ConnectionError):
+            logger.error("a %s request failed", request.method, exc_info=exc)
+            self._is_idle = not request.writer.output_size
+            self._end(500, "internal error; see the node's log", INTERNAL_ERROR)
+        drop_frames(exc)
+        raise ConnectionError("the connection is closed")  # aiohttp sends nothing more
 
 
-def _failed(request: Request, error: BaseException) -> Response:
-    """A bug, which must not stop the node."""
-    logger.error("%s %s failed", request.method, request.path, exc_info=error)
-    words = "internal error; see the node's log"
-    response = refusal(500, words, INTERNAL_ERROR)
-    response.closes = True
-    return response
+class BodyRefused(Exception):
+    """A request's body is not accepted; `response` says why."""
+
+    def __init__(self, response: web.Response) -> None:
+        super().__init__(response.status)
+        self.response = response
+
+
+async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> bytes:
+    """Return the decompressed body, of at most `most` bytes. Raises BodyRefused.
+
+    The body is counted in `gate.requests` as it grows. The caller releases it.
+    """
+    too_large = f"the body is larger than {most} bytes"
+    if (request.content_length or 0) > most:
+        raise BodyRefused(refusal(413, too_large))
+    _answer_expectation(request)
+    pieces: list[bytes] = []
+    size = 0
+    try:
+        async for piece in _decoded(request, gate, most):
+            if size + len(piece) > most:
+                raise BodyRefused(refusal(413, too_large))
+            if not gate.requests.resize(size, size + len(piece)):
+                gate.refusals["request_memory"] += 1
+                words = REFUSALS["request_memory"]
+                raise BodyRefused(retry_later(error_answer(LIMIT_EXCEEDED, words)))
+            pieces.append(piece)
+            size += len(piece)
+    except BaseException:
+        gate.requests.resize(size, 0)
+        pieces.clear()  # the traceback holds this frame
+        raise
+    cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
+    return b"".join(pieces)
+
+
+def _answer_expectation(request: web.BaseRequest) -> None:
+    expected = request.headers.get("Expect")
+    if expected is None or request.transport is None:
+        return
+    if expected.lower() != "100-continue":
+        raise BodyRefused(refusal(417, "only 100-continue can be expected"))
+    request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+async def _received(request: web.BaseRequest, most: int) -> AsyncIterator[bytes]:
+    """Yield the body as it arrives."""
+    content, loop = request.content, asyncio.get_running_loop()
+    deadline_s = loop.time() + BODY_TIMEOUT_S
+    try:
+        while not content.is_eof():  # most bodies come with their head
+            async with asyncio.timeout_at(deadline_s):
+                piece = await content.readany()
+            if content.total_bytes > most:
+                raise BodyRefused(refusal(413, f"the body is larger than {most} bytes"))
+            yield piece
+        yield content.read_nowait()
+    except TimeoutError:
+        late = f"the body did not come within {BODY_TIMEOUT_S:g} s"
+        raise BodyRefused(refusal(408, late)) from None
+    except web.RequestPayloadError:
+        raise BodyRefused(refusal(400, "the body is malformed")) from None
+
+
+def _decoded(
+    request: web.BaseRequest, gate: RequestGate, most: int
+) -> AsyncIterator[bytes]:
+    encoding = request.headers.get("Content-Encoding", "identity").lower()
+    if encoding == "identity":
+        return _received(request, most)
+    if encoding not in ("gzip", "x-gzip", "deflate"):
+        words = f"the encoding {shown(encoding)!r} is not supported; use gzip"
+        raise BodyRefused(refusal(415, words))
+    return _decompressed(_received(request, most), encoding == "deflate", gate)
+
+
+async def _decompressed(
+    pieces: AsyncIterator[bytes], is_deflate: bool, gate: RequestGate
+) -> AsyncIterator[bytes]:
+    stream, ticket = None, Ticket(Priority.POLL)
+    try:
+        async for piece in pieces:
+            if stream is None and piece:
+                # Some clients send deflate without its zlib header.
+                is_raw = is_deflate and piece[0] & 15 != 8
+                stream = zlib.decompressobj(RAW_DEFLATE if is_raw else GZIP_OR_ZLIB)
+            rest = piece
+            while stream is not None and not stream.eof:
+                await gate.scheduler.proceed(ticket)
+                if not (plain := stream.decompress(rest, PIECE_BYTES)):
+                    break
+                rest = stream.unconsumed_tail
+                yield plain
+    except zlib.error as error:
+        raise BodyRefused(refusal(400, f"cannot decompress: {error}")) from None
+    if stream is None or not stream.eof:
+        raise BodyRefused(refusal(400, "the compressed body ends too early"))
+
+
+async def send(
+    request: web.BaseRequest, response: web.Response, gate: RequestGate
+) -> web.StreamResponse:
+    """Return the response that the handler hands to aiohttp. A large one is written
+    here, and counted in `gate.responses` until the client has read it."""
+    body = response.body
+    if not isinstance(body, bytes) or len(body) < MIN_COMPRESSED_BYTES:
+        return response
+    held = len(body)
+    gate.responses.held_bytes += held
+    try:
+        if _wants_gzip(request) and "Content-Encoding" not in response.headers:
+            body = await asyncio.to_thread(gzip.compress, body, 1, mtime=0)
+            response.body = body
+            response.headers["Content-Encoding"] = "gzip"
+        if len(body) <= SMALL_RESPONSE_BYTES or request.method == "HEAD":
+            return response
+        stream = web.StreamResponse(status=response.status, headers=response.headers)
+        stream.content_length = len(body)
+        await stream.prepare(request)
+        for at in range(0, len(body), PIECE_BYTES):
+            await stream.write(body[at : at + PIECE_BYTES])
+            await asyncio.sleep(0)
+        return stream
+    finally:
+        gate.responses.held_bytes -= held
+
+
+def _wants_gzip(request: web.BaseRequest) -> bool:
+    """Only browsers get compressed responses. They may be far away, while programs
+    near the node would lose time."""
+    headers = request.headers
+    return "Sec-Fetch-Mode" in headers and "gzip" in headers.get("Accept-Encoding", "")

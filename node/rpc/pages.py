@@ -14,9 +14,10 @@ from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import orjson
+from aiohttp import web
 
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.pages import (
@@ -27,13 +28,15 @@ from chandlery.common.pages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.access import Siblings
-from chandlery.node.rpc.http import Request, Response
+from chandlery.node.rpc.http import JSON
 
 INTERFACES = "chandlery.interfaces"
 MAX_NOTE_BYTES = 64 * 1024
 MAX_PUBLISHED = 16
 """Nodes in a policy: as many as the shop's page asks."""
 GENESIS = "genesis.json"
+QUERY_SAFE = "%&=+/:@,;"
+"""Characters of a query that a redirect repeats as they are."""
 POLICY = "Content-Security-Policy"
 HEADERS = {
     "Referrer-Policy": "no-referrer",
@@ -86,11 +89,11 @@ class Pages:
         """Names of the pages that are served."""
         return self._pages.keys()
 
-    def find(self, request: Request) -> Response | None:
+    def find(self, request: web.BaseRequest) -> web.Response | None:
         """The response, if the path is one of theirs."""
-        _, name, *below = request.path.split("/", 2)
+        name, *below = request.path.removeprefix("/").split("/", 1)
         if name == GENESIS and not below and self._genesis:
-            return Response(self._genesis, headers=dict(HEADERS))  # for `join URL`
+            return _response(self._genesis, JSON, HEADERS)  # for `join URL`
         page = self._pages.get(name)
         return (
             None if page is None else page.answer(request, "".join(below), bool(below))
@@ -115,11 +118,16 @@ class _Page:
         self._note = None if directory is None else directory / f"{name}.json"
         self._siblings = Siblings(directory)
 
-    def answer(self, request: Request, path: str, is_folder: bool) -> Response:
+    def answer(
+        self, request: web.BaseRequest, path: str, is_folder: bool
+    ) -> web.Response:
         """What lies at a path below the page."""
         if not is_folder:  # relative URLs need the slash
-            query = f"?{request.query}" if request.query else ""
-            return Response(b"", 308, headers={"Location": f"/{self._name}/{query}"})
+            query = quote(
+                request.rel_url.raw_query_string, QUERY_SAFE, errors="replace"
+            )
+            location = f"{self._name}/?{query}" if query else f"{self._name}/"
+            return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
             answer = _json({**self._facts, **self._left_note()})
             answer.headers[POLICY] = self._policy()  # tells the page what it may show
@@ -128,14 +136,14 @@ class _Page:
             return _json(published_interfaces())
         found = self._files.get(path or "index.html")
         if found is None:
-            return Response(b"there is no such page\n", 404, "text/plain")
+            return web.Response(text="there is no such page\n", status=404)
         headers = {"Cache-Control": "no-cache", **HEADERS, POLICY: self._policy(found)}
         headers["ETag"] = f'"{found.etag}"'
         if found.is_known(request.headers.get("if-none-match", "")):
-            return Response(b"", 304, headers=headers)
+            return web.Response(status=304, headers=headers)
         kind = f"{found.content_type}; charset=utf-8"
         body, more = found.answer(request.headers.get("accept-encoding", ""))
-        return Response(body, content_type=kind, headers={**headers, **more})
+        return _response(body, kind, {**headers, **more})
 
     def _policy(self, file: File | None = None) -> str:
         """Requests go to this node, its siblings, and public ports that nodes publish:
@@ -160,9 +168,13 @@ class _Page:
         return {self._note.stem: found}
 
 
-def _json(document: Any) -> Response:
+def _json(document: Any) -> web.Response:
     headers = {"Cache-Control": "no-store", **HEADERS}
-    return Response(orjson.dumps(document), headers=headers)
+    return _response(orjson.dumps(document), JSON, headers)
+
+
+def _response(body: bytes, kind: str, headers: Mapping[str, str]) -> web.Response:
+    return web.Response(body=body, headers={**headers, "Content-Type": kind})
 
 
 def _by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -1,22 +1,22 @@
-"""The JSON-RPC server: HTTP POST and WebSocket on one port, with limits.
+"""The JSON-RPC server: HTTP POST and WebSocket on one port, served by aiohttp.
 
-There are limits on bodies (size, duration, total memory), batches, connections and
-subscriptions, a rate limit per client address, bounded memory per WebSocket client, and
-optionally a token. Web pages are restricted by a Host allowlist (DNS rebinding) and by
-origin (`access.py`). Every response is JSON-RPC, including errors. Clients
-are served in turns, between which the node does its own work (`turns.py`).
+This module accepts connections and routes requests. `access.py` decides who may ask,
+`http.py` bounds connections and bodies, and `gate.py` applies the rate limit and the
+overload rule.
 """
 
 import asyncio
+import contextlib
+import math
 import resource
 import ssl
 from collections.abc import Callable
-from functools import partial
-from typing import cast
+from typing import Literal, cast
+
+from aiohttp import web
 
 from chandlery.common.connections import server_tls
 from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
-from chandlery.common.timing import Buckets
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     ASKING,
@@ -24,37 +24,37 @@ from chandlery.node.rpc.access import (
     Origins,
     Siblings,
     Token,
+    TrustedProxies,
     is_address,
     is_loopback,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, error_answer
+from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.http import (
-    Flow,
-    HttpConnection,
-    KnownHeads,
-    PendingRequests,
-    Request,
-    Response,
-    Site,
-    UnreadResponses,
-    Upgraded,
-    come_back,
-    encode,
+    MAX_PIPELINED_BYTES,
+    BodyRefused,
+    Connection,
+    HttpServer,
+    json_response,
+    last_words,
+    read_body,
     refusal,
+    retry_later,
+    send,
 )
 from chandlery.node.rpc.pages import Pages
 from chandlery.node.rpc.params import shown
-from chandlery.node.rpc.turns import ClientTurns
-from chandlery.node.rpc.websocket import SocketClient, WebSocket
+from chandlery.node.rpc.scheduler import Priority, Ticket
+from chandlery.node.rpc.websocket import SocketClient, new_socket
 
 MAX_CONNECTIONS = 4_000
 SHARE_OF_DESCRIPTORS = 3
-"""One of so many that this process may open: two ports leave a third to peers and
-disk."""
+"""A port may use a third of the process's descriptors, so that two ports leave a third
+to peers and the disk."""
 LEAST_HANDSHAKES = 16
-"""TLS handshakes at once at a port that is full: to tell those who come that it is."""
+"""Concurrent TLS handshakes on a full port, which needs them to send its refusal."""
 BACKLOG = 1_024
 """Clients that have connected and are not accepted yet."""
 
@@ -68,7 +68,7 @@ def connection_limit() -> int:
 
 
 async def listen(
-    site: Site, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
+    http: HttpServer, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
 ) -> asyncio.Server:
     """Listen on a port with a limit on connections. Raises OSError.
 
@@ -77,13 +77,13 @@ async def listen(
     """
 
     def protocol() -> asyncio.Protocol:
-        if len(site.connections) >= most:
+        if len(http.open) >= most:
             return _Refusing(most)
-        return HttpConnection(site)
+        return http()
 
     first: Callable[[], asyncio.Protocol] = protocol
     if tls is not None:
-        handshakes = _Handshakes(protocol, tls, lambda: most - len(site.connections))
+        handshakes = _Handshakes(protocol, tls, lambda: most - len(http.open))
         first = lambda: handshakes  # noqa: E731
     loop = asyncio.get_running_loop()
     if host in EVERYWHERE:
@@ -97,7 +97,7 @@ async def listen(
 class _Handshakes(asyncio.Protocol):
     """Hands new connections over to TLS, and counts them until they are served.
 
-    Where there is no room the oldest is closed: who is silent keeps nobody out.
+    When there is no room the oldest is closed, so that silent clients lock nobody out.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class _Handshakes(asyncio.Protocol):
         application = self._protocol()
 
         def on_end(done: "asyncio.Future[None]") -> None:
-            # Who is refused counts on: it may never answer the goodbye.
+            # A refused client stays counted, because it may never close its side.
             if done.exception() or not isinstance(application, _Refusing):
                 self._unserved.pop(new, None)
 
@@ -140,19 +140,17 @@ class _Refusing(asyncio.Protocol):
         self._most = most
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        body = error_answer(LIMIT_EXCEEDED, f"{self._most} connections already")
+        words = f"{self._most} connections already"
         refused = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
-        refused.write(encode(come_back(503, body), "close"))
+        refused.write(last_words(503, words, LIMIT_EXCEEDED))
         refused.close()
 
 
-MAX_BUCKETS = 4_096
 SHUTDOWN_TIMEOUT_S = 3.0
 FRONT_PAGES = ("explorer", "shop")
-"""Where a browser is led that opens the bare address: the first that is served."""
+"""A browser that opens the bare address is sent to the first of these that exists."""
 IF_TAKEN = "end what uses the port, or choose another; port 0 takes a free one"
 HOW_TO_ASK = "use POST for JSON-RPC, or GET to open a WebSocket"
-TOO_OFTEN = error_answer(LIMIT_EXCEEDED, "too many requests from this address")
 
 
 class RpcAddressTaken(Exception):
@@ -172,38 +170,38 @@ class RpcServer:
         tls: ssl.SSLContext | None = None,
         siblings: Siblings | None = None,
         pages: Pages | None = None,
-        turns: ClientTurns | None = None,
+        gate: RequestGate | None = None,
     ) -> None:
         """Raises TokenTooShort."""
         self._tls = tls
         self._chain = chain
-        self._dispatcher = dispatcher
         self._config = config
         self._pages = pages
-        self._buckets = Buckets(MAX_BUCKETS, config.rate_per_s)
         self._hosts = Hosts(config.allowed_hosts)
         self._is_public = not is_loopback(config.host)
-        siblings = siblings or Siblings(None)
-        self._origins = Origins(config.cors_origins, siblings.is_one)
+        self._origins = Origins(
+            config.cors_origins, (siblings or Siblings(None)).is_one
+        )
         self._token = Token(config.token)
-        self._sockets: set[WebSocket] = set()
+        self._proxies = TrustedProxies(config.trusted_proxies)
+        self._sockets: set[web.WebSocketResponse[Literal[False]]] = set()
         self._listener: asyncio.Server | None = None
+        self._http: HttpServer | None = None
+        self.gate = gate or RequestGate(dispatcher, config.rate_per_s)
         self.port = config.port
-        # What connections need; see `http.Site`. Each port has its own line, so
-        # that a crowd at the public one gets nothing refused to the operator.
-        self.turns = turns or ClientTurns()
-        self.heads = KnownHeads()
-        self.bodies = PendingRequests()
-        self.answers = UnreadResponses()
-        self.connections: set[HttpConnection] = set()
-        self.max_body_bytes = config.max_body_bytes
+
+    @property
+    def connections(self) -> int:
+        """The number of open connections."""
+        return len(self._http.open) if self._http else 0
 
     async def start(self) -> None:
         """Bind and serve. Raises RpcAddressTaken."""
         host, port = self._config.host, self._config.port
+        self._http = HttpServer(self._handle)
         try:
             limit = connection_limit()
-            self._listener = await listen(self, host, port, limit, self._tls)
+            self._listener = await listen(self._http, host, port, limit, self._tls)
         except OSError as error:
             raise RpcAddressTaken(
                 f"JSON-RPC cannot listen on {host}:{port} ({why_taken(error)}): "
@@ -213,106 +211,137 @@ class RpcServer:
 
     async def stop(self) -> None:
         """Complete running requests, then close the connections."""
-        if self._listener is not None:
-            self._listener.close()
-        try:
+        if self._listener is None or self._http is None:
+            return
+        self._listener.close()
+        closing = (s.close(code=1001, message=b"the node stops") for s in self._sockets)
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
-                for socket in list(self._sockets):
-                    await socket.close(1001, "the node stops")
-                while self.connections:
-                    for connection in list(self.connections):
-                        connection.stop(at_once=False)
-                    await asyncio.sleep(0.01)
-        except TimeoutError:
-            pass
-        for connection in list(self.connections):
-            connection.stop(at_once=True)
-        tasks = [socket.serving for socket in self._sockets if socket.serving]
-        await asyncio.gather(*tasks, return_exceptions=True)
+                await asyncio.gather(*closing, return_exceptions=True)
+        await self._http.close(SHUTDOWN_TIMEOUT_S)
 
-    # What connections ask
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        refused = self._refuse(request)
+        if refused is None and request.method == "POST" and request.path == "/":
+            response = await self._answer(request)
+        else:
+            if request.content.is_eof():
+                cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
+            is_probe = _is_health_check(request)
+            priority = Priority.POLL if is_probe else Priority.READ
+            await self.gate.scheduler.admit(Ticket(priority))  # these never expire
+            if is_probe:
+                response = _healthy(request)
+            elif refused is not None:
+                response = refused
+            elif not _wants_websocket(request):
+                response = self._page(request)
+            elif (refused := self._refuse_websocket(request)) is not None:
+                response = refused
+            else:
+                return await self._serve_websocket(request)
+        self._origins.add_cors_headers(request, response)
+        return await send(request, response, self.gate)
 
-    def refuse(self, request: Request) -> Response | None:
-        """The refusal that host, origin or token demand, if any."""
-        by_address = self._is_public and is_address(request.host)
-        if not (by_address or self._hosts.allow(request.host)):
+    def _refuse(self, request: web.BaseRequest) -> web.Response | None:
+        """Return the refusal that the host, the origin or the token demands, if any."""
+        host = request.headers.get("Host", "")
+        if not (self._hosts.allow(host) or (self._is_public and is_address(host))):
             return refusal(
                 403,
-                f"host {shown(request.host)!r} is not allowed; add it to [rpc] "
-                "allowed_hosts",
+                f"host {shown(host)!r} is not allowed; add it to [rpc] allowed_hosts",
             )
         if not self._origins.may_command(request):
             return refusal(
                 403,
-                f"a web page of {shown(_origin_of(request))} has to send Content-Type: "
+                f"a web page of {_origin_of(request)!r} has to send Content-Type: "
                 "application/json, or be listed in [rpc] cors_origins",
             )
         return self._token.refuse(request)
 
-    def dress(self, request: Request, response: Response) -> None:
-        """Errors too, so that pages can show them."""
-        self._origins.let_read(request, response)
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
+        try:
+            body = await read_body(request, self.gate, self._config.max_body_bytes)
+        except BodyRefused as refused:
+            return refused.response
+        try:
+            reply = await self.gate.answer(body, self._proxies.client_of(request))
+        finally:
+            self.gate.requests.resize(len(body), 0)
+        if reply.retry_after_s:
+            return retry_later(reply.body or b"", reply.retry_after_s)
+        if reply.body is None:
+            return web.Response(status=204)
+        return json_response(reply.body)
 
-    def at_once(self, request: Request) -> Response | None:
-        """The response to who asks too often, or for what is known or brief."""
-        if request.method != "POST" or request.path != "/":
-            return None
-        if not self._take_token(request.remote):
-            return come_back(429, TOO_OFTEN)
-        known = self._dispatcher.at_once(request.body)
-        return None if known is None else Response(known)
-
-    async def answer(self, request: Request) -> Response:
-        """The response to a request that nothing forbids, and has none `at_once`."""
-        if request.method == "POST" and request.path == "/":
-            answer = await self._dispatcher.answer(request.body)
-            return Response(status=204) if answer is None else Response(answer)
+    def _page(self, request: web.BaseRequest) -> web.Response:
+        """Answer what is neither JSON-RPC nor a WebSocket. Redirects are relative, so
+        that they also work under a proxy's sub-path."""
         if request.method == "OPTIONS" and request.path == "/":
             return self._origins.preflight(request)
-        is_reading = request.method in ("GET", "HEAD")
-        page = self._pages.find(request) if self._pages and is_reading else None
-        if page is not None:
-            return page
-        if is_reading and "text/html" in request.headers.get("accept", ""):
+        if self._pages and request.method in ("GET", "HEAD"):
+            if (page := self._pages.find(request)) is not None:
+                return page
             for name in FRONT_PAGES:
-                if self._pages and request.path == "/" and name in self._pages.names:
-                    return Response(b"", 302, headers={"Location": f"/{name}/"})
-        if request.path in ASKING:
+                if request.path == "/" and name in self._pages.names:
+                    return web.Response(status=302, headers={"Location": f"{name}/"})
+        if request.path in ASKING or request.method == "CONNECT":
             return refusal(405, HOW_TO_ASK)
         return refusal(404, "JSON-RPC is served at /")
 
-    def upgrade(self, request: Request, flow: Flow) -> Response | Upgraded:
-        """Open a WebSocket, or refuse to."""
+    def _refuse_websocket(self, request: web.BaseRequest) -> web.Response | None:
         if request.path not in ASKING:
             return refusal(404, "JSON-RPC is served at /")
         if not self._origins.is_trusted(request):
-            origin = shown(_origin_of(request))
+            origin = _origin_of(request)
             return refusal(403, f"origin {origin!r} is not in [rpc] cors_origins")
         if len(self._sockets) >= self._config.max_websockets:
-            limit = self._config.max_websockets
-            words = f"{limit} WebSocket clients already"
-            return come_back(503, error_answer(LIMIT_EXCEEDED, words))
-        socket = WebSocket(flow, self._config.max_body_bytes)
-        refused = socket.accept(request)
-        if refused is not None:
+            words = f"{self._config.max_websockets} WebSocket clients already"
+            return retry_later(error_answer(LIMIT_EXCEEDED, words))
+        return None
+
+    async def _serve_websocket(self, request: web.BaseRequest) -> web.StreamResponse:
+        socket = new_socket(request, self._config.max_body_bytes)
+        if socket is None:
+            refused = refusal(400, "this is not a valid WebSocket handshake")
+            refused.headers["Sec-WebSocket-Version"] = "13"
             return refused
-        client = SocketClient(
-            socket, self._dispatcher, self.turns, (self.bodies, self.answers)
-        )
-        may_ask = partial(self._take_token, request.remote)
-        serving = client.run(self._chain, self._config.max_subscriptions, may_ask)
+        connection = cast("Connection", request.protocol)
+        connection.expect(math.inf)
+        address = self._proxies.client_of(request)
         self._sockets.add(socket)
-        socket.serving = asyncio.create_task(serving)
-        socket.serving.add_done_callback(lambda _: self._forget(socket))
+        try:
+            await socket.prepare(request)
+            client = SocketClient(socket, self.gate, address, connection.abort)
+            await client.run(self._chain, self._config.max_subscriptions)
+        finally:
+            self._sockets.discard(socket)
         return socket
 
-    def _forget(self, socket: WebSocket) -> None:
-        self._sockets.discard(socket)
-        socket.serving = None  # its cancellation holds the socket
 
-    def _take_token(self, client: str) -> bool:
-        return self._buckets[client].take()
+def _is_health_check(request: web.BaseRequest) -> bool:
+    """Load balancers probe / with their own Host header, or none, and without a token.
+    The response holds no data, so it needs neither."""
+    headers = request.headers
+    return (
+        request.method in ("GET", "HEAD", "OPTIONS")
+        and request.path == "/"
+        and "Upgrade" not in headers
+        and "Origin" not in headers
+        and "text/html" not in headers.get("Accept", "")
+    )
 
 
-def _origin_of(request: Request) -> str:
-    return request.headers.get("origin", "another site")
+def _healthy(request: web.BaseRequest) -> web.Response:
+    if request.method == "OPTIONS":
+        return web.Response(status=204)
+    return web.Response(text=f"{HOW_TO_ASK}\n")
+
+
+def _wants_websocket(request: web.BaseRequest) -> bool:
+    upgrade = request.headers.get("Upgrade", "")
+    return request.method == "GET" and upgrade.lower() == "websocket"
+
+
+def _origin_of(request: web.BaseRequest) -> str:
+    return shown(request.headers.get("Origin", "another site"))

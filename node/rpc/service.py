@@ -4,20 +4,23 @@ HTTP modules are imported only when the server starts, so that in-process test c
 not need them.
 """
 
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from chandlery.node.config import PublicConfig, RpcConfig
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher, Handler
+from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.methods.blocks import BlockMethods
 from chandlery.node.rpc.methods.chain import ChainMethods, FillingMethods, ProofMethods
 from chandlery.node.rpc.methods.logs import LogMethods
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.methods.transactions import TransactionMethods
+from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.simulate import SimulationMethods
-from chandlery.node.rpc.turns import ClientTurns
 
 if TYPE_CHECKING:
     from chandlery.node.rpc.pages import Pages
@@ -33,8 +36,14 @@ class RpcService:
         config: RpcConfig,
         directory: Path | None = None,
         public: PublicConfig | None = None,
+        new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
     ) -> None:
-        """`directory` is the node's directory, for its pages; see node/rpc/pages.py."""
+        """`directory` is the node's directory, for its pages; see node/rpc/pages.py.
+        Each port gets its own scheduler, so that a burst on the public port does not
+        get the operator's requests refused."""
+        self._new_scheduler = new_scheduler
+        self.refusals: Counter[str] = Counter()
+        """Refused messages of both ports by reason, for the metrics."""
         self._public = public if public and public.port else None
         blocks = BlockMethods(chain)
         self._transactions = TransactionMethods(chain, blocks.receipt)
@@ -80,7 +89,7 @@ class RpcService:
             *(self._chain, self.dispatcher, self._config),
             siblings=Siblings(folder),
             pages=Pages(own, folder, (), self._public_urls),
-            turns=self._new_turns(),
+            gate=self._new_gate(self.dispatcher, self._config),
         )
         await server.start()
         self._servers.append(server)
@@ -109,13 +118,13 @@ class RpcService:
             self.dispatcher.handlers(names), self._config.max_batch, self._bulk
         )
         dispatcher.requests = self.dispatcher.requests  # one counter for the metrics
-        dispatcher.kept = self.dispatcher.kept
+        dispatcher.cache = self.dispatcher.cache
         tls = None
         if public.certificate:
             tls = RenewedCertificate(self._directory or Path(), public).context
         settings = public_settings(self._config, public)
-        turns = self._new_turns()
-        return RpcServer(self._chain, dispatcher, settings, tls, None, pages, turns)
+        gate = self._new_gate(dispatcher, settings)
+        return RpcServer(self._chain, dispatcher, settings, tls, None, pages, gate)
 
     async def stop(self) -> None:
         """Close connections and subscriptions."""
@@ -124,5 +133,6 @@ class RpcService:
         for server in self._servers:
             await server.stop()
 
-    def _new_turns(self) -> ClientTurns:
-        return ClientTurns(self._chain.is_deciding, lambda: self._chain.head.number)
+    def _new_gate(self, dispatcher: Dispatcher, config: RpcConfig) -> RequestGate:
+        scheduler = self._new_scheduler()
+        return RequestGate(dispatcher, config.rate_per_s, scheduler, self.refusals)

@@ -5,190 +5,52 @@ import contextlib
 import logging
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Coroutine, Sequence
+from itertools import count
+from typing import Any, Literal, TypeAlias
 
 import orjson
-from websockets.frames import Frame, Opcode
-from websockets.protocol import State
-from websockets.server import ServerProtocol
+from aiohttp import WSMsgType, web
 
 from chandlery.common.connections import drop_frames
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.criteria import Watched, parse_watched
-from chandlery.node.rpc.dispatch import Dispatcher, Methods
-from chandlery.node.rpc.errors import (
-    LIMIT_EXCEEDED,
-    METHOD_NOT_FOUND,
-    RpcError,
-    error_answer,
-)
+from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED, METHOD_NOT_FOUND, RpcError
 from chandlery.node.rpc.formats import admitted_json, header_json, hex_data
-from chandlery.node.rpc.http import (
-    SMALL_RESPONSE_BYTES,
-    UNREAD,
-    Flow,
-    PendingRequests,
-    Request,
-    Response,
-    UnreadResponses,
-    refusal,
-)
+from chandlery.node.rpc.gate import RequestGate, UnreadResponses
 from chandlery.node.rpc.params import Params, shown
-from chandlery.node.rpc.turns import ClientTurns, is_order, is_waiting, start
 
-HEARTBEAT_S = 30.0
-"""A client that says nothing for so long is asked whether it is there."""
-MAX_UNREAD = 16
-"""Messages that wait here; the client's others wait in its own buffers."""
+Socket: TypeAlias = "web.WebSocketResponse[Literal[False]]"
 
-_quiet = logging.getLogger("chandlery.node.rpc.websockets")
-_quiet.setLevel(logging.ERROR)
+HEARTBEAT_S = 40.0
+"""A silent client is pinged after this time, and has half as long for its pong."""
+CLOSE_TIMEOUT_S = 1.0
+"""Time for a client to answer a close frame, which it may not read at all."""
 
 
-class WebSocket:
-    """A WebSocket on a connection of ours: the protocol is that of `websockets`, which
-    does no input and output by itself.
-
-        socket = WebSocket(flow, max_bytes)
-        refused = socket.accept(request)  # a Response, or None once it is open
-        while (message := await socket.receive()) is not None: ...
-
-    Source: RFC 6455.
-    """
-
-    def __init__(self, flow: Flow, max_bytes: int) -> None:
-        self._flow = flow
-        self._core = ServerProtocol(max_size=max_bytes, logger=_quiet)
-        self._messages: deque[bytes] = deque()
-        self._parts: list[bytes] = []
-        self._news = asyncio.Event()
-        self._gone = asyncio.Event()
-        self._is_heard = True
-        self._timer: asyncio.TimerHandle | None = None
-        self.serving: asyncio.Task[None] | None = None
-        """What answers the client; cancelled once it has left."""
-
-    def accept(self, request: Request) -> Response | None:
-        """Answer the handshake; a Response refuses it."""
-        lines = [f"GET {request.target} HTTP/1.1"]
-        lines += [f"{name}: {value}" for name, value in request.headers.items()]
-        self._core.receive_data("\r\n".join((*lines, "", "")).encode("latin-1"))
-        for asked in self._core.events_received():
-            assert not isinstance(asked, Frame)
-            answer = self._core.accept(asked)  # type: ignore[arg-type]
-            if answer.status_code == 101:
-                self._core.send_response(answer)
-                self._flush()
-                self._await_beat()
-                return None
-        reason = self._core.handshake_exc
-        refused = refusal(400, f"this opens no WebSocket: {reason}")
-        refused.headers["Sec-WebSocket-Version"] = "13"
-        return refused
-
-    # What the connection tells
-
-    def data_received(self, data: bytes) -> None:
-        self._is_heard = True
-        if self._core.state is State.CLOSED or self._flow.is_lost:
-            return
-        self._core.receive_data(data)
-        for event in self._core.events_received():
-            if isinstance(event, Frame):
-                self._on_frame(event)
-        self._flush()
-
-    def connection_lost(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._gone.set()
-        if self.serving is not None:
-            self.serving.cancel()
-        self._core.parser.close()  # a cycle, which holds the last message
-        drop_frames(self._core.parser_exc)
-
-    def _on_frame(self, frame: Frame) -> None:
-        if frame.opcode in (Opcode.TEXT, Opcode.BINARY, Opcode.CONT):
-            self._parts.append(bytes(frame.data))
-            if frame.fin:
-                self._messages.append(b"".join(self._parts))
-                self._parts = []
-                self._news.set()
-                if len(self._messages) == MAX_UNREAD:
-                    self._flow.transport.pause_reading()
-
-    def _flush(self) -> None:
-        """Send what the protocol has to say; an empty part ends the connection."""
-        for part in self._core.data_to_send():
-            if part:
-                self._flow.write(part)
-            else:
-                self._flow.transport.close()
-                self._news.set()
-
-    def _beat(self) -> None:
-        if not self._is_heard:
-            self._flow.transport.abort()
-            return
-        self._is_heard = False
-        if self._core.state is State.OPEN:
-            self._core.send_ping(b"")
-            self._flush()
-        self._await_beat()
-
-    def _await_beat(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(HEARTBEAT_S, self._beat)
-
-    # What its owner does
-
-    async def receive(self) -> bytes | None:
-        """The next message, text or not; None once there are no more."""
-        while not self._messages:
-            if self._core.state is not State.OPEN:
-                return None
-            self._news.clear()
-            await self._news.wait()
-        if len(self._messages) == MAX_UNREAD and not self._flow.is_lost:
-            self._flow.transport.resume_reading()
-        return self._messages.popleft()
-
-    @property
-    def has_room(self) -> bool:
-        """Whether a text can be sent that need not wait for the client."""
-        return self._core.state is State.OPEN and not self._flow.is_full
-
-    def send_now(self, text: bytes) -> None:
-        """Send a text whether there is room or not. Raises ConnectionError."""
-        if self._core.state is not State.OPEN:
-            raise ConnectionResetError("the WebSocket is closed")
-        self._core.send_text(text)
-        self._flush()
-
-    async def send(self, text: bytes) -> None:
-        """Send a text and wait until there is room for another. Raises
-        ConnectionError."""
-        self.send_now(text)
-        await self._flow.drained()
-
-    async def close(self, code: int, reason: str) -> None:
-        """Say goodbye and wait until the client has left."""
-        if self._core.state is State.OPEN:
-            self._core.send_close(code, reason)
-            self._flush()
-            self._news.set()
-        await self._gone.wait()
-
-    def abort(self) -> None:
-        """End the connection without a word."""
-        self._flow.transport.abort()
+def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
+    """Return the WebSocket for a handshake, or None if the handshake is invalid."""
+    # aiohttp logs a warning for each subprotocol that it does not know.
+    offered = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")[0]
+    socket: Socket = web.WebSocketResponse(
+        timeout=CLOSE_TIMEOUT_S,
+        autoping=False,  # aiohttp would answer a flood of pings without yielding
+        heartbeat=HEARTBEAT_S,
+        protocols=[offered.strip()],
+        compress=False,
+        max_msg_size=max_bytes + 1,
+        decode_text=False,
+    )
+    try:
+        return socket if offered.isascii() and socket.can_prepare(request) else None
+    except ValueError:  # a key that is not ASCII
+        return None
 
 
-MAX_WAITING_MESSAGES = 10_000
+MAX_WAITING_MESSAGES = 20_000
 MAX_WAITING_BYTES = 16_000_000
 ROOM_BYTES = 4_000_000
 """With as many unread, a client has to read before its next request is answered."""
@@ -226,11 +88,6 @@ class SendQueue:
             return False
         self.put(message)
         return True
-
-    @property
-    def is_empty(self) -> bool:
-        """True if nothing waits to be sent."""
-        return not self._messages
 
     @property
     def is_full(self) -> bool:
@@ -365,6 +222,8 @@ class Subscriptions:
 
     def _tell_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
         for name, watched in self._logs.items():
+            if not self._stops:  # the queue has overflowed
+                return
             for log in watched.logs_of(head.block, head.receipts, are_removed):
                 self._notify(name, log)
 
@@ -387,6 +246,8 @@ class Subscriptions:
         if any(self._pending.values()):
             whole = [admitted_json(self._chain, at) for at in hashes]
         for name, is_whole in self._pending.items():
+            if not self._stops:  # the queue has overflowed
+                return
             for item in whole if is_whole else map(hex_data, hashes):
                 if item is not None:
                     self._notify(name, item)
@@ -414,7 +275,7 @@ class Subscriptions:
             self._send(message)
 
 
-class Opening:
+class PendingSubscriptions:
     """The subscriptions requested by one message. Their notifications are held back
     until it is answered, because the client does not know their ids before."""
 
@@ -441,136 +302,121 @@ class Opening:
 logger = logging.getLogger(__name__)
 
 MAX_REQUESTS_IN_FLIGHT = 256
-FAREWELL_S = 1.0
-"""For the close frame of who is disconnected; it may not read that either."""
-
-TOO_MANY = error_answer(LIMIT_EXCEEDED, "too many requests from this address")
-TOO_LARGE = error_answer(LIMIT_EXCEEDED, "too many large requests at a time")
+FRAMES_PER_ITERATION = 64
+"""Frames that one client may receive or be sent before the event loop moves on."""
 
 
 class SocketClient:
     """Serves one WebSocket client: concurrent requests with limited memory.
 
-    The number of concurrent requests is limited, and large ones of all connections are
-    counted together (`PendingRequests`). If the client leaves too much unread, requests
-    are answered one by one as it reads. A client that is too slow for its subscriptions
-    is disconnected and can catch up by requesting blocks.
+    If the client leaves too much unread, its requests are answered one by one as it
+    reads. A client that is too slow for its subscriptions is disconnected and can catch
+    up by requesting blocks.
     """
 
     def __init__(
-        self,
-        socket: WebSocket,
-        dispatcher: Dispatcher,
-        turns: ClientTurns,
-        counted: tuple[PendingRequests, UnreadResponses],
+        self, socket: Socket, gate: RequestGate, address: str, abort: Callable[[], None]
     ) -> None:
-        """`counted` are the shared counters of requests and responses."""
-        self._turns = turns
-        self._has_left = False
+        """`abort` ends the connection at once."""
         self._socket = socket
-        self._dispatcher = dispatcher
-        self._bodies, self._answers = counted
-        self._outbox = SendQueue(self._answers)
+        self._gate = gate
+        self._address = address
+        self._abort = abort
+        self._outbox = SendQueue(gate.responses)
         self._in_flight = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
         self._tasks: set[asyncio.Task[None]] = set()
         self._one_at_a_time = asyncio.Lock()
-        self._slow = asyncio.Event()
+        self._is_too_slow = False
 
-    async def run(self, chain: Chain, most: int, may_ask: Callable[[], bool]) -> None:
-        """Serve until the client disconnects, with at most `most` subscriptions;
-        `may_ask` tells whether its rate limit allows another request."""
-        subscriptions = Subscriptions(chain, self._notify, most)
+    async def run(self, chain: Chain, max_subscriptions: int) -> None:
+        """Serve until the client disconnects."""
+        subscriptions = Subscriptions(chain, self._notify, max_subscriptions)
+        self._stop_notifying = subscriptions.close
         self._spawn(self._write())
-        self._spawn(self._drop_when_slow())
         try:
-            while (message := await self._socket.receive()) is not None:
-                await self._in_flight.acquire()
-                opening = Opening(subscriptions)
-                turn = partial(self._begin, message, opening, may_ask())
-                self._turns.add(turn, is_order(message), is_waiting(message))
+            with contextlib.suppress(ConnectionError):
+                await self._read(subscriptions)
         finally:
-            self._has_left = True
             subscriptions.close()
+            del self._stop_notifying  # a cycle would hold the last message
             tasks = list(self._tasks)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._outbox.close()
+            drop_frames(self._socket.exception())
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _read(self, subscriptions: Subscriptions) -> None:
+        for number in count(1):
+            message = await self._socket.receive()
+            if message.type in (WSMsgType.TEXT, WSMsgType.BINARY):
+                await self._begin(message.data, subscriptions)
+            elif message.type is WSMsgType.PING:
+                await self._socket.pong(message.data)
+            elif message.type is not WSMsgType.PONG:
+                if isinstance(message.data, BaseException):
+                    drop_frames(message.data)
+                return
+            if number % FRAMES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+
+    async def _begin(self, body: bytes, subscriptions: Subscriptions) -> None:
+        requests, size = self._gate.requests, len(body)
+        await self._in_flight.acquire()
+
+        def release(_: object) -> None:
+            requests.resize(size, 0)
+            self._in_flight.release()
+
+        if requests.resize(0, size):
+            task = self._spawn(self._serve(body, PendingSubscriptions(subscriptions)))
+            task.add_done_callback(release)
+        else:
+            self._in_flight.release()
+            await self._outbox.has_room()
+            self._put((await self._gate.refuse_for_memory(body)).body)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
-    def _begin(self, body: bytes, opening: Opening, may_ask: bool) -> None:
-        """Answer a message, if there is room; it is this client's turn."""
-        if self._has_left:
-            return
-        size = len(body)
-        work: Callable[[], Awaitable[bytes | None]]
-        work = partial(self._dispatcher.answer, body, opening.table())
-        if not may_ask or not self._bodies.fits(size):
-            work, size = partial(_given, TOO_LARGE if may_ask else TOO_MANY), 0
-        self._bodies.begin(size)
-        task = start(self._serve(work, opening, size))
-        if task is not None:
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _serve(
-        self,
-        answer: Callable[[], Awaitable[bytes | None]],
-        opening: Opening,
-        size: int,
-    ) -> None:
-        """Compute a response when there is room for it, and send it."""
-        try:
-            if not self._outbox.is_full:
-                self._put(await answer())
-                return
-            async with self._one_at_a_time:
+    async def _serve(self, body: bytes, pending: PendingSubscriptions) -> None:
+        """Compute a response when there is room for it, and queue it."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(pending.answered)
+            if self._outbox.is_full:
+                await stack.enter_async_context(self._one_at_a_time)
                 await self._outbox.has_room()
-                self._put(await answer())
-        finally:
-            self._bodies.end(size)
-            opening.answered()
-            self._in_flight.release()
+            reply = await self._gate.answer(body, self._address, pending.table())
+            self._put(reply.body)
 
     def _put(self, answer: bytes | None) -> None:
-        if answer is not None and not self._is_sent(answer):
-            self._outbox.put(answer if self._answers.fits(answer) else UNREAD)
+        if answer is not None:
+            self._outbox.put(answer)
 
     def _notify(self, message: bytes) -> None:
-        if not self._is_sent(message) and not self._outbox.offer(message):
-            self._slow.set()
-
-    def _is_sent(self, message: bytes) -> bool:
-        """Send what is small to a client that keeps reading, which spares waking the
-        task that writes."""
-        is_small = len(message) <= SMALL_RESPONSE_BYTES
-        if not is_small or not self._outbox.is_empty or not self._socket.has_room:
-            return False
-        self._socket.send_now(message)
-        return True
+        if not self._is_too_slow and not self._outbox.offer(message):
+            self._is_too_slow = True
+            self._stop_notifying()
+            self._spawn(self._disconnect())
 
     async def _write(self) -> None:
-        with contextlib.suppress(ConnectionError):
-            while True:
-                message = await self._outbox.oldest()
-                await self._socket.send(message)
-                self._outbox.sent()
+        for number in count(1):
+            message = await self._outbox.oldest()
+            # Once the client is gone, draining the queue unblocks `_read`.
+            with contextlib.suppress(ConnectionError):
+                await self._socket.send_frame(message, WSMsgType.TEXT)
+            self._outbox.sent()
+            if number % FRAMES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
 
-    async def _drop_when_slow(self) -> None:
-        await self._slow.wait()
+    async def _disconnect(self) -> None:
         logger.warning("a WebSocket client reads too slowly and is disconnected")
         try:
-            async with asyncio.timeout(FAREWELL_S):
-                await self._socket.close(1013, "reads too slowly")
-        except TimeoutError:
-            pass  # it does not read the close frame either
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self._socket.close(code=1013, message=b"reads too slowly")
         finally:
-            self._socket.abort()
-
-
-async def _given(answer: bytes) -> bytes:
-    return answer
+            self._abort()

@@ -47,8 +47,8 @@ MOVING = 0.12
 FAR, FARTHEST_MS = 0.2, 150
 """In so many plans hosts stand at places that are up to so far from each other."""
 NEAR, NEAR_FROM_SEED = 0.3, 1_000
-"""In so many of the others they stand so near that some validators stand by. Lower
-seeds are known by what happens in them, to tests and lessons."""
+"""The share of the other plans in which all hosts are on one local network. Lower seeds
+are left as they are, because tests and lessons rely on what happens in them."""
 
 
 class Kind(StrEnum):

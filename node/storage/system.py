@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from queue import SimpleQueue
@@ -40,12 +39,6 @@ def name_thread(name: str) -> None:
         comm.write_text(name)
 
 
-QUICK_S = 0.003
-"""Half of the latest calls took less: then the loop may as well wait for them itself.
-A flush of half a millisecond takes two where nodes share disk and processors."""
-COMPARED = 9
-
-
 class ThreadOffload:
     """One worker thread, which runs the calls given to it in order.
 
@@ -53,16 +46,8 @@ class ThreadOffload:
     ThreadPoolExecutor do.
     """
 
-    def __init__(self, name: str, may_run_here: bool = False) -> None:
-        """`may_run_here`: while calls are quick, they run at once, on the caller's
-        thread. Waking another and hearing of its end costs more than a flush to a
-        quick disk."""
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._may_run_here = may_run_here
-        self._took_s = deque([QUICK_S], maxlen=COMPARED)
-        self._given = self._ended = 0
-        """Calls that the thread was given (counted by the caller), and has ended
-        (counted by the thread)."""
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._is_closed = False
         self._worker = threading.Thread(target=self._run, name=name, daemon=True)
@@ -74,11 +59,7 @@ class ThreadOffload:
             raise RuntimeError(f"the thread {self._name!r} has ended")
         loop = asyncio.get_running_loop()
         result: asyncio.Future[T] = loop.create_future()
-        if self._may_run_here and self._given == self._ended and self._is_quick:
-            _settle(result, *self._outcome(work))
-        else:
-            self._given += 1
-            self._calls.put((work, loop, result))
+        self._calls.put((work, loop, result))
         return result
 
     def close(self) -> None:
@@ -92,27 +73,19 @@ class ThreadOffload:
         while (call := self._calls.get()) is not None:
             work, loop, result = call
             if result.cancelled():
-                self._ended += 1
                 continue
-            found, error = self._outcome(work)
-            self._ended += 1
+            found, error = _outcome(work)
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
                 loop.call_soon_threadsafe(_settle, result, found, error)
             del call, work, loop, result, found, error  # not until the next one
 
-    def _outcome(self, work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
-        """What the work returns or raises; it is timed."""
-        began_s = time.monotonic()
-        try:
-            return work(), None
-        except BaseException as raised:  # belongs to whoever awaits it
-            return None, raised
-        finally:
-            self._took_s.append(time.monotonic() - began_s)
 
-    @property
-    def _is_quick(self) -> bool:
-        return sorted(self._took_s)[len(self._took_s) // 2] < QUICK_S
+def _outcome(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
+    """Return what the work returns or raises."""
+    try:
+        return work(), None
+    except BaseException as raised:  # belongs to whoever awaits it
+        return None, raised
 
 
 def _settle(
@@ -129,7 +102,7 @@ def _settle(
 def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
     """One thread per lane, and the function that stops them."""
     names = ("executor", "disk", "admission", "background")
-    threads = [ThreadOffload(name, may_run_here=name == "disk") for name in names]
+    threads = [ThreadOffload(name) for name in names]
 
     def close() -> None:
         for thread in threads:

@@ -34,9 +34,9 @@ from chandlery.node.transport.handshake import (
     prove,
     wire_version_of,
 )
+from chandlery.node.transport.link import CertificateMismatch, Link
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import DialTarget, MeshSettings
-from chandlery.node.transport.sockets import OutboundSocket
 
 
 class DialGate(Protocol):
@@ -159,37 +159,23 @@ class Dialer:
     async def _connect(self, target: DialTarget) -> None:
         """Dial, authenticate, and serve the connection until it ends."""
         proof, fingerprint = await self._authenticate(target)
-        scheme = "wss" if self._context else "ws"
         agent = self._gate.settings.agent or AGENT
         if self._gate.slots.has_source:
             agent = f"{agent} {SPARE}"
-        async with self._session(fingerprint) as session:
-            try:
-                async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
-                    websocket = await session.ws_connect(
-                        f"{scheme}://{target.endpoint}/peer",
-                        headers={
-                            "Authorization": proof.header(),
-                            "User-Agent": agent,
-                        },
-                        max_msg_size=limits.MAX_FRAME_BYTES,
-                        compress=0,
-                        autoping=False,
-                        ssl=self._context or True,
-                        timeout=aiohttp.ClientWSTimeout(
-                            ws_close=limits.CLOSE_TIMEOUT_S
-                        ),
-                    )
-            except aiohttp.WSServerHandshakeError as error:
-                text = f"the upgrade was refused with status {error.status}"
-                if error.headers and OTHERS in error.headers:
-                    raise Full(text, tuple(error.headers[OTHERS].split())) from error
-                raise HandshakeRefused(text, error.status != 409) from error
-            assert isinstance(websocket, OutboundSocket)
-            wire_version = wire_version_of(websocket.server)
-            await self._run_peer(
-                Peer(target.address, target.endpoint, False, websocket, wire_version)
+        headers = {"Authorization": proof.header(), "User-Agent": agent}
+        async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
+            link, response = await Link.dial(
+                target, self._context, fingerprint, headers
             )
+        if response.status_code != 101:
+            text = f"the upgrade was refused with status {response.status_code}"
+            if others := response.headers.get_all(OTHERS):
+                raise Full(text, tuple(others[0].split()))
+            raise HandshakeRefused(text, response.status_code != 409)
+        wire_version = wire_version_of(" ".join(response.headers.get_all("Server")))
+        await self._run_peer(
+            Peer(target.address, target.endpoint, False, link, wire_version)
+        )
 
     async def _authenticate(self, target: DialTarget) -> tuple[ClientProof, bytes]:
         """Exchange hello and challenge: (our proof, the certificate fingerprint to
@@ -198,7 +184,7 @@ class Dialer:
         hello = Hello(self._identity, self._signer.address, os.urandom(NONCE_BYTES))
         async with (
             asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S),
-            self._session(None) as session,
+            _session() as session,
             session.post(
                 f"{scheme}://{target.endpoint}/hello",
                 data=hello.encode(),
@@ -214,17 +200,10 @@ class Dialer:
         proof = prove(hello, challenge, target.address, self._signer, self._verifier)
         return proof, challenge.fingerprint
 
-    def _session(self, fingerprint: bytes | None) -> aiohttp.ClientSession:
-        pinned: aiohttp.Fingerprint | bool = True
-        if fingerprint is not None and self._context is not None:
-            pinned = aiohttp.Fingerprint(fingerprint)
-        connector = aiohttp.TCPConnector(ssl=pinned, force_close=True)
-        return aiohttp.ClientSession(
-            connector=connector,
-            auto_decompress=False,
-            trust_env=False,
-            ws_response_class=OutboundSocket,
-        )
+
+def _session() -> aiohttp.ClientSession:
+    connector = aiohttp.TCPConnector(force_close=True)
+    return aiohttp.ClientSession(connector=connector, auto_decompress=False)
 
 
 async def _read_at_most(stream: aiohttp.StreamReader, most: int) -> bytes:
@@ -237,7 +216,7 @@ async def _read_at_most(stream: aiohttp.StreamReader, most: int) -> bytes:
 
 
 def _explain(error: Exception) -> str:
-    if isinstance(error, aiohttp.ServerFingerprintMismatch):
+    if isinstance(error, CertificateMismatch):
         return "another certificate than the one its node key signed"
     if isinstance(error, aiohttp.ClientSSLError):
         return "no TLS there: p2p.tls must be the same on all nodes"

@@ -33,9 +33,7 @@ from chandlery.node.consensus.codec import (
     encode_message,
 )
 from chandlery.node.consensus.messages import (
-    CommitMessage,
     Message,
-    PrepareMessage,
     ProposalMessage,
     RoundChangeMessage,
 )
@@ -215,20 +213,13 @@ class FramePriority(IntEnum):
     """Transactions: late ones give way, and far too many are not sent at all."""
     BULK = 2
     """Large answers to peers that are behind: they give way to everything else."""
-    VOTE = 3
-    """As NORMAL; but a guest's leave with the status that tells it of the block, so
-    that validators do not wait for each other while they write to followers."""
 
 
 LANES: dict[type, FramePriority] = {
-    PrepareMessage: FramePriority.VOTE,
-    CommitMessage: FramePriority.VOTE,
     TransactionBatch: FramePriority.DROPPABLE,
     Blocks: FramePriority.BULK,
     BlockByDigest: FramePriority.BULK,
 }
-LANES_TO_ALL: dict[type, FramePriority] = {**LANES, Status: FramePriority.VOTE}
-"""The status for all goes with a vote, and tells a guest of no new block."""
 
 
 @dataclass(frozen=True, slots=True)

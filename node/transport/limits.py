@@ -26,25 +26,15 @@ MAX_UNAUTHENTICATED_PER_ADDRESS = 32
 MAX_ACCEPTS_PER_S = 64
 """New connections per second; others wait in the system's queue, so that TLS handshakes
 cannot take the processor."""
-STRANGERS_PER_S = 8
-STRANGERS_BURST = 32
-"""Connections of one address that do not authenticate, or end within CUT_SHORT_S;
-further ones wait for their turn before anything is read."""
-STRANGERS_PEAK_PER_S = 16
-STRANGERS_PEAK_BURST = 8
-"""That burst is spread out: its TLS handshakes at once would hold up blocks."""
-STRANGERS_AT_WORK_PER_S = 3
-STRANGERS_AT_WORK_BURST = 4
-"""The same while blocks hold transactions: one such connection costs a node half as
-much as a small block, on the same loop."""
-AT_WORK_PEAK_PER_S = 16
-AT_WORK_PEAK_BURST = 2
-"""Then no more than one peer's two connections come at once, whatever they prove."""
-CUT_SHORT_TURNS = 4
-"""For a peer that ends within CUT_SHORT_S: its two connections, and as much again for
-signatures, greetings and what the node asks of every new peer."""
-TURN_S = 2.0
-"""One that has waited so long is closed."""
+HANDSHAKES_PER_S = 8
+HANDSHAKES_BURST = 32
+"""Connections per source address that do not authenticate. Further ones wait for a
+token before anything is read."""
+EARLY_DISCONNECT_COST = 4
+"""Tokens charged for a peer that disconnects within CUT_SHORT_S: two for its
+connections, and two for the signatures and greetings that every new peer costs."""
+HANDSHAKE_QUEUE_TIMEOUT_S = 2.0
+"""A connection that has waited this long for a token is closed."""
 WAITING_AT_ONCE = 8
 """So many that must wait are accepted without a pause between them: waking for each
 would cost more than all else that is done for it."""
@@ -56,15 +46,11 @@ ACCEPT_RETRY_S = 0.1
 
 COALESCE_BYTES = 131_072
 """Frames are joined into one WebSocket message up to this size."""
-FULL_S = 0.005
-"""A connection that holds more than COALESCE_BYTES is written to again after this."""
-LINGER_S = 0.02
-"""So long at most a vote for a follower waits to leave with something else."""
-GUESTS_SHARE = 0.02
-GUESTS_BURST_S = 0.005
-GUESTS_WAIT_S = 0.1
-"""Of the event loop's time for writing to followers, and so much at once. Beyond it
-their frames gather, but never for longer than this."""
+WRITE_RETRY_S = 0.005
+"""A connection that buffers more than COALESCE_BYTES is written to again after this."""
+FOLLOWER_FLUSH_S = 0.02
+"""Frames for an inbound follower are collected for this long, so that a block costs one
+write per follower instead of one per vote."""
 DROP_BYTES = 8_000_000
 """With more than this waiting, batches of transactions are dropped for that peer: it
 asks for what a proposal needs."""
@@ -111,10 +97,7 @@ MAX_KEPT_MESSAGES = 256
 MAX_KEPT_BYTES = 500_000
 """Consensus messages of a connection that are known when they come again."""
 PING_COST = 100
-"""Cost of a ping; peers ping every few seconds."""
-CONTROLS_PER_S = 10
-CONTROLS_BURST = 100
-"""Pings and pongs of a peer; the one too many ends the connection."""
+"""Cost of a ping or a pong; peers send a few of them every ten seconds."""
 ITEMS_PER_COST = 32
 YIELD_FRAMES = 32
 """Frames processed for one peer before yielding to others and to timers."""
@@ -129,7 +112,7 @@ SLOW_BYTES_PER_S = 10_000
 HEARTBEAT_S = 5.0
 INTRODUCTION_S = 10.0
 """How often a peer is told this node's version and clock."""
-FIRST_LOOKS_S = 1.0
+INITIAL_PING_INTERVAL_S = 1.0
 """So often the first CLOCKS_COMPARED times; the way there is measured with it."""
 MAX_TOLD_TRIPS = 8
 MAX_KEPT_TRIPS = 64

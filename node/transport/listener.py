@@ -5,7 +5,7 @@ closed), each has HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES from accept 
 authentication (`UnauthenticatedConnection`), headers and the single body are small,
 nothing is decompressed, and the WebSocket is created only after authentication. A
 refused client has CLOSE_TIMEOUT_S to disconnect. New connections are accepted at a
-limited rate, and wait for a turn of their address (`StrangerTurns`).
+limited rate, and wait for a token of their address (`HandshakeThrottle`).
 """
 
 import asyncio
@@ -42,10 +42,10 @@ from chandlery.node.transport.handshake import (
     decode_proof,
     wire_version_of,
 )
+from chandlery.node.transport.link import Link
 from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import MeshError, MeshSettings
-from chandlery.node.transport.sockets import InboundSocket
-from chandlery.node.transport.strangers import StrangerTurns
+from chandlery.node.transport.throttle import HandshakeThrottle
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):
@@ -176,7 +176,7 @@ class Listener:
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
         """Connections by the protocol that serves their requests, the oldest first."""
-        self._turns = StrangerTurns(self._on_turn, self._on_no_turn)
+        self._throttle = HandshakeThrottle(self._on_admitted, self._on_expired)
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
@@ -197,9 +197,8 @@ class Listener:
         """All open connections after the TLS handshake."""
         return len(self._server.connections)
 
-    async def start(self, is_at_work: Callable[[], bool] = bool) -> None:
+    async def start(self) -> None:
         """Bind and accept. Raises MeshError if the port is taken."""
-        self._turns.is_at_work = is_at_work
         host, port = self._endpoint
         try:
             backlog = limits.MAX_ACCEPTS_PER_S
@@ -228,7 +227,7 @@ class Listener:
         if self._socket is None:
             return
         self._accepting.cancel()
-        self._turns.close()
+        self._throttle.close()
         await asyncio.gather(self._accepting, return_exceptions=True)
         self._socket.close()
         for connection in list(self._unauthenticated.values()):
@@ -251,16 +250,16 @@ class Listener:
                 continue
             address = ip_of(str(peer_name[0])) or str(peer_name[0])
             accepted += 1
-            if self._turns.add(raw, address) or accepted == limits.WAITING_AT_ONCE:
+            if self._throttle.add(raw, address) or accepted == limits.WAITING_AT_ONCE:
                 await asyncio.sleep(accepted / limits.MAX_ACCEPTS_PER_S)
                 accepted = 0
 
-    def _on_turn(self, raw: socket.socket, address: str) -> None:
+    def _on_admitted(self, raw: socket.socket, address: str) -> None:
         task = asyncio.ensure_future(self._connect(raw, address))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _on_no_turn(self, address: str) -> None:
+    def _on_expired(self, address: str) -> None:
         self._gate.on_refused(address, HandshakeRefused("it connects too often"))
 
     async def _connect(self, raw: socket.socket, address: str) -> None:
@@ -347,30 +346,23 @@ class Listener:
         address = self._server_side.verify(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
         self._gate.validate_inbound(address, SPARE in agent.split())
-        websocket = InboundSocket(
-            max_msg_size=limits.MAX_FRAME_BYTES,
-            compress=False,
-            autoping=False,  # `Peer` counts and answers pings
-            timeout=limits.CLOSE_TIMEOUT_S,
-        )
-        if not websocket.can_prepare(request):
-            raise HandshakeRefused("expected a WebSocket upgrade")
         connection.admit()
-        self._turns.on_authenticated(connection.address)
-        websocket.headers["Server"] = self._gate.settings.agent or AGENT
-        await websocket.prepare(request)
-        wire_version = wire_version_of(agent)
-        peer = Peer(address, connection.address, True, websocket, wire_version)
+        try:
+            link = Link.accept(request, self._gate.settings.agent or AGENT)
+        except HandshakeRefused:
+            connection.cut("")
+            raise
+        self._throttle.on_authenticated(connection.address)
+        peer = Peer(address, connection.address, True, link, wire_version_of(agent))
         began_s = time.monotonic()
         try:
             await self._run_peer(peer)
         finally:
             if time.monotonic() - began_s < limits.CUT_SHORT_S:
-                self._turns.spend(connection.address, limits.CUT_SHORT_TURNS)
-            connection.cut(
-                ""
-            )  # closed on both sides; TLS would keep reading for its own close message
-        return websocket
+                bucket = self._throttle.buckets[connection.address]
+                bucket.spend(limits.EARLY_DISCONNECT_COST)
+            connection.cut("")  # TLS would keep reading for its own close message
+        return web.Response()  # never sent, because the connection has ended
 
 
 def _refusal(refusal: HandshakeRefused) -> web.Response:

@@ -60,7 +60,6 @@ from chandlery.node.transport.certificates import fingerprint_of, server_context
 from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
     LANES,
-    LANES_TO_ALL,
     SINCE,
     ConsensusIntake,
     FrameError,
@@ -76,7 +75,7 @@ from chandlery.node.transport.handshake import (
 )
 from chandlery.node.transport.limits import MAX_LOGGED
 from chandlery.node.transport.listener import Listener
-from chandlery.node.transport.peer import GuestWrites, Peer
+from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 _VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
@@ -200,7 +199,6 @@ class Mesh:
         self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited = invited
         self._peers: dict[Address, Peer] = {}
-        self._guests = GuestWrites()
         self.book = AddressBook()
         """Where peers are found; the driver fills it."""
         self.book.on_change = self._on_known
@@ -237,13 +235,10 @@ class Mesh:
         """Open incoming connections after the TLS handshake, authenticated or not."""
         return self._listener.connections
 
-    async def start(self, inbox: Inbox, is_at_work: Callable[[], bool] = bool) -> None:
-        """Listen and dial; the inbox is called on this loop. Raises MeshError.
-
-        `is_at_work`: whether the newest block holds transactions; then strangers wait.
-        """
+    async def start(self, inbox: Inbox) -> None:
+        """Listen and dial; the inbox is called on this loop. Raises MeshError."""
         self._inbox = inbox
-        await self._listener.start(is_at_work)
+        await self._listener.start()
         self._dialer.start(self.settings.targets)
         self._on_known()
 
@@ -260,13 +255,13 @@ class Mesh:
     def send(self, peer: Address, message: WireMessage) -> None:
         connected = self._peers.get(peer)
         if connected is not None:
-            self._enqueue([connected], message, LANES)
+            self._enqueue([connected], message)
 
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
             self._votes.expect(message.signed.payload)
         if self._peers:
-            self._enqueue(list(self._peers.values()), message, LANES_TO_ALL)
+            self._enqueue(list(self._peers.values()), message)
 
     def peers(self) -> list[PeerInfo]:
         return [
@@ -313,7 +308,7 @@ class Mesh:
         }
 
     def _told_trips(self, teller: Peer) -> dict[Address, int]:
-        told = teller.told_trips_ms
+        told = teller.reported_rtts_ms
         members = {a.hex()[:8]: a for a in self._admission.members}
         return {members[who]: ms for who, ms in told.items() if who in members}
 
@@ -324,16 +319,16 @@ class Mesh:
         self._admission.set_members(validators)
         self._admission.invite(self._invited())
         for peer in list(self._peers.values()):
-            peer.is_guest = self._is_guest(peer)
+            peer.is_inbound_follower = self._is_inbound_follower(peer)
             dialled_well = not peer.inbound and self._admission.may_dial(peer.address)
             if not (dialled_well or self._admission.may_connect(peer.address)):
                 self._remove(peer, "not a validator any more")
         self._on_known()
 
     def on_wasted(self, peer: Address, transactions: int) -> None:
-        """So many of that peer's were refused: a guest's next ones are read later."""
+        """Charge an inbound follower for its transactions that the pool refused."""
         if connected := self._peers.get(peer):
-            connected.spread(transactions * limits.REFUSED_COST)
+            connected.charge_burst(transactions * limits.REFUSED_COST)
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Messages and bytes by kind, under the names of `node.metrics`."""
@@ -438,7 +433,7 @@ class Mesh:
             self._remove(current, "replaced by a newer connection")
             self._replaced.note(peer.address)
         self._peers[peer.address] = peer
-        peer.is_guest, peer.guests = self._is_guest(peer), self._guests
+        peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._dial_failures.pop(peer.address, None)
         log.info(
             "connected, %d peers",
@@ -450,7 +445,7 @@ class Mesh:
             self._inbox.on_connected(peer.address)
         return True
 
-    def _is_guest(self, peer: Peer) -> bool:
+    def _is_inbound_follower(self, peer: Peer) -> bool:
         return peer.inbound and not self._admission.is_member(peer.address)
 
     def _on_known(self) -> None:
@@ -500,11 +495,13 @@ class Mesh:
         """Decode one WebSocket message and deliver its frames; yields the cost of
         each.
 
-        Only validators send consensus messages, so a guest's are not looked into. If it
+        Only validators send consensus messages, so a follower's are not decoded. If it
         is one that this node does not know of yet, this node is behind, and gets those
         blocks by sync.
         """
-        for item in decode(data, pass_over if peer.is_guest else intake.decode):
+        for item in decode(
+            data, pass_over if peer.is_inbound_follower else intake.decode
+        ):
             inbox = self._inbox_for(peer)
             if inbox is None:
                 break
@@ -520,7 +517,7 @@ class Mesh:
                 vote = message.signed
                 if vote.author == peer.address:
                     peer.height = max(peer.height, vote.payload.height - 1)
-            if peer.is_guest and isinstance(message, TransactionBatch):
+            if peer.is_inbound_follower and isinstance(message, TransactionBatch):
                 yield from self._in_parts(peer, message.transactions)
             else:
                 inbox.on_message(peer.address, message)
@@ -534,24 +531,19 @@ class Mesh:
                 break
             part = raws[at : at + limits.TRANSACTIONS_AT_ONCE]
             inbox.on_message(peer.address, TransactionBatch(part))
-            peer.spread(len(part) / limits.TRANSACTIONS_PER_COST)
+            peer.charge_burst(len(part) / limits.TRANSACTIONS_PER_COST)
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
         """None once that connection is not the peer's any more."""
         return self._inbox if self._peers.get(peer.address) is peer else None
 
-    def _enqueue(
-        self,
-        peers: Sequence[Peer],
-        message: WireMessage,
-        lanes: dict[type, FramePriority],
-    ) -> None:
+    def _enqueue(self, peers: Sequence[Peer], message: WireMessage) -> None:
         """Queue for those peers whose release knows this kind of message."""
         if since := SINCE.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)
-        lane = lanes.get(type(message), FramePriority.NORMAL)
+        lane = LANES.get(type(message), FramePriority.NORMAL)
         copies = sum([peer.enqueue(frame, lane) for peer in peers])
         self.count.sent(message, len(frame), copies)
 
@@ -563,7 +555,7 @@ class Mesh:
             log.warning("banned for %d s", limits.BAN_MS // 1000, extra={"peer": who})
             peer = self._peers.get(address)
             if peer is not None:
-                peer.farewell_s = 0.0
+                peer.close_timeout_s = 0.0
                 self._remove(peer, f"banned: {reason}")
 
 

@@ -52,11 +52,6 @@ Span = tuple[int, int, int]
 """File, line, and the last line of a definition at the top of a module, else 0."""
 
 
-def is_vyper_entry(entry: object) -> bool:
-    """Whether it is what combined_json says of one contract."""
-    return isinstance(entry, dict) and "bytecode_runtime" in entry
-
-
 def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
     """The contracts of a document read from the file `near`. Raises ValueError,
     LookupError, TypeError and AttributeError for another document."""

@@ -508,9 +508,6 @@ def opcodes_of(rules: Rules) -> list[Opcode]:
     return table
 
 
-OPCODES = opcodes_of(PRAGUE)
-
-
 class _Cost(NamedTuple):
     unit_bytes: int
     unit_gas: int

@@ -164,10 +164,12 @@ class TransactionMethods:
 
 
 def receipt_timeout_ms(params: Params) -> int:
-    """How long eth_sendRawTransactionSync waits: its second parameter."""
-    if params.raw(1) is None:
+    """How long eth_sendRawTransactionSync waits. As EIP-7966 and geth have it, a
+    timeout that is not positive means the default, and a longer one the maximum."""
+    given = params.raw(1)
+    if given is None or (type(given) is int and given < 0):
         return DEFAULT_RECEIPT_TIMEOUT_MS
-    return params.quantity(1, MAX_RECEIPT_TIMEOUT_MS)
+    return min(params.quantity(1), MAX_RECEIPT_TIMEOUT_MS) or DEFAULT_RECEIPT_TIMEOUT_MS
 
 
 def not_final(digest: str, timeout_ms: int) -> RpcError:

@@ -31,7 +31,7 @@ from chandlery.node.simulation.machine.virtual_time import VirtualLoop
 
 MIN_DELAY_S, SPREAD_S = 0.002, 0.028
 NEAR_SPREAD_S = 0.008
-"""With it validators that stand by are mostly spared, and sometimes step in."""
+"""The spread of delays on a local network."""
 REMEMBERED = 256
 """Messages whose bytes, and bytes whose message, are known: many are sent again."""
 

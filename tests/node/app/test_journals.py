@@ -33,21 +33,14 @@ def written(path: Path, *raws: bytes) -> FilePoolJournal:
     return journal
 
 
-def test_little_is_appended_at_once_and_the_rest_left_to_write(tmp_path: Path) -> None:
+def test_only_write_touches_the_disk(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    journal = FilePoolJournal(path, at_once_bytes=200)
-    large = bytes(2 * MAX_OBSOLETE_BYTES)
-
-    def is_at_once(raw: bytes) -> bool:
-        journal.add(named(raw))
-        is_there = raw in FilePoolJournal(path).load()
-        assert journal.is_behind != is_there
-        journal.write()
-        return is_there
-
-    assert [is_at_once(raw) for raw in (*RAWS[:2], large)] == [False, True, False]
-    journal.forget(named(large))  # the file is to be written anew
-    assert [is_at_once(raw) for raw in RAWS[2:4]] == [False, True]
+    journal = written(path, RAWS[0])
+    journal.add(named(RAWS[1]))
+    assert journal.is_behind
+    assert FilePoolJournal(path).load() == [RAWS[0]]
+    journal.write()
+    assert FilePoolJournal(path).load() == [RAWS[0], RAWS[1]]
     journal.close()
 
 

@@ -1,8 +1,6 @@
 """How a whole node, put together in this process, serves those who read."""
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +14,6 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc import turns
 from chandlery.node.storage.keystore import load_node_key
 from tests.common.wording import mentions
 
@@ -63,20 +60,9 @@ def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return given
 
 
-async def test_strangers_get_fewer_turns_while_the_head_holds_transactions(
-    node: Node,
-) -> None:
-    strangers, context = node.mesh._listener._turns, node.driver._context
-    assert not strangers.is_at_work()
-    context.head = replace(context.head, hashes=(keccak256(b""),))
-    assert strangers.is_at_work()
-
-
 async def test_a_brief_call_at_the_head_needs_no_thread(
-    node: Node, beside: list[object], monkeypatch: pytest.MonkeyPatch
+    node: Node, beside: list[object]
 ) -> None:
-    # However long the machine keeps this process waiting.
-    monkeypatch.setattr("chandlery.node.rpc.dispatch.AT_ONCE_S", 3_600.0)
     answer = await call(node, READ, "latest")
     assert node.driver.head.validators.addresses[0].hex() in answer["result"]
     assert await call(node, {"to": READ["to"], "input": READ["data"]}) == answer
@@ -119,27 +105,3 @@ async def test_each_request_counts_once_and_none_beyond_the_limit_is_run(
     monkeypatch.setattr(node.chain, "view", None)
     refused = await call(node, {**READ, "from": READ["to"]})
     assert mentions(refused["error"]["message"], "too many requests", "address")
-
-
-@pytest.fixture
-def no_ration(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "BESIDE_BLOCKS_BURST", 0)
-
-
-@pytest.mark.usefixtures("no_ration")
-async def test_on_a_full_machine_readers_wait_while_a_block_is_decided(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(turns, "LOST_S", -1.0)  # every slice loses time
-    monkeypatch.setattr(turns, "FULL_S", 3_600.0)
-    monkeypatch.setattr(turns, "EARLY_S", 3_600.0)
-    for name in ("DECIDING_MS", "MAX_DECIDING_MS"):
-        monkeypatch.setattr(f"chandlery.node.driver.commits.{name}", 3_600_000)
-    assert "result" in await call(node, READ)
-
-    node.driver.pacing.on_proposed(1)
-    waiting = asyncio.create_task(call(node, READ))
-    done, _ = await asyncio.wait([waiting], timeout=0.2)
-    assert not done
-    node.driver.pacing.on_head(0)
-    assert "result" in await waiting

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.driver.commits import recover
 from chandlery.node.driver.ports import Lanes, StorageFailed
+from chandlery.node.driver.recovery import recover
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.storage.block_store import SqliteBlockStore

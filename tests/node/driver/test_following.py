@@ -55,7 +55,7 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
 async def test_only_a_follower_of_all_validators_waits_for_their_votes(
     tmp_path: Path, missing: int, grace_ms: int
 ) -> None:
-    """Of three in four, one may stand by and the fourth propose."""
+    """With links to three of four, the fourth may be the proposer."""
     async with Cluster(tmp_path, 4) as cluster:
         follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
         for node in cluster.nodes[:missing]:

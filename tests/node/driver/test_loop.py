@@ -24,7 +24,6 @@ from chandlery.node.consensus.effects import (
     ValidateBlock,
 )
 from chandlery.node.consensus.events import (
-    BlockValidated,
     Event,
     MessageReceived,
     PeerConnected,
@@ -128,15 +127,7 @@ class World:
             ),
         )
         handlers = {ValidateBlock: self.done.append}
-        self.answers: dict[type, Event] = {}
-        """What is known at once, by the kind of effect that asks for it."""
-        self.loop = EngineLoop(
-            self.engine,
-            self.context,
-            handlers,
-            self.on_records,
-            lambda effect: self.answers.get(type(effect)),
-        )
+        self.loop = EngineLoop(self.engine, self.context, handlers, self.on_records)
 
     def on_records(self, records: Sequence[SafetyRecord]) -> None:
         self.noted = list(records)
@@ -225,28 +216,6 @@ async def test_own_messages_are_stepped_before_what_came_earlier() -> None:
     assert isinstance(own, MessageReceived)
     assert own.peer is None
     assert own.message.signed.author == KEY.address
-
-
-async def test_an_answer_that_is_known_at_once_is_no_work_for_others() -> None:
-    reference = BlockReference(finals(1)[0].header, ())
-    validate = ValidateBlock(1, 0, reference, KEY.address)
-    vote = [PersistSafetyRecord(record(0)), prepare(0)]
-    world = World({TransactionsPending: [[validate]], BlockValidated: [vote]})  # type: ignore[dict-item]
-    world.answers[ValidateBlock] = BlockValidated(0, 1, reference.digest, True)
-    await world.run(pending(), until=3)
-    assert world.done == [[0], ("broadcast", 0)]
-
-
-async def test_what_follows_from_a_known_answer_overtakes_no_earlier_effect() -> None:
-    """The last record would be the older one, and a restart would go on from it."""
-    reference = BlockReference(finals(1)[0].header, ())
-    validate = ValidateBlock(1, 0, reference, KEY.address)
-    earlier = [validate, PersistSafetyRecord(record(1)), prepare(1)]
-    later = [PersistSafetyRecord(record(2)), prepare(2)]
-    world = World({TransactionsPending: [earlier], BlockValidated: [later]})  # type: ignore[dict-item]
-    world.answers[ValidateBlock] = BlockValidated(0, 1, reference.digest, True)
-    await world.run(pending(), until=4)
-    assert world.done == [[1, 2], ("broadcast", 1), ("broadcast", 2)]
 
 
 async def test_the_body_is_durable_before_the_record_and_the_signature() -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.measures import SILENT_MS, Participation
+from chandlery.node.driver.participation import SILENT_MS, Participation
 from chandlery.node.primitives.types import Address
 from tests.node.driver.cluster import Cluster, genesis_of
 

@@ -17,16 +17,6 @@ from chandlery.node.chain.validators import (
     ValidatorSet,
 )
 from chandlery.node.consensus.events import Event, TransactionsPending
-from chandlery.node.driver.commits import (
-    BUSY_MS,
-    CREDIT_MS,
-    MAX_HOLD_MS,
-    SPACING_MS,
-    WAITING_PER_MS,
-    Pacing,
-    Spacing,
-    hold_ms,
-)
 from chandlery.node.driver.context import (
     Context,
     DriverPorts,
@@ -34,6 +24,14 @@ from chandlery.node.driver.context import (
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.driver.pacing import (
+    LINGER_MS,
+    MAX_HOLD_MS,
+    WAITING_PER_MS,
+    Pacing,
+    hold_ms,
+    linger_ms,
+)
 from chandlery.node.driver.ports import Lanes
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.types import Address
@@ -71,92 +69,8 @@ def test_nothing_is_held_back_when_as_many_wait_as_the_last_block_held() -> None
     assert hold_ms(400, 400) == 0
 
 
-def begun(took_ms: int, over_ms: int) -> list[int]:
-    """When blocks begin that are always wanted and take so long."""
-    spacing, now_ms, times = Spacing(), 10_000, []
-    while now_ms < 10_000 + over_ms:
-        times.append(now_ms)
-        spacing.add(now_ms, now_ms + took_ms)
-        now_ms = max(now_ms + took_ms, spacing.next_ms)
-    return times
-
-
-def test_some_blocks_after_a_quiet_time_begin_at_once() -> None:
-    first, second, third = begun(took_ms=5, over_ms=1_000)[:3]
-    assert (second - first, third - second) == (5, 5)
-
-
-def test_blocks_that_keep_coming_are_spaced() -> None:
-    times = begun(took_ms=5, over_ms=10_000)
-    allowed = (10_000 + CREDIT_MS) / SPACING_MS + 1
-    assert allowed - 1 <= len(times) <= allowed
-
-
-def test_links_that_always_take_long_are_no_reason_to_wait() -> None:
-    assert len(begun(took_ms=200, over_ms=10_000)) == 50
-
-
-def test_the_way_of_a_far_proposer_is_no_sign_of_a_busy_machine() -> None:
-    spacing, near, far = Spacing(), Address(bytes(20)), Address(b"f" * 20)
-    for began_ms in range(10_000, 20_000, 300):
-        spacing.add(began_ms, began_ms + 20, 50, near)
-        spacing.add(began_ms + 100, began_ms + 270, 50, far)
-        assert spacing.next_ms <= began_ms + 100 + SPACING_MS
-
-
-def test_the_busier_the_machine_the_fewer_blocks() -> None:
-    def spacing_ms(took_ms: int) -> int:
-        spacing = Spacing()
-        spacing.add(0, 10)  # what one takes while nothing is busy
-        spacing.add(10_000, 10_000 + took_ms)
-        first_ms = spacing.next_ms
-        spacing.add(first_ms, first_ms + took_ms)
-        return spacing.next_ms - first_ms
-
-    assert spacing_ms(10) == SPACING_MS
-    assert SPACING_MS < spacing_ms(20) < spacing_ms(60) < spacing_ms(90)
-    assert spacing_ms(5_000) == MAX_HOLD_MS
-
-
-def test_few_transactions_do_not_wait_long_for_a_machine_that_others_keep_busy() -> (
-    None
-):
-    spacing = Spacing()
-    spacing.add(0, 10)
-    spacing.add(10_000, 10_090, included=4)
-    assert spacing.next_ms == 10_000 + BUSY_MS
-
-
-@pytest.mark.parametrize(("took_ms", "is_spaced"), [(22, False), (40, True)])
-def test_lone_transactions_wait_only_for_a_machine_that_is_much_slower(
-    took_ms: int, is_spaced: bool
-) -> None:
-    spacing = Spacing()
-    spacing.add(0, 7, included=1)
-    for began_ms in range(10_000, 12_000, 40):
-        spacing.add(began_ms, began_ms + took_ms, included=1)
-    assert (spacing.next_ms > 12_000) == is_spaced
-
-
-@pytest.mark.parametrize(
-    ("included", "most_ms"), [(1, BUSY_MS), (1_000, MAX_HOLD_MS)], ids=["few", "many"]
-)
-def test_blocks_that_quicker_validators_began_are_not_waited_for_afterwards(
-    included: int, most_ms: int
-) -> None:
-    spacing = Spacing()
-    spacing.add(0, 5)
-    for began_ms in range(10_000, 12_000, 50):
-        spacing.add(began_ms, began_ms + 45, included)
-        assert began_ms + 50 < spacing.next_ms <= began_ms + most_ms
-
-
-def test_one_block_that_was_held_up_does_not_hold_up_the_next() -> None:
-    spacing = Spacing()
-    for began_ms in range(10_000, 10_500, 100):
-        spacing.add(began_ms, began_ms + 10, included=1)
-    spacing.add(10_500, 10_600, included=1)
-    assert spacing.next_ms <= 10_500
+def test_lone_transactions_do_not_linger_and_a_steady_flow_lingers_fully() -> None:
+    assert [linger_ms(recent) for recent in (0, 7, 10, 13, 999)] == [0, 0, 20, 40, 40]
 
 
 class Ground:
@@ -250,34 +164,6 @@ def test_the_first_transaction_is_named_at_once_and_only_once(play: Play) -> Non
         await asyncio.sleep(1)
 
     assert play(scenario) == [7]
-
-
-def test_a_block_is_being_decided_until_it_is_final_or_takes_long(play: Play) -> None:
-    async def scenario(ground: Ground) -> None:
-        pacing = ground.pacing
-        pacing.on_head(0)
-        pacing.on_proposed(1)
-        states = [pacing.is_deciding]
-        pacing.on_head(0)
-        states.append(pacing.is_deciding)
-        await asyncio.sleep(1)
-        ground.admit(1, 1)
-        states.append(pacing.is_deciding)
-        await asyncio.sleep(1)
-        assert [*states, pacing.is_deciding] == [True, False, True, False]
-
-    play(scenario)
-
-
-def test_a_large_block_counts_as_being_decided_for_longer(play: Play) -> None:
-    async def scenario(ground: Ground) -> None:
-        ground.pacing.on_head(0)
-        ground.pacing.on_proposed(1, 1_000)
-        for is_deciding in (True, False):
-            await asyncio.sleep(1)
-            assert ground.pacing.is_deciding == is_deciding
-
-    play(scenario)
 
 
 def test_few_that_wait_already_are_a_reason_to_begin_now(play: Play) -> None:
@@ -381,19 +267,9 @@ def test_transactions_that_come_one_after_another_never_wait(play: Play) -> None
     assert times == [10_005 + 5 * n for n in range(6)]
 
 
-def test_a_customer_who_orders_again_and_again_waits_a_moment() -> None:
-    spacing, now_ms, times = Spacing(), 10_000, []
-    while now_ms < 12_000:
-        times.append(now_ms)
-        spacing.add(now_ms, now_ms + 5, included=1)
-        now_ms = max(now_ms + 5, spacing.next_ms)
-    assert 1_000 / 25 <= sum(at_ms >= 11_000 for at_ms in times) <= 1_000 / 15
-
-
-def test_transactions_that_lately_came_together_wait_for_company(play: Play) -> None:
+def test_transactions_that_lately_came_together_are_batched(play: Play) -> None:
     times = play(partial(one_by_one, included=50))
-    assert times[:2] == [10_005, 10_010]
-    assert times[-1] - times[-2] == SPACING_MS
+    assert times == [10_000 + LINGER_MS * n for n in range(1, 7)]
 
 
 def test_where_somebody_chose_the_time_between_blocks_that_holds(play: Play) -> None:

@@ -16,9 +16,7 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.peers import (
-    AHEAD_MS,
     BYTES_PER_S,
-    ResponsePacing,
     Serving,
     _size,
 )
@@ -50,33 +48,6 @@ from tests.node.storage.samples import GENESIS, final_after, finals
 ONE, OTHER = Address(b"\x01" * 20), Address(b"\x02" * 20)
 SECOND = BYTES_PER_S
 """Bytes."""
-
-
-def test_a_quiet_peer_is_answered_at_once() -> None:
-    pace = ResponsePacing()
-    assert pace.wait_ms(ONE, 4 * SECOND, now_ms=10_000) == 0
-
-
-def test_one_that_keeps_asking_waits_for_what_it_got() -> None:
-    pace = ResponsePacing()
-    waits = [pace.wait_ms(ONE, SECOND // 4, 10_000) for _ in range(5)]
-    assert waits == [0, 0, 0, 250, 500]
-    assert pace.wait_ms(ONE, 0, 10_000) == 1_250 - AHEAD_MS
-    assert pace.wait_ms(ONE, 0, 11_250) == 0
-
-
-def test_nobody_waits_for_another() -> None:
-    pace = ResponsePacing()
-    pace.wait_ms(ONE, 10 * SECOND, 0)
-    assert pace.wait_ms(OTHER, SECOND, 0) == 0
-    assert pace.wait_ms(ONE, SECOND, 0) > 0
-    pace.forget(ONE)
-    assert pace.wait_ms(ONE, SECOND, 0) == 0
-
-
-def test_small_answers_are_never_held_back() -> None:
-    pace = ResponsePacing()
-    assert {pace.wait_ms(ONE, 100_000, at) for at in range(0, 10_000, 10)} == {0}
 
 
 def test_small_blocks_count_for_the_reading() -> None:
@@ -172,16 +143,22 @@ def test_parts_and_answers_are_limited_in_bytes(
     [
         (1, [ONE], 16, [0]),
         (0, [ONE], 128, [112]),
-        (1, [ONE], 128, [224]),
-        (1, [ONE, OTHER], 128, [224, 224]),
-        (1, [ONE, ONE, ONE], 128, [448, 448]),
+        (1, [ONE], 128, [112]),
+        (1, [ONE, OTHER], 128, [112, 112]),
+        (1, [ONE, ONE, ONE], 128, [224, 224]),
     ],
 )
-def test_parts_are_further_apart_at_work_and_for_who_asks_twice(
+def test_parts_are_further_apart_for_a_peer_that_asks_twice(
     transactions: int, peers: list[Address], count: int, answered_ms: list[int]
 ) -> None:
     asked = [(peer, GetBlocks(7, 1, count)) for peer in peers]
     assert Served(finals(128, transactions), *asked).answered_ms == answered_ms
+
+
+def test_a_peer_that_keeps_asking_waits_for_what_it_got_and_no_other_does() -> None:
+    large = final_after(GENESIS, (b"\x02" * (SECOND * 3 // 4),))
+    asked = [(peer, GetBlocks(7, 1, 1)) for peer in (ONE, ONE, OTHER)]
+    assert Served([large], *asked).answered_ms == [0, 0, 250]
 
 
 class Peer:

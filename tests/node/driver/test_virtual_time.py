@@ -18,7 +18,6 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver import transactions
 from chandlery.node.driver.commits import WRITE_AFTER_S, WRITTEN_TOGETHER
 from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
@@ -27,15 +26,13 @@ from chandlery.node.driver.ports import Lanes, WireMessage
 from chandlery.node.driver.proposals import ADMISSION_S
 from chandlery.node.driver.transactions import (
     AFTER_COMMIT_MS,
-    CROWD_MS,
-    GATHERING_MS,
     NEWS_EVERY_MS,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import GetTransactions, Status, TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
 from chandlery.node.storage.safety_log import Binding
 from chandlery.node.txpool.pool import TxPool
@@ -235,77 +232,12 @@ def test_the_index_is_written_for_many_blocks_or_after_a_while(
     assert second_s - first_s == pytest.approx(0.1 + WRITE_AFTER_S, abs=0.01)
 
 
-CROWD = 40
-PEER = Address(b"p" * 20)
-
-
-def after_a_crowd(
-    path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    then: Callable[[list[Driver]], Any],
-    prepare: Callable[[Hub], None] = lambda _: None,
-) -> list[tuple[int, int]]:
-    """What the last node admits after a large block: (milliseconds since, how many)."""
-    monkeypatch.setattr(transactions, "CROWD", CROWD)
-    admitted: list[tuple[int, int]] = []
-
-    async def scenario(drivers: list[Driver]) -> None:
-        now_s, heads = asyncio.get_running_loop().time, news_of(drivers[3].heads)
-        await drivers[3].submit([transfer(0, nonce) for nonce in range(CROWD)])
-        assert len((await heads.get()).block.transactions) == CROWD
-        began_s = now_s()
-
-        def note(new: tuple[Hash32, ...]) -> None:
-            admitted.append((round(100 * (now_s() - began_s)) * 10, len(new)))
-
-        drivers[3].admitted.subscribe(note)
-        await then(drivers)
-        await asyncio.sleep(1)
-
-    runs(path, scenario, prepare)
-    return admitted
-
-
-def offer(driver: Driver, nonces: range) -> None:
-    """A peer sends transactions that wait behind a gap, and begin no block."""
-    raws = tuple(transfer(1, 1 + nonce) for nonce in nonces)
-    driver.inbox.on_message(PEER, TransactionBatch(raws))
-
-
-@pytest.mark.parametrize(
-    ("after_ms", "each", "client", "admitted"),
-    [
-        (0, 1, False, [(GATHERING_MS, 1), (GATHERING_MS, 1)]),
-        (0, 1, True, [(30, 1), (30, 1), (30, 1)]),
-        (0, CROWD // 2, False, [(30, CROWD // 2), (30, CROWD // 2)]),
-        (CROWD_MS + 10, 1, False, [(CROWD_MS + 10, 1), (CROWD_MS + 40, 1)]),
-    ],
-    ids=["for a while", "until a client comes", "until many", "not when it is over"],
-)
-def test_what_peers_send_between_large_blocks_waits_for_company(
+def test_a_proposal_waits_for_transactions_that_are_being_admitted(
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    after_ms: int,
-    each: int,
-    client: bool,
-    admitted: list[tuple[int, int]],
-) -> None:
-    async def then(drivers: list[Driver]) -> None:
-        await asyncio.sleep(after_ms / 1000)
-        offer(drivers[3], range(each))
-        await asyncio.sleep(0.03)
-        offer(drivers[3], range(each, 2 * each))
-        if client:
-            await drivers[3].submit([transfer(2, 1)])
-
-    assert after_a_crowd(tmp_path, monkeypatch, then) == admitted
-
-
-def test_what_waits_for_company_is_not_asked_for_when_a_proposal_names_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Admitting takes longer than one wait of a proposal."""
     sent: list[type] = []
+    count = 39
 
     def note(_: Address, __: Address, message: WireMessage) -> bool:
         sent.append(type(message))
@@ -315,18 +247,18 @@ def test_what_waits_for_company_is_not_asked_for_when_a_proposal_names_it(
         await asyncio.sleep(2.5 * ADMISSION_S)
         return work()
 
-    async def then(drivers: list[Driver]) -> None:
+    async def scenario(drivers: list[Driver]) -> None:
+        await asyncio.sleep(0.5)
         head = drivers[3].head
         address = head.validators.proposer(head.header.coinbase, 0)
         [proposer] = [d for d in drivers if d._context.ports.signer.address == address]
         object.__setattr__(proposer._context.ports.lanes, "admission", slowly)
-        monkeypatch.setattr(transactions, "GATHERING_MS", 900)
         sent.clear()
-        await proposer.submit([transfer(1, nonce) for nonce in range(CROWD - 1)])
+        await proposer.submit([transfer(1, nonce) for nonce in range(count)])
         await asyncio.sleep(0.3)
-        assert {len(driver.head.hashes) for driver in drivers} == {CROWD - 1}
+        assert {len(driver.head.hashes) for driver in drivers} == {count}
 
-    after_a_crowd(tmp_path, monkeypatch, then, lambda hub: setattr(hub, "drop", note))
+    runs(tmp_path, scenario, lambda hub: setattr(hub, "drop", note))
     assert TransactionBatch in sent
     assert GetTransactions not in sent
 

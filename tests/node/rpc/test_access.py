@@ -19,7 +19,7 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.driver.heads import Topic
 from chandlery.node.rpc.access import CertificateUnusable, Hosts, RenewedCertificate
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.http import SMALL_RESPONSE_BYTES
+from chandlery.node.rpc.gate import SMALL_RESPONSE_BYTES
 from chandlery.node.rpc.server import RpcServer
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.transport.certificates import create_certificate

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from itertools import pairwise
 from typing import Any
 
 import orjson
@@ -10,6 +11,7 @@ import pytest
 from chandlery.node.rpc import dispatch
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import INVALID_PARAMS, RpcError
+from chandlery.node.rpc.methods.transactions import receipt_timeout_ms
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_slot
 
 
@@ -117,8 +119,42 @@ async def test_one_bad_element_does_not_fail_a_batch(dispatcher: Dispatcher) -> 
 
 async def test_empty_and_oversized_batches_are_refused(dispatcher: Dispatcher) -> None:
     assert (await ask(dispatcher, []))["error"]["code"] == -32600
-    answer = await ask(dispatcher, [request()] * 4)
-    assert "batch too large: 4, at most 3" in answer["error"]["message"]
+    answers = await ask(dispatcher, [request(id=number) for number in range(4)])
+    assert [answer["id"] for answer in answers] == [0, 1, 2, 3]
+    assert all("batch too large: 4" in each["error"]["message"] for each in answers)
+
+
+@pytest.mark.parametrize(
+    "order",
+    [
+        ("jsonrpc", "id", "method", "params"),  # viem and go-ethereum
+        ("method", "params", "id", "jsonrpc"),  # ethers
+        ("jsonrpc", "method", "params", "id"),  # web3.py
+    ],
+)
+@pytest.mark.parametrize("request_id", [42, "a"])
+async def test_a_request_that_is_too_large_to_parse_is_refused_under_its_id(
+    dispatcher: Dispatcher, order: tuple[str, ...], request_id: Any
+) -> None:
+    many = [{"id": 7}, *[0] * dispatch.MAX_VALUES, {"a": 1, "id": 7}]
+    members = request(id=request_id, params=many)
+    answer = await ask(dispatcher, {name: members[name] for name in order})
+    assert (answer["id"], answer["error"]["code"]) == (request_id, -32600)
+
+
+async def test_a_batch_lets_other_work_run_before_each_call() -> None:
+    steps: list[str] = []
+
+    async def call(params: Any) -> None:
+        steps.append("call")
+
+    async def proceed() -> None:
+        steps.append("proceed")
+
+    body = orjson.dumps([request("call", id=number) for number in range(100)])
+    await Dispatcher({"call": call}, 100).answer(body, None, proceed)
+    assert steps.count("call") == 100
+    assert ("call", "call") not in pairwise(steps)
 
 
 async def test_requests_are_counted_by_method(dispatcher: Dispatcher) -> None:
@@ -291,6 +327,17 @@ def test_missing_and_surplus_arguments_are_named() -> None:
         Params([1, 2], 1)
     with pytest.raises(RpcError, match="non-array args"):
         Params({"a": 1}, 1)
+
+
+@pytest.mark.parametrize(
+    ("given", "waits_ms"),
+    [(None, 30_000), (0, 30_000), (-1, 30_000), ("0x5", 5), (600_000, 300_000)],
+)
+def test_a_receipt_timeout_out_of_range_means_the_nodes_own(
+    given: Any, waits_ms: int
+) -> None:
+    """EIP-7966."""
+    assert receipt_timeout_ms(Params(["0x", given], 2)) == waits_ms
 
 
 def test_a_quantity_above_its_bound_is_refused() -> None:

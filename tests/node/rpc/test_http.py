@@ -12,14 +12,16 @@ import pytest
 
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc import http as http_module
-from chandlery.node.rpc.http import (
+from chandlery.node.rpc.gate import (
     MAX_UNREAD_BYTES,
     SMALL_REQUEST_BYTES,
     SMALL_RESPONSE_BYTES,
     UnreadResponses,
 )
 from tests.node.rpc.test_access import Served, serving
+from tests.node.transport.loopback import eventually
 
 END = b"\r\n\r\n"
 
@@ -93,7 +95,6 @@ async def test_pipelined_requests_of_every_form_are_answered_in_their_order(
                 post(zlib.compress(content), "Content-Encoding: deflate"),
                 post(zlib.compress(content)[2:-4], "Content-Encoding: deflate"),
                 chunked(content, random.randint(1, 99)),
-                post(content, "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c"),
             ]
         )
     while raw:
@@ -108,37 +109,19 @@ async def test_pipelined_requests_of_every_form_are_answered_in_their_order(
         assert answer["result"] == "x" * number
 
 
-async def test_a_head_that_is_known_is_not_read_again_and_means_the_same(
-    served: Served, client: Client
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_an_offer_of_http_2_is_ignored_as_javas_client_needs(
+    client: Client, is_split: bool
 ) -> None:
-    for number in (10, 11, 12, 100, 13):
-        client.writer.write(post(body(number)))
+    for number in (1, 2):
+        whole = post(
+            body(number), "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c"
+        )
+        head = len(whole) - len(body(number)) if is_split else 0
+        client.writer.write(whole[:head])
+        await asyncio.sleep(0.01)
+        client.writer.write(whole[head:])
         assert (await client.answer())[1]["id"] == number
-    assert {head.length for head in served.server.heads.values()} == {
-        len(body(10)),
-        len(body(100)),
-    }
-    # The same head, with less than its body at first, or with the next request.
-    whole = post(body(14))
-    client.writer.write(whole[:-5])
-    await asyncio.sleep(0.01)
-    client.writer.write(whole[-5:] + whole + whole)
-    for _ in range(3):
-        assert (await client.answer())[1]["id"] == 14
-
-
-async def test_known_heads_are_few_and_short(
-    client: Client, served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(http_module, "MAX_KNOWN", 3)
-    for number in range(9):
-        client.writer.write(post(body(1), f"X-Number: {number}"))
-        await client.answer()
-        assert len(served.server.heads) <= 3
-    served.server.heads.clear()
-    client.writer.write(post(body(1), "X-Long: " + "a" * http_module.MAX_KNOWN_BYTES))
-    await client.answer()
-    assert not served.server.heads
 
 
 async def test_who_expects_leave_to_send_gets_it_or_hears_why_not(
@@ -158,7 +141,7 @@ async def test_who_expects_leave_to_send_gets_it_or_hears_why_not(
 async def test_who_sends_too_much_can_read_that_it_did(
     client: Client, served: Served
 ) -> None:
-    most = served.server.max_body_bytes
+    most = RpcConfig().max_body_bytes
     client.writer.write(post(b" " * (2 * most)))
     status, answer = await client.answer()
     assert status == 413
@@ -176,7 +159,7 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
 
 async def test_a_second_host_is_no_name_that_is_allowed(client: Client) -> None:
     client.writer.write(post(body(1), "Host: localhost"))
-    assert (await client.answer())[0] == 403
+    assert (await client.answer())[0] == 400
 
 
 async def test_http_1_0_is_told_whether_the_connection_stays(client: Client) -> None:
@@ -186,7 +169,7 @@ async def test_http_1_0_is_told_whether_the_connection_stays(client: Client) -> 
     assert b"connection: keep-alive" in (await client.head()).lower()
     await client.reader.readuntil(b"}")
     client.writer.write(old)
-    assert b"connection: close" in (await client.head()).lower()
+    assert b"keep-alive" not in (await client.head()).lower()
     assert (await client.reader.read()).endswith(b"}")
 
 
@@ -197,9 +180,9 @@ HEAD = f"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MOST}\r\n\r\n".e
 async def test_what_slow_senders_hold_together_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http_module, "MAX_REQUESTS_BYTES", 3 * SMALL_REQUEST_BYTES)
+    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 3 * SMALL_REQUEST_BYTES)
     async with serving(max_body_bytes=MOST) as served:
-        bodies = served.server.bodies
+        bodies = served.server.gate.requests
 
         async def until_held(count: int) -> None:
             async with asyncio.timeout(10):
@@ -213,7 +196,7 @@ async def test_what_slow_senders_hold_together_is_bounded(
         _, slow = await asyncio.open_connection("127.0.0.1", served.server.port)
         slow.write(HEAD + bytes(3 * SMALL_REQUEST_BYTES))
         await until_held(2 * SMALL_REQUEST_BYTES)
-        assert await post(MOST) == 503
+        assert await post(MOST) == 429
         assert await post(SMALL_REQUEST_BYTES) == 200
         slow.close()
         await until_held(0)
@@ -225,13 +208,13 @@ async def test_what_slow_senders_hold_together_is_bounded(
 async def test_a_large_request_counts_until_it_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http_module, "MAX_REQUESTS_BYTES", SMALL_REQUEST_BYTES)
+    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", SMALL_REQUEST_BYTES)
     size = 2 * SMALL_REQUEST_BYTES
     body = b'{"jsonrpc":"2.0","id":1,"method":"wait","params":["%b"]}' % (b"a" * size)
     async with serving() as served:
         first = asyncio.create_task(served.post({}, "application/json", body))
         await served.waits.wait()
-        assert (await served.post({}, "application/json", body)).status == 503
+        assert (await served.post({}, "application/json", body)).status == 429
         assert (await served.post({}, "application/json")).status == 200
         async with served.session.ws_connect(served.url) as socket:
             await socket.send_bytes(body)
@@ -254,7 +237,7 @@ ROOM = 1_000
 async def held() -> AsyncIterator[tuple[UnreadResponses, str]]:
     """A server that answers with as many bytes as it is asked for, and its URL."""
     async with serving() as served:
-        yield served.server.answers, served.url
+        yield served.server.gate.responses, served.url
 
 
 def asking(size: int) -> bytes:
@@ -280,14 +263,14 @@ async def until_held(counted: UnreadResponses, count: int) -> None:
 async def test_what_is_not_read_leaves_room_for_small_answers_only(
     held: tuple[UnreadResponses, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "MAX_UNREAD_BYTES", LARGE + SMALL_RESPONSE_BYTES)
+    monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", LARGE + SMALL_RESPONSE_BYTES)
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
     async with aiohttp.ClientSession() as http:
         for size, status in (
             (SMALL_RESPONSE_BYTES - ROOM, 200),
-            (SMALL_RESPONSE_BYTES, 503),
+            (SMALL_RESPONSE_BYTES, 429),
         ):
             async with http.post(url, data=asking(size)) as response:
                 assert response.status == status
@@ -341,6 +324,12 @@ NO_REQUESTS = {
     + HTTP_CONNECTIONS_LARGE,
     "an expectation": POST + b"Expect: miracles\r\nContent-Length: 2\r\n\r\n{}",
     "another path": b"POST /a HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
+    "a tunnel": b"CONNECT localhost:1 HTTP/1.1\r\nHost: localhost:1\r\n\r\n",
+    "no URL": b"GET http://[::1/ HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    "no port": b"GET http://a:99999999/ HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    "no name": b"GET http://xn--/a HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    "a host that is no text": b"POST / HTTP/1.1\r\nHost: \xff\xfe\r\n\r\n",
+    "a head without end": POST + (b"X: " + b"a" * 8_000 + b"\r\n") * 3,
     "another method": b"BREW / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
     "a WebSocket without key": UPGRADE + b"Sec-WebSocket-Version: 13\r\n\r\n",
     "an old WebSocket": UPGRADE + b"Sec-WebSocket-Version: 1\r\n\r\n",
@@ -390,7 +379,9 @@ async def http_connections_ask(port: int) -> None:
 
 
 @pytest.mark.parametrize("name", NO_REQUESTS)
-async def test_what_is_no_request_is_refused_in_json(port: int, name: str) -> None:
+async def test_what_is_no_request_is_refused_in_json_and_not_logged(
+    port: int, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     status, body = await told(port, NO_REQUESTS[name])
     assert status >= 400
     answer = json.loads(body)
@@ -398,6 +389,45 @@ async def test_what_is_no_request_is_refused_in_json(port: int, name: str) -> No
     assert answer["error"]["code"] in (-32700, -32600)
     assert answer["error"]["message"]
     await http_connections_ask(port)
+    assert caplog.text == ""
+
+
+@pytest.mark.parametrize("name", NO_REQUESTS)
+async def test_a_refused_client_holds_no_connection_once_it_has_left(
+    served: Served, name: str
+) -> None:
+    await told(served.server.port, NO_REQUESTS[name])
+    await eventually(lambda: not served.server.connections)
+    assert served.server.gate.requests.held_bytes == 0
+
+
+async def test_a_fault_of_the_node_is_logged_and_answered_with_status_500(
+    served: Served, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(served.server.gate, "answer", lambda *_: 1 // 0)
+    status, answer = await told(served.server.port, post(body(1)))
+    assert (status, json.loads(answer)["error"]["code"]) == (500, -32603)
+    assert "ZeroDivisionError" in caplog.text
+    await eventually(lambda: not served.server.connections)
+
+
+async def test_a_client_that_has_shut_down_its_side_is_answered(served: Served) -> None:
+    found = await everything(served.server.port, post(body(1)) + post(body(2)))
+    assert found.count(b"HTTP/1.1 200 ") == 2
+
+
+async def test_a_compressed_body_counts_with_its_decompressed_size(
+    served: Served, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1_000_000)
+    waiting = b'{"jsonrpc":"2.0","id":1,"method":"wait","params":["a"]}'.ljust(900_000)
+    packed = post(gzip.compress(waiting), "Content-Encoding: gzip")
+    client.writer.write(packed)
+    await served.waits.wait()
+    assert (await told(served.server.port, packed))[0] == 429
+    served.go_on.set()
+    assert (await client.answer())[0] == 200
+    assert served.server.gate.requests.held_bytes == 0
 
 
 async def test_no_bytes_at_all_stop_the_node(port: int) -> None:
@@ -409,7 +439,7 @@ async def test_no_bytes_at_all_stop_the_node(port: int) -> None:
         for _ in range(random.randint(0, 4)):
             raw[random.randrange(len(raw))] = random.randrange(256)
         found = await everything(port, bytes(raw[: random.randrange(len(raw)) + 1]))
-        assert b"text/" not in found
+        assert b"text/html" not in found
         assert b" 500 " not in found
     await http_connections_ask(port)
 

@@ -367,12 +367,9 @@ async def test_a_page_of_another_origin_cannot_open_a_websocket(
     assert caught.value.status == 403
 
 
-def test_a_get_is_told_to_post(cluster: Cluster) -> None:
-    with pytest.raises(urllib.error.HTTPError) as caught:
-        urllib.request.urlopen(cluster.urls[0], timeout=10)
-    with caught.value as refusal:
-        assert refusal.code == 405
-        assert "POST" in json.load(refusal)["error"]["message"]
+def test_a_get_succeeds_as_a_health_check_and_is_told_to_post(cluster: Cluster) -> None:
+    with urllib.request.urlopen(cluster.urls[0], timeout=10) as answer:
+        assert b"POST" in answer.read()
 
 
 def test_half_a_request_does_not_hold_the_node(cluster: Cluster, w3: Web3) -> None:

@@ -7,11 +7,11 @@ from typing import Any, cast
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.http import Request
 from chandlery.node.rpc.pages import Pages, published_pages
 from chandlery.node.rpc.server import RpcServer
 
@@ -63,7 +63,7 @@ async def test_every_file_is_served_with_its_type_and_checked_by_its_tag(
 
 async def test_the_address_without_a_slash_leads_to_the_page(url: str) -> None:
     answer, _ = await get(url, "/shop?shop=0x12")
-    assert (answer.status, answer.headers["Location"]) == (308, "/shop/?shop=0x12")
+    assert (answer.status, answer.headers["Location"]) == (308, "shop/?shop=0x12")
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ async def test_interfaces_of_contracts_are_given_by_selector_and_topic(
 async def test_a_page_may_ask_the_public_ports_that_nodes_publish() -> None:
     published = ["http://anna.example:8080/rpc", "https://ben.example"]
     pages = Pages(FACTS, None, public_urls=lambda: published)
-    answer = pages.find(Request("GET", "/shop/", {}))
+    answer = pages.find(make_mocked_request("GET", "/shop/"))
     assert answer is not None
     policy = answer.headers["Content-Security-Policy"]
     assert policy.endswith("; connect-src 'self' http://anna.example:8080 https:")

@@ -1,4 +1,4 @@
-"""Who may ask, and how clients are served in turns."""
+"""Who may ask, and how many connections a port takes."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,6 @@ import socket
 import ssl
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
 
@@ -20,9 +19,9 @@ import uvloop
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevChainExposed, DevNode, DevSettings
 from chandlery.node.rpc import server as server_module
-from chandlery.node.rpc import turns as turns_module
 from chandlery.node.rpc.access import TokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
     LEAST_HANDSHAKES,
     MAX_CONNECTIONS,
@@ -32,23 +31,14 @@ from chandlery.node.rpc.server import (
     connection_limit,
     listen,
 )
-from chandlery.node.rpc.turns import (
-    LEAST_SHARE,
-    MAX_WAIT_S,
-    SLICE_S,
-    ClientTurns,
-    is_order,
-    is_receipt,
-    is_waiting,
-)
 from chandlery.node.transport.certificates import (
     client_context,
     create_certificate,
     server_context,
 )
-from chandlery.node.transport.peer import frame_of
 from tests.node.rpc.test_access import Quiet
 from tests.node.transport.loopback import eventually
+from tests.node.transport.wire import BINARY, frame
 
 TOKEN = "a-token-that-nobody-guesses"
 ASK = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId"}
@@ -202,8 +192,9 @@ async def test_a_listed_page_may_send_the_token() -> None:
 REQUEST = b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
-def site() -> RpcServer:
-    return RpcServer(cast("Any", Quiet()), Dispatcher({}, 1), RpcConfig(port=0))
+def site() -> HttpServer:
+    server = RpcServer(cast("Any", Quiet()), Dispatcher({}, 1), RpcConfig(port=0))
+    return HttpServer(server._handle)
 
 
 async def connect(
@@ -238,7 +229,7 @@ def test_who_comes_when_there_are_too_many_is_told_so() -> None:
                 await each.wait_closed()
         finally:
             server.close()
-            await served.stop()
+            await served.close(1)
 
     uvloop.run(scenario())
 
@@ -274,7 +265,7 @@ def test_who_is_silent_before_tls_counts_and_makes_room(
                 writer.transport.abort()
             await asyncio.sleep(0.05)
             server.close()
-            await served.stop()
+            await served.close(1)
 
     run(scenario())
 
@@ -289,7 +280,7 @@ UPGRADE = (
     b"Connection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
-MESSAGE = frame_of(b"x" * LARGE, is_masked=True)
+MESSAGE = frame(BINARY, b"x" * LARGE)
 SAID = {
     "a request": [REQUEST],
     "junk": [bytes(LARGE)],
@@ -311,14 +302,14 @@ def test_a_client_that_is_gone_is_forgotten_at_once(
     create_certificate(tmp_path)
     ours, theirs = server_context(tmp_path), client_context()
 
-    async def visit(served: RpcServer, port: int) -> None:
+    async def visit(served: HttpServer, port: int) -> None:
         tls = theirs if has_tls else None
         _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
         for part in SAID[said]:
             writer.write(part)
             await asyncio.sleep(0.05)
         writer.transport.abort()
-        await eventually(lambda: not served.connections)
+        await eventually(lambda: not served.open)
 
     async def scenario() -> None:
         served = site()
@@ -334,7 +325,7 @@ def test_a_client_that_is_gone_is_forgotten_at_once(
             tracemalloc.stop()
             gc.enable()
             server.close()
-            await served.stop()
+            await served.close(1)
 
     uvloop.run(scenario())
 
@@ -354,7 +345,7 @@ async def test_there_is_room_again_when_one_leaves() -> None:
             writer.close()
     finally:
         server.close()
-        await served.stop()
+        await served.close(1)
 
 
 @pytest.mark.parametrize(
@@ -386,226 +377,6 @@ def test_who_listens_everywhere_answers_ipv6_too() -> None:
                 writer.close()
         finally:
             server.close()
-            await served.stop()
+            await served.close(1)
 
     uvloop.run(scenario())
-
-
-# Clients in turns, with a clock of the test's own.
-
-TURN_S = SLICE_S / 4
-
-
-class Clock:
-    """Time passes when somebody works."""
-
-    def __init__(self) -> None:
-        self.now_s = 5.0
-        self.lost_s = 0.0
-        """Of it, what the machine gave to others."""
-
-    def perf_counter(self) -> float:
-        return self.now_s
-
-    def thread_time(self) -> float:
-        return self.now_s - self.lost_s
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    monkeypatch.setattr(turns_module, "time", made)
-    return made
-
-
-class Crowd:
-    """Takes turns and notes them, with what else the loop does."""
-
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
-        self.turns = ClientTurns()
-        self.done: list[str] = []
-
-    def ask(self, name: str, is_order: bool = False, is_receipt: bool = False) -> None:
-        def turn() -> None:
-            self.clock.now_s += TURN_S
-            self.done.append(name)
-
-        self.turns.add(turn, is_order, is_receipt)
-
-    async def until_done(self, count: int) -> None:
-        while len(self.done) < count:  # noqa: ASYNC110 - each is a round of the loop
-            await asyncio.sleep(0)
-
-    async def consensus(self, rounds: int, round_s: float) -> None:
-        for _ in range(rounds):
-            self.clock.now_s += round_s
-            self.done.append("consensus")
-            await asyncio.sleep(0)
-
-
-async def test_transactions_are_served_first_then_receipts_and_then_other_reads(
-    clock: Clock,
-) -> None:
-    crowd = Crowd(clock)
-    for name in "abc":
-        crowd.ask(name)
-    for name in "12":
-        crowd.ask(name, is_receipt=True)
-    for name in "AB":
-        crowd.ask(name, is_order=True)
-    await crowd.until_done(7)
-    assert "".join(crowd.done) == "AB12abc"
-
-
-@pytest.mark.parametrize("until", ["the next block", "the machine has time"])
-@pytest.mark.parametrize("is_overdue", [False, True], ids=["late", "overdue"])
-async def test_beside_a_late_block_only_receipts_are_served_as_before(
-    clock: Clock, until: str, is_overdue: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(turns_module, "LATE_PER_S", 1e-6)
-    crowd, height, few = Crowd(clock), 7, turns_module.BESIDE_BLOCKS_BURST
-    crowd.turns = ClientTurns(lambda: True, lambda: height)
-    age_s = turns_module.LATE_S + is_overdue * turns_module.OVERDUE_S
-    others = 0 if is_overdue else few
-
-    def held_up() -> None:
-        clock.now_s += age_s
-        clock.lost_s += age_s
-
-    for _ in range(2):  # the machine is found full, and then the block late
-        crowd.turns.add(held_up, True)
-    for _ in range(3 * few):
-        crowd.ask("order", is_order=True)
-        crowd.ask("receipt", is_receipt=True)
-        crowd.ask("read")
-    await crowd.until_done(3 * few + 2 * others)
-    await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
-    assert crowd.done == ["order"] * others + ["receipt"] * 3 * few + ["read"] * others
-    if until == "the next block":
-        height += 1
-    else:
-        clock.now_s += turns_module.STILL_FULL_S
-    async with asyncio.timeout(60):
-        await crowd.until_done(9 * few)
-
-
-@pytest.mark.parametrize("follows_slow", [False, True])
-async def test_readers_have_their_time_beside_a_long_block_unless_the_last_was_slow(
-    clock: Clock, follows_slow: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for ration in ("BESIDE_BLOCKS_PER_S", "LATE_PER_S"):
-        monkeypatch.setattr(turns_module, ration, 1e-6)
-    crowd, height = Crowd(clock), 0
-    crowd.turns = ClientTurns(lambda: height < 2, lambda: height)
-
-    def hold_up(for_s: float, blocks: int = 0) -> None:
-        def turn() -> None:
-            nonlocal height
-            height += blocks
-            clock.now_s += 1.1 * for_s
-            clock.lost_s += for_s
-
-        crowd.turns.add(turn, True)
-
-    hold_up(SLICE_S)
-    hold_up(turns_module.SLOW_S if follows_slow else turns_module.LATE_S)
-    hold_up(SLICE_S, blocks=1)
-    hold_up(turns_module.EARLY_S)
-    for _ in range(50):
-        crowd.ask("read")
-    served = turns_module.BESIDE_BLOCKS_BURST if follows_slow else 50
-    async with asyncio.timeout(60):
-        await crowd.until_done(served)
-        await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
-        assert len(crowd.done) == served
-        height += 1
-        await crowd.until_done(50)
-
-
-def test_a_request_is_known_by_its_method() -> None:
-    sending = b'[{"jsonrpc":"2.0","id":1,"method":"eth_sendRawTransaction","params":['
-    asking = (
-        b'{"jsonrpc":"2.0","id":1,"method":"eth_getBlockReceipts","params":["0x1"]}'
-    )
-    reading = b'{"jsonrpc":"2.0","id":1,"method":"eth_blockNumber","params":[]}'
-    assert [is_order(body) for body in (sending, asking, reading)] == [1, 0, 0]
-    assert [is_receipt(body) for body in (sending, asking, reading)] == [0, 1, 0]
-    other = reading.replace(b"blockNumber", b"chainId")
-    assert [is_waiting(body) for body in (asking, reading, other)] == [1, 1, 0]
-
-
-async def test_between_slices_the_loop_does_its_own_work(clock: Clock) -> None:
-    crowd = Crowd(clock)
-    for _ in range(200):
-        crowd.ask("read")
-    await crowd.consensus(20, 4 * TURN_S)
-    at = [n for n, name in enumerate(crowd.done) if name == "consensus"]
-    assert max(b - a for a, b in pairwise(at)) <= 5
-    reads = len(crowd.done[: at[-1]]) - len(at) + 1
-    # They get their share, and no more where others need the time.
-    assert reads * TURN_S >= LEAST_SHARE * (clock.now_s - 5.0) / 2
-    assert reads < 60
-
-
-async def test_who_would_wait_too_long_is_told_at_once(clock: Clock) -> None:
-    crowd = Crowd(clock)
-    assert crowd.turns.has_room()
-    for _ in range(int(MAX_WAIT_S / TURN_S) + 1_000):
-        crowd.ask("read")
-    assert crowd.turns.has_room()  # nobody knows yet how long a turn takes
-    await crowd.until_done(400)
-    assert not crowd.turns.has_room()
-    # A crowd of readers is no reason to refuse an order, or to keep who has ordered
-    # from learning it.
-    assert crowd.turns.has_room(is_order=True)
-    assert crowd.turns.has_room(is_receipt=True)
-    await crowd.until_done(1_100)
-    assert crowd.turns.has_room()
-
-
-async def test_on_a_full_machine_reads_rest_and_transactions_do_not_wait(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(turns_module, "MAX_REST_S", 3600.0)
-    monkeypatch.setattr(turns_module, "RESTS", 1e9)
-    crowd = Crowd(clock)
-
-    def taken_from() -> None:
-        clock.now_s += SLICE_S
-        clock.lost_s += SLICE_S
-
-    crowd.turns.add(taken_from, False)
-    crowd.ask("read")
-    for _ in range(9):
-        await asyncio.sleep(0)
-    assert crowd.done == []
-    crowd.ask("order", is_order=True)
-    await crowd.until_done(2)
-    assert crowd.done == ["order", "read"]
-
-
-@pytest.mark.parametrize("is_full", [False, True])
-@pytest.mark.parametrize("asks_receipts", [False, True])
-async def test_only_on_a_full_machine_readers_give_way_to_a_block(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, is_full: bool, asks_receipts: bool
-) -> None:
-    monkeypatch.setattr(turns_module, "BESIDE_BLOCKS_PER_S", 1e-6)
-    crowd, is_deciding = Crowd(clock), True
-    crowd.turns = ClientTurns(lambda: is_deciding)
-
-    def first() -> None:
-        clock.now_s += SLICE_S
-        clock.lost_s += SLICE_S * is_full
-
-    crowd.turns.add(first, True)
-    for _ in range(50):
-        crowd.ask("read", is_receipt=asks_receipts)
-    await crowd.until_done(turns_module.BESIDE_BLOCKS_BURST)
-    await asyncio.sleep(3 * turns_module.GIVING_WAY_S)
-    if is_full:
-        crowd.ask("order", is_order=True)
-        await crowd.until_done(turns_module.BESIDE_BLOCKS_BURST + 1)
-        assert crowd.done == ["read"] * turns_module.BESIDE_BLOCKS_BURST + ["order"]
-        is_deciding = False
-    await crowd.until_done(50)

@@ -91,7 +91,7 @@ async def test_who_does_not_read_what_it_subscribed_to_is_disconnected(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(websocket_module, "MAX_WAITING_MESSAGES", 100)
-    monkeypatch.setattr(websocket_module, "FAREWELL_S", 0.01)
+    monkeypatch.setattr(websocket_module, "CLOSE_TIMEOUT_S", 0.01)
     subscriptions, blocks = 32, 500
     async with connected(ask) as client:
         for number in range(subscriptions):

@@ -1,7 +1,6 @@
 """Seeds of every size of network are clean; those that once failed stay clean."""
 
 import gc
-from collections import Counter
 from itertools import count, islice
 from pathlib import Path
 from weakref import ref
@@ -10,7 +9,6 @@ import pytest
 
 from chandlery.node.simulation.plan import NEAR_FROM_SEED, Kind, Plan, plan_of
 from chandlery.node.simulation.run import Outcome, simulate, simulate_with
-from chandlery.node.simulation.world import World
 
 CHUNK = 10
 CHUNKS = 200
@@ -56,24 +54,11 @@ def test_seeds_that_notice_rare_errors_are_clean(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_seeds_in_which_validators_stand_by_are_clean() -> None:
-    outcomes: Counter[str] = Counter()
-
-    def watch(world: World) -> None:
-        faults = world.before_healing
-
-        async def note() -> None:
-            await faults()
-            for host in world.hosts.values():
-                outcomes.update(host.driver.measures.standby if host.driver else {})
-
-        world.before_healing = note
-
+def test_seeds_on_a_local_network_are_clean() -> None:
     plans = map(plan_of, count(NEAR_FROM_SEED))
     near = (plan for plan in plans if any(f.kind is Kind.NEAR for f in plan.faults))
     for plan in islice(near, CHUNK):
-        assert not complaint(simulate_with(plan, watch))
-    assert outcomes["spared"] > outcomes["stepped_in"] > 0
+        assert not complaint(simulate(plan))
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 6, 7, 10])

@@ -20,39 +20,17 @@ async def test_work_given_to_a_lane_runs_in_order_on_one_thread():
     assert len({thread for _, thread in threads}) == 1
 
 
-async def test_quick_work_is_done_at_once_and_slow_work_on_the_thread(monkeypatch):
-    lane, here = ThreadOffload("disk", may_run_here=True), threading.get_ident()
-    monkeypatch.setattr(files, "QUICK_S", 0.0)
-    there = await lane(threading.get_ident)
-    assert there != here
-    monkeypatch.setattr(files, "QUICK_S", 60.0)
-    assert await lane(threading.get_ident) == here
-    assert lane(lambda: 7).done()
-    monkeypatch.setattr(files, "QUICK_S", 0.0)
-    assert await lane(threading.get_ident) == there
-    lane.close()
+async def test_disk_work_never_runs_on_the_event_loop_however_quick_it_was():
+    lanes, close = thread_lanes()
+    threads = {await lanes.disk(threading.get_ident) for _ in range(50)}
+    close()
+    assert threading.get_ident() not in threads
 
 
-async def test_quick_work_never_overtakes_what_the_thread_was_given(monkeypatch):
-    lane, held = ThreadOffload("disk", may_run_here=True), threading.Event()
-    monkeypatch.setattr(files, "QUICK_S", 0.0)
-    before = lane(held.wait)
-    monkeypatch.setattr(files, "QUICK_S", 60.0)
-    order: list[int] = []
-    later = [lane(lambda at=at: order.append(at)) for at in range(3)]
-    assert order == []
-    held.set()
-    await asyncio.gather(before, *later)
-    assert order == [0, 1, 2]
-    lane.close()
-
-
-async def test_an_error_of_work_done_at_once_belongs_to_who_awaits_it(monkeypatch):
-    lane = ThreadOffload("disk", may_run_here=True)
-    monkeypatch.setattr(files, "QUICK_S", 60.0)
-    failed = lane(lambda: 1 // 0)
+async def test_an_error_of_the_work_belongs_to_whoever_awaits_it():
+    lane = ThreadOffload("disk")
     with pytest.raises(ZeroDivisionError):
-        await failed
+        await lane(lambda: 1 // 0)
     lane.close()
 
 

@@ -117,8 +117,6 @@ class Loopback:
         self.keys = list(keys)
         self.genesis = genesis_of(keys)
         self.nodes: list[TestNode] = []
-        self.is_at_work = False
-        """What all nodes are told of their chain."""
         self._folders = 0
 
     async def start(
@@ -143,7 +141,7 @@ class Loopback:
         mesh = Mesh(settings, key, genesis or self.genesis, folder, invited=invited)
         node = TestNode(mesh, key)
         mesh.admit([validator.address for validator in self.keys])
-        await mesh.start(node.inbox, lambda: self.is_at_work)
+        await mesh.start(node.inbox)
         self.nodes.append(node)
         return node
 

@@ -9,18 +9,13 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import replace
-from itertools import cycle, pairwise
-from operator import xor
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 
 import aiohttp
 import msgpack
 import pytest
 import uvloop
-from hypothesis import given
-from hypothesis import strategies as st
 
 from chandlery.common.connections import AsyncioTls, UvloopTls, drop_frames
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
@@ -52,8 +47,9 @@ from chandlery.node.transport.handshake import (
     decode_challenge,
     prove,
 )
+from chandlery.node.transport.link import Link
 from chandlery.node.transport.listener import UnauthenticatedConnection
-from chandlery.node.transport.peer import FrameHeaders, Guard, Peer, frame_of
+from chandlery.node.transport.peer import Peer
 from tests.node.transport.loopback import (
     DEADLINE_S,
     KEYS,
@@ -68,6 +64,7 @@ from tests.node.transport.loopback import (
     loopback,
     none_is_open,
 )
+from tests.node.transport.wire import BINARY, frame
 
 # A client that may misbehave at every step of the handshake and after it.
 
@@ -262,12 +259,12 @@ def test_a_refused_stranger_is_forgotten_at_once(
 LARGE = 300_000
 ENDS = {
     "hangs up": b"",
-    "hangs up in a message": frame_of(bytes(LARGE), True)[:-1],
-    "malformed": frame_of(b"\xc1" * LARGE, True),
+    "hangs up in a message": frame(BINARY, bytes(LARGE))[:-1],
+    "malformed": frame(BINARY, b"\xc1" * LARGE),
     "too large": b"\x82\xff" + bytes([0, 0, 0, 1, 0, 0, 0, 0]) + bytes(4 + LARGE),
     "in pieces": b"\x02\x81" + bytes(5),
     "text": b"\x81\x81" + bytes(5),
-    "floods": frame_of(encode(STATUS) * 4_000, True) * 5,
+    "floods": frame(BINARY, encode(STATUS) * 4_000) * 5,
 }
 
 
@@ -282,7 +279,7 @@ def test_a_peer_that_is_gone_is_forgotten_at_once(
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
-            with watching(Peer, Guard, UvloopTls) as is_held:
+            with watching(Peer, Link, UvloopTls) as is_held:
                 async with hostile(network, node) as client:
                     transport = transport_of(await client.connect(KEYS[2]))
                     assert is_held()
@@ -625,25 +622,10 @@ async def test_no_burst_waits_that_blocks_may_come_in(
         assert set(node.inbox.messages) == {(FOLLOWER.address, STATUS)}
 
 
-@pytest.mark.parametrize(
-    ("limit", "value", "reason"),
-    [
-        ("CONTROLS_BURST", 10**6, "frames a second"),  # `Peer` counts those it reads
-        ("PING_COST", 0, "too many pings"),  # `Guard` does not let them be parsed
-    ],
-    ids=["read", "not even parsed"],
-)
 async def test_a_flood_of_pings_costs_the_connection(
-    tmp_path: Path,
-    logged: LogWatch,
-    monkeypatch: pytest.MonkeyPatch,
-    limit: str,
-    value: int,
-    reason: str,
+    tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two bounds, each seen with the other out of the way."""
     be_strict(monkeypatch)
-    monkeypatch.setattr(limits, limit, value)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -652,7 +634,7 @@ async def test_a_flood_of_pings_costs_the_connection(
                 for _ in range(2 * limits.FRAMES_BURST):
                     await websocket.ping()
             await node.inbox.until(lambda: node.inbox.disconnections != [])
-            assert logged.count(reason) > 0
+            assert logged.count("frames a second") > 0
         await is_alive(network, node)
 
 
@@ -681,7 +663,7 @@ async def test_a_message_in_pieces_is_refused_at_its_first(
             transport = transport_of(websocket)
             transport.write(first + bytes(5))
             await node.inbox.until(lambda: node.inbox.disconnections != [])
-            assert logged.count("misbehaviour: WebSocket: a message in pieces") == 1
+            assert logged.count("misbehaviour: WebSocket: ") == 1
         await is_alive(network, node)
 
 
@@ -1096,13 +1078,12 @@ async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) ->
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-@pytest.mark.parametrize("limit", ["STRANGERS", "STRANGERS_PEAK"])
 async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, f"{limit}_BURST", 3)
-    monkeypatch.setattr(limits, f"{limit}_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "TURN_S", 0.2)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 3)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         tries = [await shakes_hands(node, "127.0.0.2") for _ in range(5)]
@@ -1112,36 +1093,19 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
             await is_alive(network, node)  # four connections, of peers
 
 
-@pytest.mark.parametrize(("is_at_work", "most"), [(False, 8), (True, 4)])
-async def test_a_stranger_gets_few_handshakes_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_at_work: bool, most: int
-) -> None:
-    """More of them held up blocks: `make flood` tells what another number costs."""
-    monkeypatch.setattr(limits, "STRANGERS_PEAK_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "STRANGERS_AT_WORK_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "AT_WORK_PEAK_PER_S", 1e6)  # or one waits near TURN_S
-    monkeypatch.setattr(limits, "TURN_S", 0.2)
-    async with loopback(tmp_path, KEYS[:3]) as network:
-        network.is_at_work = is_at_work
-        node = await network.start(KEYS[1])
-        tries = [await shakes_hands(node) for _ in range(most + 1)]
-        assert tries == [True] * most + [False]
-        assert node.mesh.count.refusals == {"it connects too often": 1}
-
-
 @pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])
 async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
-    monkeypatch.setattr(limits, "STRANGERS_BURST", turns)
-    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", turns)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(limits, "CUT_SHORT_S", 3600.0)
-    monkeypatch.setattr(limits, "TURN_S", 0.2)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             await (await client.connect(KEYS[2])).close()
-            ration = node.mesh._listener._turns._always[0]["127.0.0.1"]
+            ration = node.mesh._listener._throttle.buckets["127.0.0.1"]
             await eventually(lambda: not ration.is_rested)
         assert sum([await shakes_hands(node) for _ in range(2)]) == left
 
@@ -1150,9 +1114,9 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
 async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
-    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-3)
-    monkeypatch.setattr(limits, "TURN_S", 3600.0)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-3)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert await shakes_hands(node)
@@ -1166,7 +1130,7 @@ async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
 async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
@@ -1182,8 +1146,8 @@ async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
 
     noting = SimpleNamespace(**{**vars(asyncio), "sleep": sleep})
     monkeypatch.setattr("chandlery.node.transport.listener.asyncio", noting)
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 1)
-    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
     counts = [1, limits.WAITING_AT_ONCE, limits.WAITING_AT_ONCE]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
@@ -1198,113 +1162,12 @@ async def test_peers_of_one_address_let_each_other_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With one turn to spare, and none that comes by waiting."""
-    monkeypatch.setattr(limits, "STRANGERS_BURST", 4)
-    monkeypatch.setattr(limits, "STRANGERS_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "TURN_S", 3600.0)
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 4)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:4]) as network:
         node = await network.start(KEYS[3])
         async with hostile(network, node) as client:
             proofs = [await client.prove(key) for key in KEYS[:3]]
             await asyncio.gather(*(client.upgrade(p.header()) for p in proofs))
             await node.inbox.until(lambda: len(node.mesh.peers()) == len(proofs))
-
-
-# Whole messages pass, however the stream is cut; the first piece of one does not.
-
-TEXT, BINARY, PING, CONTINUATION = 1, 2, 9, 0
-
-
-def frame(opcode: int, payload: bytes, fin: bool = True, masked: bool = True) -> bytes:
-    """RFC 6455, 5.2; the mask is zeros."""
-    size = len(payload)
-    mark = 0x80 if masked else 0
-    if size < 126:
-        length = bytes([mark | size])
-    elif size < 1 << 16:
-        length = bytes([mark | 126]) + size.to_bytes(2, "big")
-    else:
-        length = bytes([mark | 127]) + size.to_bytes(8, "big")
-    head = bytes([(0x80 if fin else 0) | opcode]) + length
-    return head + (bytes(4) if masked else b"") + payload
-
-
-SIZES = st.one_of(st.integers(0, 140), st.integers(65_530, 65_540))
-MESSAGES = st.lists(
-    st.tuples(st.sampled_from([TEXT, BINARY, PING]), SIZES, st.booleans()), max_size=6
-)
-
-
-def chunks(data: bytes, cuts: list[int]) -> list[bytes]:
-    """The stream cut at these places."""
-    places = sorted({cut % (len(data) + 1) for cut in cuts})
-    edges = [0, *places, len(data)]
-    return [data[a:b] for a, b in pairwise(edges)]
-
-
-CUTS = st.lists(st.integers(0, 2**31), max_size=12)
-
-
-@given(MESSAGES, CUTS)
-def test_whole_messages_pass_however_the_stream_is_cut(
-    messages: list[tuple[int, int, bool]], cuts: list[int]
-) -> None:
-    data = b"".join(frame(op, b"\x00" * n, masked=m) for op, n, m in messages)
-    headers = FrameHeaders()
-    assert not any(headers.has_piece(chunk) for chunk in chunks(data, cuts))
-
-
-@given(MESSAGES, CUTS, st.sampled_from([(BINARY, False), (CONTINUATION, True)]))
-def test_the_first_piece_of_a_message_is_found(
-    messages: list[tuple[int, int, bool]], cuts: list[int], piece: tuple[int, bool]
-) -> None:
-    whole = b"".join(frame(op, b"\x00" * n, masked=m) for op, n, m in messages)
-    headers = FrameHeaders()
-    data = whole + frame(piece[0], b"\xff" * 3, fin=piece[1])
-    assert any(headers.has_piece(chunk) for chunk in chunks(data, cuts))
-
-
-@pytest.mark.parametrize("size", [0, 1, 5, 8, 15, 125])
-def test_a_masked_message_is_read_whatever_its_length(size: int) -> None:
-    mask, payload = b"\x37\xfa\x21\x3d", bytes(range(size))
-    masked = bytes(byte ^ mask[at % 4] for at, byte in enumerate(payload))
-    headers = FrameHeaders()
-    assert not headers.has_piece(bytes([0x80 | BINARY, 0x80 | size]) + mask + masked)
-    assert headers.messages == [payload]
-    assert type(headers.messages[0]) is bytes  # messages are looked up by their bytes
-
-
-@given(st.lists(SIZES, max_size=4), CUTS, st.binary(min_size=4, max_size=4))
-def test_masked_messages_are_the_same_however_the_stream_is_cut(
-    sizes: list[int], cuts: list[int], mask: bytes
-) -> None:
-    payloads, data = [Random(size).randbytes(size) for size in sizes], b""
-    for payload in payloads:
-        head = frame(BINARY, payload)[: -len(payload) - 4]
-        data += head + mask + bytes(map(xor, payload, cycle(mask)))
-    headers = FrameHeaders()
-    assert not any(headers.has_piece(chunk) for chunk in chunks(data, cuts))
-    assert headers.messages == payloads
-    assert not headers.is_within
-
-
-def test_byte_by_byte_is_as_good_as_at_once() -> None:
-    data = frame(BINARY, b"\x00" * 70_000) + frame(BINARY, b"x", fin=False)
-    headers = FrameHeaders()
-    found = [headers.has_piece(data[at : at + 1]) for at in range(len(data))]
-    assert found.index(True) == len(frame(BINARY, b"\x00" * 70_000)) + 1
-
-
-def test_control_frames_are_counted_and_no_more_looked_at_than_allowed() -> None:
-    headers = FrameHeaders()
-    assert not headers.has_piece(frame(PING, b"?") * 3 + frame(BINARY, b"x"))
-    assert headers.controls == 3
-    flood = frame(PING, b"") * (2 * limits.CONTROLS_BURST)
-    assert not headers.has_piece(flood + frame(BINARY, b"x", fin=False))
-    assert headers.controls == limits.CONTROLS_BURST + 1
-
-
-def test_a_control_frame_in_pieces_of_the_stream_is_counted_once() -> None:
-    headers = FrameHeaders()
-    for at in range(len(data := frame(PING, b"there?"))):
-        assert not headers.has_piece(data[at : at + 1])
-    assert headers.controls == 1

@@ -63,7 +63,7 @@ async def test_a_peer_is_as_far_as_its_own_votes_tell(tmp_path: Path) -> None:
         assert [info.height for info in b.mesh.peers()] == [7]
 
 
-async def test_a_followers_votes_leave_with_its_own_status_or_after_a_while(
+async def test_frames_for_a_follower_wait_for_its_flush_timer_and_a_validators_do_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -71,48 +71,16 @@ async def test_a_followers_votes_leave_with_its_own_status_or_after_a_while(
         b = await network.start(KEYS[1], dial=[a])
         follower = await network.start(KEYS[4], dial=[a])
         await a.inbox.until(lambda: a.sees(b, follower))
-        domain = SigningDomain(network.genesis.chain_id, network.genesis.digest)
-        vote = sign_draft(PrepareDraft(Prepare(8, 0, ZERO_HASH)), domain, KEYS[0])
-        a.mesh.broadcast(vote)
+        a.mesh.broadcast(STATUS)
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 1)
 
-        monkeypatch.setattr(limits, "LINGER_S", 3600.0)
-        for count, message in enumerate((vote, STATUS, vote), 2):
-            a.mesh.broadcast(message)
+        monkeypatch.setattr(limits, "FOLLOWER_FLUSH_S", 3600.0)
+        a.mesh.send(follower.address, Blocks(1, ((b"b", b"c"),)))  # sync never waits
+        await follower.inbox.until(lambda: len(follower.inbox.messages) == 2)
+        for count in (2, 3):
+            a.mesh.broadcast(STATUS)
             await b.inbox.until(lambda n=count: len(b.inbox.messages) == n)
-        assert len(follower.inbox.messages) == 1
-        a.mesh.send(follower.address, STATUS)
-        await follower.inbox.until(lambda: len(follower.inbox.messages) == 5)
-        heard = [told for _, told in follower.inbox.messages]
-        assert heard == [vote, vote, STATUS, vote, STATUS]
-
-
-@pytest.mark.parametrize("wait_s", [3600.0, 0.01])
-async def test_followers_who_took_their_share_wait_together_but_not_for_old_blocks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wait_s: float
-) -> None:
-    monkeypatch.setattr(limits, "GUESTS_SHARE", 1e-9)
-    monkeypatch.setattr(limits, "GUESTS_BURST_S", 0.0)
-    monkeypatch.setattr(limits, "GUESTS_WAIT_S", wait_s)
-    async with loopback(tmp_path) as network:
-        a = await network.start(KEYS[0], invited=lambda: [k.address for k in KEYS[4:6]])
-        b = await network.start(KEYS[1], dial=[a])
-        first, second = [await network.start(key, dial=[a]) for key in KEYS[4:6]]
-        await a.inbox.until(lambda: a.sees(b, first, second))
-        a.mesh.send(first.address, STATUS)
-        await first.inbox.until(lambda: len(first.inbox.messages) == 1)
-
-        batch, blocks = TransactionBatch((b"x",)), Blocks(1, ((b"b", b"c"),))
-        for count in (1, 2):
-            a.mesh.broadcast(batch)
-            await b.inbox.until(lambda n=count: len(b.inbox.messages) == n)
-        a.mesh.send(first.address, blocks)
-        await first.inbox.until(lambda: len(first.inbox.messages) == 4)
-        assert [told for _, told in first.inbox.messages[1:]] == [batch, batch, blocks]
-        if wait_s < 1:
-            await second.inbox.until(lambda: len(second.inbox.messages) == 2)
-        else:
-            assert not second.inbox.messages
+        assert len(follower.inbox.messages) == 2
 
 
 async def test_sending_to_a_stranger_is_ignored(tmp_path: Path) -> None:
@@ -181,7 +149,6 @@ def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """So many pings and pongs are no flood, however long a test has to wait."""
     monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
     monkeypatch.setattr(limits, "PING_COST", 0)
-    monkeypatch.setattr(limits, "CONTROLS_BURST", 10**6)
 
 
 async def test_peers_tell_each_other_what_they_run_and_their_clock(

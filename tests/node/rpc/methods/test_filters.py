@@ -9,7 +9,11 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import dev_rpc
 from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
-from chandlery.node.rpc.websocket import MAX_CRITERIA, Opening, Subscriptions
+from chandlery.node.rpc.websocket import (
+    MAX_CRITERIA,
+    PendingSubscriptions,
+    Subscriptions,
+)
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 BLOCKS = 20
@@ -160,8 +164,10 @@ async def test_a_subscription_is_silent_until_its_id_is_told(
         heard: list[bytes] = []
         subscriptions = Subscriptions(ask.node.chain, heard.append, 32)
 
-        async def batch(*requests: tuple[str, list[Any]]) -> tuple[Opening, list[Any]]:
-            opening = Opening(subscriptions)
+        async def batch(
+            *requests: tuple[str, list[Any]],
+        ) -> tuple[PendingSubscriptions, list[Any]]:
+            opening = PendingSubscriptions(subscriptions)
             body = [
                 {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
                 for at, (method, params) in enumerate(requests)

@@ -4,6 +4,8 @@ const TIMEOUT_MS = 15_000;
 const FIRST_RETRY_MS = 500;
 const LAST_RETRY_MS = 10_000;
 const MAX_BATCH = 40;
+// The folder above the page, which is not the root behind a proxy with a sub-path.
+const ENDPOINT = new URL("../", location.href).href;
 
 export class Refused extends Error {}
 
@@ -22,7 +24,7 @@ export const one = async (method, ...params) => (await ask([[method, ...params]]
 
 async function batch(questions) {
   const body = questions.map(([method, ...params], id) => ({ jsonrpc: "2.0", id, method, params }));
-  const response = await fetch("/", {
+  const response = await fetch(ENDPOINT, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(body),
@@ -44,8 +46,7 @@ async function batch(questions) {
 export function listen({ onHead, onPending, onState }) {
   let wait_ms = FIRST_RETRY_MS;
   const open = () => {
-    const scheme = location.protocol === "https:" ? "wss" : "ws";
-    const socket = new WebSocket(`${scheme}://${location.host}/`);
+    const socket = new WebSocket(ENDPOINT.replace(/^http/, "ws"));
     const kinds = new Map();
     const asked = new Map();
     const send = (method, ...params) => {

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.rpc import dispatch as kept_answers
-from chandlery.node.rpc.dispatch import Dispatcher, KeptAnswers
+from chandlery.node.rpc import cache, dispatch
+from chandlery.node.rpc.cache import CACHEABLE_METHODS, ResponseCache
+from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import server_error
 
 ASKED = {"to": "0x" + "11" * 20, "data": "0x01"}
@@ -24,7 +25,7 @@ class Chain:
         self.dispatcher = Dispatcher(
             {"eth_call": self.call, "eth_getTransactionReceipt": self.call}, max_batch=9
         )
-        self.dispatcher.kept = KeptAnswers(self)  # type: ignore[arg-type]
+        self.dispatcher.cache = ResponseCache(self)  # type: ignore[arg-type]
 
     @property
     def head(self) -> Any:
@@ -40,23 +41,15 @@ class Chain:
         return None if raw[0] == "later" else answer
 
     async def ask(self, *params: Any, name: str = "eth_call") -> Any:
-        """The answer, which is the same when it comes at once."""
         request = {"jsonrpc": "2.0", "id": "a", "method": name, "params": params}
-        body = json.dumps(request).encode()
-        known = self.dispatcher.at_once(body)
-        count = len(self.computed)
-        answer = await self.dispatcher.answer(body)
+        answer = await self.dispatcher.answer(json.dumps(request).encode())
         assert answer is not None
-        if known is not None:
-            assert (answer, len(self.computed)) == (known, count)
         told = json.loads(answer)
         return told.get("result", told.get("error"))
 
 
 @pytest.fixture
-def chain(monkeypatch: pytest.MonkeyPatch) -> Chain:
-    """Its clock stands still: no pause of the machine uses up the time of a batch."""
-    monkeypatch.setattr(kept_answers, "time", SimpleNamespace(monotonic=lambda: 0.0))
+def chain() -> Chain:
     return Chain()
 
 
@@ -97,7 +90,7 @@ async def test_errors_are_not_kept(chain: Chain) -> None:
 
 
 async def test_memory_is_bounded(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kept_answers, "MAX_BYTES", 100)
+    monkeypatch.setattr(cache, "MAX_CACHE_BYTES", 100)
     for data in ("0x01", "0x02", "0x01", "0x02", "0x02"):
         await chain.ask({**ASKED, "data": data})
     assert len(chain.computed) == 4  # the first is kept, the second has no room
@@ -108,7 +101,7 @@ async def test_a_batch_asks_its_bulk_handler_only_for_what_is_new(chain: Chain) 
         return [await chain.call(raw) or "" for raw in raws]
 
     chain.dispatcher = Dispatcher({"eth_call": chain.call}, 9, {"eth_call": call_many})
-    chain.dispatcher.kept = KeptAnswers(chain)  # type: ignore[arg-type]
+    chain.dispatcher.cache = ResponseCache(chain)  # type: ignore[arg-type]
     first = await chain.ask(ASKED)
     request = {"jsonrpc": "2.0", "method": "eth_call"}
     known, new = {"id": 1, "params": [ASKED]}, {"id": 2, "params": ["new"]}
@@ -117,21 +110,6 @@ async def test_a_batch_asks_its_bulk_handler_only_for_what_is_new(chain: Chain) 
         answers = json.loads(await chain.dispatcher.answer(batch) or b"")
         assert [answer["result"] for answer in answers] == [first, "0x3102"]
     assert chain.computed == [[ASKED], ["new"]]
-
-
-async def test_a_batch_comes_at_once_when_all_of_it_is_known(chain: Chain) -> None:
-    request = {"jsonrpc": "2.0", "method": "eth_call", "params": [ASKED]}
-    batch = [{**request, "id": 1}, {**request, "id": 2}]
-    body = json.dumps(batch).encode()
-    assert chain.dispatcher.at_once(body) is None
-    answer = await chain.dispatcher.answer(body)
-    assert chain.dispatcher.at_once(body) == answer
-    assert chain.dispatcher.requests["eth_call"] == 4
-    # Notifications get no answer, and what is no request an error.
-    for odd in (request, {**request, "id": [1]}, 5):
-        assert chain.dispatcher.at_once(json.dumps([*batch, odd]).encode()) is None
-    for body in (b"[]", b"{", json.dumps(batch * 5).encode()):
-        assert chain.dispatcher.at_once(body) is None
 
 
 CALL = '"jsonrpc":"2.0","method":"eth_call"'
@@ -152,27 +130,18 @@ IDS = "0", "7", "42", "9" * 18, "9" * 19, "9" * 25, "-3", "1.5", "1e3", '"7"', "
         '{"id":ID,CALL,"params":["a"],"\\u0069d":5}',
     ],
 )
-async def test_each_gets_its_own_id_and_answer(chain: Chain, form: str) -> None:
+async def test_a_cached_result_gives_the_same_response_as_a_computed_one(
+    form: str,
+) -> None:
+    async def echo(params: Any) -> Any:
+        return params
+
+    plain, cached = (Dispatcher({"eth_call": echo}, 9) for _ in range(2))
+    cached.cache = ResponseCache(Chain())  # type: ignore[arg-type]
     for text in IDS * 2:
         body = form.replace("CALL", CALL).replace("ID", text).encode()
-        answer = await chain.dispatcher.answer(body)
-        assert chain.dispatcher.at_once(body) == answer
-
-
-async def test_a_new_id_makes_no_new_question(
-    chain: Chain, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def with_an_id(_: Any) -> dict[str, int]:
-        return {"id": 0}
-
-    chain.dispatcher.extend({"eth_call": with_an_id})
-    form = b'{"jsonrpc":"2.0","id":%b,"method":"eth_call"}'
-    await chain.dispatcher.answer(form % b"1")
-    assert chain.dispatcher.at_once(form % b"2")
-    assert chain.dispatcher.at_once(form % b"02") is None, "that is no JSON"
-    monkeypatch.delattr(kept_answers, "orjson")
-    answer = chain.dispatcher.at_once(form % b"345")
-    assert answer == b'{"jsonrpc":"2.0","id":345,"result":{"id":0}}'
+        assert await cached.answer(body) == await plain.answer(body)
+    assert cached.requests == plain.requests
 
 
 def brief_calls(chain: Chain) -> list[bytes]:
@@ -183,7 +152,7 @@ def brief_calls(chain: Chain) -> list[bytes]:
         tried.append(params)
         return b'"0x%b"' % chain.block if b"data" in params else None
 
-    chain.dispatcher.kept = KeptAnswers(chain, call)  # type: ignore[arg-type]
+    chain.dispatcher.cache = ResponseCache(chain, call)  # type: ignore[arg-type]
     return tried
 
 
@@ -199,31 +168,24 @@ async def test_a_brief_call_is_made_at_once_and_once_a_block(chain: Chain) -> No
     assert len(tried) == 3
 
 
-async def test_a_batch_has_its_time_and_one_call_that_is_tried_in_vain(
-    chain: Chain, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def batch(*params: Any) -> bytes:
-        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call"}
-        return json.dumps([{**request, "params": [each]} for each in params]).encode()
-
-    tried = brief_calls(chain)
-    assert chain.dispatcher.at_once(batch("long", "longer", ASKED)) is None
-    assert tried == [b'["long"]']
-
-    clock = SimpleNamespace(monotonic=lambda: len(tried) * kept_answers.AT_ONCE_S * 0.4)
-    monkeypatch.setattr(kept_answers, "time", clock)
-    assert chain.dispatcher.at_once(batch(*({"data": n} for n in range(9)))) is None
-    assert len(tried) == 1 + 3
-
-
-async def test_kept_answers_make_no_batch_larger_than_computed_ones(
+async def test_cached_results_make_no_batch_larger_than_computed_ones(
     chain: Chain, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [ASKED]}
     one = await chain.dispatcher.answer(json.dumps(request).encode()) or b""
-    monkeypatch.setattr(kept_answers, "MAX_BATCH_BYTES", 2 * len(one))
-    assert chain.dispatcher.at_once(json.dumps([request] * 2).encode())
+    monkeypatch.setattr(dispatch, "MAX_BATCH_BYTES", 2 * len(one))
     body = json.dumps([request] * 3).encode()
-    assert chain.dispatcher.at_once(body) is None
     last = json.loads(await chain.dispatcher.answer(body) or b"")[-1]
     assert last["error"]["message"] == "response too large"
+
+
+@pytest.mark.parametrize("pending", ["pending", {"blockNumber": "pending"}])
+def test_the_pending_block_is_never_cached_however_it_is_spelt(
+    chain: Chain, pending: Any
+) -> None:
+    keys = ResponseCache(chain)  # type: ignore[arg-type]
+    for name, at in CACHEABLE_METHODS.items():
+        if at is not None:
+            before = ["0x1"] * at
+            assert keys.key(name, [*before, pending]) is None, name
+            assert keys.key(name, [*before, {"blockNumber": "latest"}]), name

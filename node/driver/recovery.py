@@ -1,0 +1,104 @@
+"""Brings the executor's state and the transaction index up to the block log when a node
+starts."""
+
+import logging
+from collections.abc import Iterator
+from functools import partial
+
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.validators import ValidatorSet, successors
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.driver.ports import BlockStore, Lanes, StorageFailed, StoredBlock
+from chandlery.node.execution.executor import BlockInvalid, Executor
+from chandlery.node.primitives.types import Hash32
+
+log = logging.getLogger(__name__)
+
+FLUSH_EVERY = 64
+REPORT_EVERY = 1_000
+
+
+async def recover(
+    genesis: Genesis, store: BlockStore, executor: Executor, lanes: Lanes
+) -> FinalBlock:
+    """Make the executor's state match the block log, and return the head to
+    continue from. Raises StorageFailed.
+
+    The block log is authoritative. If the executor is behind (a crash lost its last
+    commits), the missing blocks are executed again. If it is ahead, or on another
+    block, one of the two was replaced or restored, and the node refuses to start.
+    Lost parts of the transaction index are rebuilt.
+    """
+    head = _head(genesis, store)
+    height, digest = executor.head
+    newest = head.header.number
+    if height > newest or digest != _digest_at(genesis, store, height):
+        raise StorageFailed(
+            f"the state (block {height}, 0x{digest.hex()}) does not belong to the "
+            f"block log (up to block {newest}): one of the two was replaced or "
+            "restored; remove the folder `state`, it is rebuilt from the block log"
+        )
+    for stored in _from(store, height + 1):
+        await lanes.executor(partial(_replay, executor, stored))
+        if stored.height % REPORT_EVERY == 0:
+            log.info("executed block %d of %d again", stored.height, newest)
+    for stored in _from(store, store.indexed_height() + 1):
+        store.stage(_final(stored, head.validators))
+        if stored.height % FLUSH_EVERY == 0 or stored.height == newest:
+            await lanes.background(store.flush)
+    return head
+
+
+def _head(genesis: Genesis, store: BlockStore) -> FinalBlock:
+    stored = store.head()
+    if stored is None:
+        return FinalBlock.of_genesis(genesis)
+    header = Block.decode(stored.block).header
+    validators = successors(genesis.continued, header.number, header.digest)
+    validators = validators or store.validators_of(Hash32(header.extra_data))
+    if validators is None:
+        raise StorageFailed(
+            f"the block log does not hold the validators after block {header.number}: "
+            "it is damaged; move the directory aside and join again with an empty one"
+        )
+    return _final(stored, validators, store.receipts(header.number) or ())
+
+
+def _digest_at(genesis: Genesis, store: BlockStore, height: int) -> Hash32 | None:
+    if height == 0:
+        return genesis.digest
+    stored = store.at(height)
+    return stored.digest if stored else None
+
+
+def _from(store: BlockStore, height: int) -> Iterator[StoredBlock]:
+    while (stored := store.at(height)) is not None:
+        yield stored
+        height += 1
+
+
+def _replay(executor: Executor, stored: StoredBlock) -> None:
+    try:
+        executor.execute(stored.block)
+    except BlockInvalid as error:
+        raise StorageFailed(
+            f"block {stored.height} of the block log does not execute: {error}; the "
+            "log, the state or the executor is wrong: remove the folder `state`, and "
+            "if that does not help, join again with an empty directory"
+        ) from error
+    executor.commit(stored.digest)
+
+
+def _final(
+    stored: StoredBlock, validators: ValidatorSet, receipts: tuple[bytes, ...] = ()
+) -> FinalBlock:
+    block = Block.decode(stored.block)
+    return FinalBlock(
+        block=block,
+        receipts=receipts,
+        validators=validators,
+        hashes=tuple(block.transaction_hashes()),
+        encoded=stored.block,
+        certificate=stored.certificate,
+    )

@@ -1,0 +1,101 @@
+"""Caches JSON-RPC results until the next block.
+
+Every visitor of a shop's page reads the same names, prices and stock. These change only
+with a block, so each result is computed and encoded once. The cache is for chains whose
+state changes with blocks alone, which excludes dev chains.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import orjson
+
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.rpc.chain import Chain
+from chandlery.node.rpc.errors import RpcError
+from chandlery.node.rpc.params import PENDING, parse_block_id
+
+CACHEABLE_METHODS: dict[str, int | None] = {
+    "eth_blockNumber": None,
+    "eth_call": 1,
+    "eth_chainId": None,
+    "eth_feeHistory": 1,
+    "eth_gasPrice": None,
+    "eth_getBalance": 1,
+    "eth_getBlockByHash": None,
+    "eth_getBlockByNumber": 0,
+    "eth_getBlockReceipts": 0,
+    "eth_getCode": 1,
+    "eth_getProof": 2,
+    "eth_getStorageAt": 2,
+    "eth_getTransactionCount": 1,
+    "eth_maxPriorityFeePerGas": None,
+    "net_version": None,
+    "web3_clientVersion": None,
+}
+"""Methods that read only blocks and their state, with the position of the block id."""
+MAX_CACHE_BYTES = 8 << 20
+"""Keys and results together. Further results are computed for every request."""
+MAX_INLINE_BYTES = 16_384
+"""A call with longer parameters is never executed on the event loop."""
+
+CacheKey = tuple[str, bytes]
+"""The method, and its parsed parameters encoded again."""
+
+
+class ResponseCache:
+    """The encoded results for the current head."""
+
+    def __init__(
+        self, chain: Chain, call: Callable[[bytes], bytes | None] = lambda _: None
+    ) -> None:
+        """`call` returns the encoded result of an eth_call that is brief enough to run
+        on the event loop, and None for any other."""
+        self._chain = chain
+        self._call = call
+        self._block: Hash32 | None = None
+        self._results: dict[CacheKey, bytes] = {}
+        self._bytes = 0
+
+    def key(self, name: str, params: Any) -> CacheKey | None:
+        """Return None for a request whose result may change before the next block."""
+        if name not in CACHEABLE_METHODS or _may_be_pending(name, params):
+            return None
+        return name, orjson.dumps(params)
+
+    def find(self, key: CacheKey) -> bytes | None:
+        """Return the encoded result if it is cached, or if it is a brief call."""
+        block = self.block()
+        result, (name, params) = self._results.get(key), key
+        if result is None and name == "eth_call" and len(params) <= MAX_INLINE_BYTES:
+            result = self._call(params)
+            if result is not None:
+                self.store(key, result, block)
+        return result
+
+    def block(self) -> Hash32:
+        """Return the head's digest, and drop the results of an earlier head."""
+        block = self._chain.head.digest
+        if block != self._block:
+            self._block, self._results, self._bytes = block, {}, 0
+        return block
+
+    def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
+        """Cache a result whose computation began at `block`. A null is not cached,
+        because what is missing may be there in a moment."""
+        size = len(key[1]) + len(result)
+        is_current = block == self.block()
+        if is_current and self._bytes + size <= MAX_CACHE_BYTES and result != b"null":
+            if key not in self._results:
+                self._bytes += size
+            self._results[key] = result
+
+
+def _may_be_pending(name: str, params: Any) -> bool:
+    at = CACHEABLE_METHODS[name]
+    if at is None or not isinstance(params, list) or len(params) <= at:
+        return False
+    try:
+        return params[at] is not None and parse_block_id(params[at], name) == PENDING
+    except RpcError:
+        return True  # the method reports it

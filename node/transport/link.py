@@ -1,0 +1,299 @@
+"""A WebSocket between two nodes: the sans-I/O core of `websockets` on a connection.
+
+    link = Link.accept(request, server_name)           # from aiohttp's upgrade request
+    link, response = await Link.dial(target, context, fingerprint, headers)
+    link.on_read = ...                                 # called when bytes have arrived
+    while (frame := link.next_frame()) is not None: ...
+
+Bytes are parsed only as frames are taken, so a peer whose rate is limited costs nothing
+while it waits. Nodes never fragment a message, and a message in single bytes costs its
+receiver a hundred times the sender's time. So the first fragment is a FrameError, and
+so is a message that arrives too slowly, which would hold its memory for ever.
+
+Source: RFC 6455.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from typing import cast
+
+from aiohttp import web
+from websockets.client import ClientProtocol
+from websockets.datastructures import Headers
+from websockets.exceptions import InvalidHeader
+from websockets.frames import CloseCode, Frame, Opcode
+from websockets.http11 import Request, Response
+from websockets.protocol import Protocol, State
+from websockets.server import ServerProtocol
+from websockets.uri import parse_uri
+
+from chandlery.common.connections import drop_frames
+from chandlery.node.transport import limits
+from chandlery.node.transport.frames import FrameError
+from chandlery.node.transport.handshake import HandshakeRefused
+from chandlery.node.transport.settings import DialTarget
+
+PARSED_BYTES = 4_096
+"""Bytes that are parsed in one step. As tiny frames they take a few milliseconds."""
+UPGRADE_HEADERS = "Connection", "Upgrade", "Sec-WebSocket-Key", "Sec-WebSocket-Version"
+
+_quiet = logging.getLogger(f"{__name__}.websockets")
+_quiet.setLevel(logging.ERROR)
+
+
+class CertificateMismatch(ConnectionError):
+    """The server's certificate is not the one that its node key signed."""
+
+
+def _ignore(_: int) -> None:
+    """Nobody reads from the link."""
+
+
+class Link(asyncio.Protocol):
+    """One connection to a peer."""
+
+    def __init__(
+        self, core: Protocol, previous: asyncio.Protocol | None = None
+    ) -> None:
+        """`previous` had the connection before, and is told when it is lost."""
+        self._core = core
+        self._previous = previous
+        self._transport: asyncio.Transport
+        self._unparsed: deque[memoryview] = deque()
+        self._events: deque[Request | Response | Frame] = deque()
+        self._unframed_bytes = 0
+        """Bytes that were parsed since the last complete frame."""
+        self._progress_timer: asyncio.TimerHandle | None = None
+        self._is_too_slow = False
+        self.reads = 0
+        """How often anything was received."""
+        self.on_read: Callable[[int], None] = _ignore
+        """Called with the number of new bytes; with 0 if `next_frame` has an error."""
+        self.lost = asyncio.Event()
+
+    @staticmethod
+    def accept(request: web.BaseRequest, server_name: str) -> "Link":
+        """Answer an upgrade request and take its connection over from aiohttp. Raises
+        HandshakeRefused."""
+        asked = request.headers
+        try:
+            headers = Headers([(name, asked.get(name, "")) for name in UPGRADE_HEADERS])
+        except (InvalidHeader, ValueError):
+            headers = Headers()
+        response = ServerProtocol(logger=_quiet).accept(Request("/peer", headers))
+        if response.status_code != 101 or request.transport is None:
+            raise HandshakeRefused("expected a WebSocket upgrade")
+        response.headers["Server"] = server_name
+        most = limits.MAX_FRAME_BYTES
+        core = ServerProtocol(state=State.OPEN, max_size=most, logger=_quiet)
+        link = Link(core, request.protocol)
+        link.connection_made(request.transport)
+        request.transport.set_protocol(link)
+        request.transport.write(response.serialize())
+        return link
+
+    @staticmethod
+    async def dial(
+        target: DialTarget,
+        context: ssl.SSLContext | None,
+        fingerprint: bytes,
+        headers: Mapping[str, str],
+    ) -> "tuple[Link, Response]":
+        """Connect and ask for the upgrade. The link is open if the response has status
+        101, and closed otherwise. Raises OSError."""
+        uri = parse_uri(f"{'wss' if context else 'ws'}://{target.endpoint}/peer")
+        core = ClientProtocol(uri, max_size=limits.MAX_FRAME_BYTES, logger=_quiet)
+        link = Link(core)
+        await link._connect(target, context)
+        try:
+            tls = link._transport.get_extra_info("ssl_object")
+            if context and sha256(tls.getpeercert(True)).digest() != fingerprint:
+                raise CertificateMismatch
+            request = core.connect()
+            request.headers.update(headers)
+            core.send_request(request)
+            link._flush()
+            return link, await link._response()
+        finally:
+            if core.state is not State.OPEN:
+                link._transport.abort()
+
+    async def _connect(
+        self, target: DialTarget, context: ssl.SSLContext | None
+    ) -> None:
+        """Try each address of the host for its share of the time."""
+        loop = asyncio.get_running_loop()
+        found = await loop.getaddrinfo(
+            target.host, target.port, type=socket.SOCK_STREAM
+        )
+        for number, (*_, address) in enumerate(found, 1):
+            try:
+                async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S / len(found)):
+                    await loop.create_connection(
+                        lambda: self,
+                        str(address[0]),
+                        target.port,
+                        ssl=context,
+                        server_hostname=target.host if context else None,
+                    )
+                return
+            except OSError:
+                if number == len(found):
+                    raise
+
+    async def _response(self) -> Response:
+        arrived = asyncio.Event()
+        self.on_read = lambda _: arrived.set()
+        while not self._events:
+            if self._unparsed:
+                self._parse()
+            elif self.lost.is_set() or self._core.handshake_exc is not None:
+                raise ConnectionError("no valid response to the upgrade")
+            else:
+                await arrived.wait()
+                arrived.clear()
+        self.on_read = _ignore
+        response = cast("Response", self._events.popleft())
+        if response.status_code == 101 and self._core.handshake_exc is not None:
+            raise ConnectionError("no valid response to the upgrade")
+        return response
+
+    # Callbacks of the event loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's: no subclass
+
+    def data_received(self, data: bytes) -> None:
+        if self._core.state is State.OPEN or self._core.state is State.CONNECTING:
+            self.reads += 1
+            self._unparsed.append(memoryview(data))
+            self.on_read(len(data))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.lost.set()
+        if self._core.state is State.CONNECTING:
+            self.on_read(0)
+        if self._previous is not None:
+            self._previous.connection_lost(exc)
+            self._previous = None
+
+    # Receiving
+
+    def next_frame(self) -> tuple[Opcode, bytes] | None:
+        """Return the next frame that has arrived; pings are answered already. Raises
+        FrameError."""
+        while not self._events:
+            if self._is_too_slow:
+                raise FrameError("WebSocket: a message that comes too slowly")
+            if self._core.parser_exc is not None:
+                raise FrameError(f"WebSocket: {self._core.parser_exc}")
+            if not self._unparsed:
+                return None
+            self._parse()
+        frame = cast("Frame", self._events.popleft())
+        if not frame.fin:
+            raise FrameError("WebSocket: a message in pieces")
+        return frame.opcode, bytes(frame.data)
+
+    def _parse(self) -> None:
+        data = self._unparsed.popleft()
+        if len(data) > PARSED_BYTES:
+            self._unparsed.appendleft(data[PARSED_BYTES:])
+        piece = bytes(data[:PARSED_BYTES])
+        self._core.receive_data(piece)
+        self._flush()
+        self._events.extend(self._core.events_received())
+        self._unframed_bytes = 0 if self._events else self._unframed_bytes + len(piece)
+        if self._events and self._progress_timer is not None:
+            self._progress_timer.cancel()
+            self._progress_timer = None
+        elif not self._events and self._progress_timer is None:
+            self._watch_progress()
+
+    def _watch_progress(self) -> None:
+        least = self._unframed_bytes + limits.SLOW_BYTES_PER_S * limits.SLOW_S
+        later = asyncio.get_running_loop().call_later
+        self._progress_timer = later(limits.SLOW_S, self._check_progress, least)
+
+    def _check_progress(self, least_bytes: float) -> None:
+        if self._unframed_bytes + sum(map(len, self._unparsed)) < least_bytes:
+            self._is_too_slow = True
+            self.on_read(0)
+        elif not self._transport.is_closing():
+            self._watch_progress()
+
+    def set_reading(self, is_on: bool) -> None:
+        """Read from the connection, or leave what comes in the system's buffers."""
+        if self._transport.is_closing():
+            return
+        if is_on:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
+
+    # Sending; nothing is sent once the link is closing
+
+    @property
+    def is_open(self) -> bool:
+        """Whether frames can be sent."""
+        return self._core.state is State.OPEN and not self._transport.is_closing()
+
+    @property
+    def unsent_bytes(self) -> int:
+        """Bytes that the system has not taken yet."""
+        return self._transport.get_write_buffer_size()
+
+    def send(self, data: bytes) -> None:
+        """Send a binary message."""
+        self._send(self._core.send_binary, data)
+
+    def ping(self, data: bytes = b"") -> None:
+        """Send a ping."""
+        self._send(self._core.send_ping, data)
+
+    def pong(self, data: bytes) -> None:
+        """Send a pong that answers no ping."""
+        self._send(self._core.send_pong, data)
+
+    def _send(self, frame_of: Callable[[bytes], None], data: bytes) -> None:
+        if self.is_open:
+            frame_of(data)
+            self._flush()
+
+    def _flush(self) -> None:
+        data = b"".join(self._core.data_to_send())
+        if data and not self._transport.is_closing():
+            self._transport.write(data)
+
+    async def close(self, reason: str, timeout_s: float) -> None:
+        """Send a close frame and end the connection within the timeout."""
+        self.on_read = _ignore
+        try:
+            if self.is_open:
+                words = reason.encode()[:120].decode(errors="ignore")
+                self._core.send_close(CloseCode.GOING_AWAY, words)
+                self._flush()
+            if timeout_s and not self._transport.is_closing():
+                self.set_reading(True)  # TLS waits for the other side's close message
+                self._transport.close()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.lost.wait(), timeout_s)
+        finally:
+            if not self.lost.is_set():
+                self._transport.abort()
+            self._release()
+
+    def _release(self) -> None:
+        """Free the buffers now; a node collects reference cycles rarely."""
+        if self._progress_timer is not None:
+            self._progress_timer.cancel()
+        self._unparsed.clear()
+        self._events.clear()
+        self._core.receive_eof()
+        drop_frames(self._core.parser_exc)

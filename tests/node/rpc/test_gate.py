@@ -1,0 +1,166 @@
+"""Rate limits, refusals and proxies, as clients see them on a real port."""
+
+import asyncio
+import json
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from chandlery.node.config import RpcConfig
+from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.rpc import gate as gate_module
+from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.rpc.gate import RequestGate
+from chandlery.node.rpc.scheduler import Priority, RequestScheduler, Ticket
+from tests.node.rpc.test_access import ASK, Served, serving
+
+TOKEN = "a-token-that-nobody-guesses"
+
+
+@pytest.fixture(autouse=True)
+def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
+    frozen = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("chandlery.common.timing.time", frozen)
+
+
+def call(request_id: Any, method: str = "reset", *params: Any) -> dict[str, Any]:
+    return {"jsonrpc": "2.0", "id": request_id, "method": method, "params": params}
+
+
+async def post(served: Served, message: Any) -> aiohttp.ClientResponse:
+    return await served.post({}, "application/json", json.dumps(message).encode())
+
+
+async def test_each_call_of_a_batch_is_charged_and_the_debt_is_announced() -> None:
+    async with serving(rate_per_s=2) as served:
+        assert (await post(served, [call(n) for n in range(9)])).status == 200
+        notification = {"jsonrpc": "2.0", "method": "reset"}
+        refused = await post(served, [call("a"), notification, call(7)])
+        assert (refused.status, int(refused.headers["Retry-After"])) == (429, 4)
+        found = [(each["id"], each["error"]["code"]) for each in await refused.json()]
+        assert found == [("a", -32005), (7, -32005)]
+        assert served.resets == 9
+        assert served.server.gate.refusals == {"rate": 1}
+
+
+async def test_every_refusal_on_a_websocket_carries_its_id(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(gate_module, "MAX_REQUESTS_BYTES", 1)
+    monkeypatch.setattr(gate_module, "MAX_UNREAD_BYTES", 1)
+    async with (
+        serving(rate_per_s=2) as served,
+        served.session.ws_connect(served.url) as socket,
+    ):
+        gate = served.server.gate
+        gate.requests.held_bytes = gate.responses.held_bytes = 1  # of another client
+        for message in (
+            call("request_memory", "wait", "a" * 20_000),
+            call("response_memory", "give", 100_000),
+            call("served"),
+            call("rate"),
+        ):
+            await socket.send_json(message)
+            answer = await socket.receive_json()
+            assert answer["id"] == message["id"]
+            expected = gate_module.REFUSALS.get(message["id"])
+            assert answer.get("error", {}).get("message") == expected
+
+
+class Full(RequestScheduler):
+    """Admits nothing, and notes the priorities that it was asked for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.asked: list[Priority] = []
+
+    async def admit(self, ticket: Ticket) -> bool:
+        self.asked.append(ticket.priority)
+        return False
+
+
+async def test_priority_follows_the_parsed_method_and_overload_is_refused_by_id() -> (
+    None
+):
+    scheduler = Full()
+    gate = RequestGate(Dispatcher({}, 9), 99, scheduler)
+    sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)
+    for message in (
+        call("eth_sendRawTransaction", "eth_getBalance"),
+        {"params": sending["params"], **sending},
+    ):
+        reply = await gate.answer(json.dumps(message).encode(), "")
+        assert reply.retry_after_s == 1
+        assert json.loads(reply.body or b"")["id"] == message["id"]
+    assert scheduler.asked == [Priority.READ, Priority.TRANSACTION]
+
+
+@pytest.mark.parametrize(
+    ("trusted", "forwarded", "statuses"),
+    [
+        ((), ["192.0.2.1", "192.0.2.2"], [200, 429]),
+        (("10.0.0.0/8",), ["192.0.2.1", "192.0.2.2"], [200, 429]),
+        (("127.0.0.1",), ["192.0.2.1", "192.0.2.2", "192.0.2.1:80"], [200, 200, 429]),
+        (("127.0.0.1",), ["192.0.2.8, 192.0.2.1", "192.0.2.9, 192.0.2.1"], [200, 429]),
+        (
+            ("127.0.0.0/8", "10.0.0.0/8"),
+            ["192.0.2.1, 10.0.0.1", "[2001:db8::1]:9, 10.0.0.1", "192.0.2.1"],
+            [200, 200, 429],
+        ),
+        (("127.0.0.1",), ["unknown", "", "192.0.2.1"], [200, 429, 200]),
+    ],
+    ids=["no proxy", "another proxy", "trusted", "forged", "two proxies", "no address"],
+)
+async def test_only_a_trusted_proxy_names_the_client(
+    trusted: tuple[str, ...], forwarded: list[str], statuses: list[int]
+) -> None:
+    async with serving(rate_per_s=1, trusted_proxies=trusted) as served:
+        answers = [await served.post({"X-Forwarded-For": f}, None) for f in forwarded]
+    assert [answer.status for answer in answers] == statuses
+
+
+@pytest.mark.parametrize(
+    ("probe", "status"),
+    [
+        (b"OPTIONS / HTTP/1.0\r\n\r\n", 204),
+        (b"GET / HTTP/1.0\r\nHost: backend\r\n\r\n", 200),
+        (b"GET / HTTP/1.1\r\nHost: 10.1.2.3:8545\r\nAccept: */*\r\n\r\n", 200),
+        (b"HEAD / HTTP/1.1\r\nHost: localhost\r\n\r\n", 200),
+    ],
+    ids=["HAProxy", "nginx", "Kubernetes", "HEAD"],
+)
+async def test_health_checks_need_no_known_host_and_no_token(
+    probe: bytes, status: int
+) -> None:
+    async with serving(token=TOKEN) as served:
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.server.port)
+        writer.write(probe)
+        assert int((await reader.readline()).split()[1]) == status
+        writer.close()
+        assert (await served.post({}, None, ASK)).status == 401
+
+
+async def test_redirects_stay_under_a_proxys_sub_path() -> None:
+    node = await DevNode.open(DevSettings(executor="pyevm", rpc=RpcConfig(port=0)))
+    upstream = await node.serve()
+
+    async def forward(request: web.Request) -> web.Response:
+        url, browser = (
+            f"{upstream}/{request.match_info['rest']}",
+            {"Accept": "text/html"},
+        )
+        async with session.get(url, headers=browser, allow_redirects=False) as answer:
+            headers = {k: v for k, v in answer.headers.items() if k == "Location"}
+            return web.Response(status=answer.status, headers=headers)
+
+    app = web.Application()
+    app.router.add_get("/chain/{rest:.*}", forward)
+    async with aiohttp.ClientSession() as session, TestServer(app) as proxy:
+        for path in ("/chain/", "/chain/explorer"):
+            async with session.get(proxy.make_url(path)) as page:
+                assert (page.status, page.url.path) == (200, "/chain/explorer/")
+    await node.close()

@@ -1,0 +1,141 @@
+"""The order of requests, their time slices and the overload rule, on a test's clock."""
+
+import asyncio
+
+import pytest
+
+from chandlery.node.rpc import scheduler as scheduler_module
+from chandlery.node.rpc.scheduler import (
+    INTERVAL_S,
+    MAX_QUEUE_DELAY_S,
+    MIN_SHARE,
+    SLICE_S,
+    TARGET_LAG_S,
+    Priority,
+    RequestScheduler,
+    Ticket,
+    priority_of,
+)
+
+REQUEST_S = 0.3 * SLICE_S
+
+
+class Loop:
+    """Time passes only when somebody works; `done` has what ran, in order."""
+
+    def __init__(self) -> None:
+        self.now_s = 5.0
+        self.done: list[str] = []
+        self.scheduler = RequestScheduler(sheds_load=True)
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def work(self, name: str, seconds: float) -> None:
+        self.now_s += seconds
+        self.done.append(name)
+
+    async def request(self, name: str, priority: Priority = Priority.READ) -> bool:
+        is_admitted = await self.scheduler.admit(Ticket(priority))
+        if is_admitted:
+            self.work(name, REQUEST_S)
+        return is_admitted
+
+    def burst(self, count: int, priority: Priority) -> "asyncio.Future[list[bool]]":
+        return asyncio.gather(*(self.request("r", priority) for _ in range(count)))
+
+    async def consensus(self, each_s: float, until: asyncio.Future) -> None:
+        while not until.done():
+            self.work("c", each_s)
+            await asyncio.sleep(0)
+
+
+@pytest.fixture
+def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
+    made = Loop()
+    monkeypatch.setattr(scheduler_module, "time", made)
+    return made
+
+
+def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
+    assert priority_of(["eth_sendRawTransaction"]) is Priority.TRANSACTION
+    of_ethers = ["eth_blockNumber", "eth_sendRawTransaction", "eth_chainId"]
+    assert priority_of(of_ethers) is Priority.POLL
+    assert priority_of(["eth_sendRawTransaction", "eth_call"]) is Priority.READ
+    assert priority_of([""]) is Priority.READ
+
+
+async def test_transactions_go_first_then_polls_then_reads(loop: Loop) -> None:
+    await asyncio.gather(
+        *(loop.request(name) for name in "abcdefghijk"),
+        *(loop.request(name, Priority.POLL) for name in "12"),
+        *(loop.request(name, Priority.TRANSACTION) for name in "AB"),
+    )
+    assert "".join(loop.done) == "abcd" + "AB12" + "efghijk"  # four fit the first slice
+
+
+async def test_consensus_never_waits_for_more_than_a_slice(loop: Loop) -> None:
+    reads = loop.burst(200, Priority.READ)
+    await loop.consensus(SLICE_S / 10, reads)
+    assert all(reads.result())
+    assert max(map(len, "".join(loop.done).split("c"))) == 4
+
+
+async def test_requests_keep_their_share_when_iterations_are_long(loop: Loop) -> None:
+    began_s, sent = loop.now_s, loop.burst(500, Priority.TRANSACTION)
+    await loop.consensus(4 * TARGET_LAG_S, sent)
+    assert all(sent.result())
+    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_SHARE
+
+
+async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
+    loop: Loop,
+) -> None:
+    reads, polls = loop.burst(600, Priority.READ), loop.burst(300, Priority.POLL)
+    await loop.consensus(2 * TARGET_LAG_S, asyncio.gather(reads, polls))
+    assert all(polls.result())
+    assert sum(reads.result()) < 10
+    assert loop.scheduler.is_overloaded
+    assert await loop.request("a lone read does not wait, so it is served")
+    for _ in range(3):
+        await asyncio.sleep(0)
+    assert not loop.scheduler.is_overloaded
+
+
+async def test_one_long_stall_is_not_an_overload(loop: Loop) -> None:
+    reads = loop.burst(100, Priority.READ)
+    await asyncio.sleep(0)
+    loop.work("c", 3 * INTERVAL_S)
+    assert all(await reads)
+
+
+@pytest.mark.parametrize("sheds_load", [True, False])
+async def test_no_request_waits_longer_than_the_limit(
+    loop: Loop, sheds_load: bool
+) -> None:
+    loop.scheduler = RequestScheduler(sheds_load)
+    fitting = round(MAX_QUEUE_DELAY_S / REQUEST_S)
+    served = sum(await loop.burst(fitting + 500, Priority.TRANSACTION))
+    assert served == pytest.approx(fitting if sheds_load else fitting + 500, abs=10)
+
+
+async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
+    loop: Loop,
+) -> None:
+    async def batch() -> None:
+        ticket = Ticket(Priority.READ)
+        for _ in range(12):
+            await loop.scheduler.proceed(ticket)
+            loop.work("b", REQUEST_S)
+
+    later = loop.request("r"), loop.request("T", Priority.TRANSACTION)
+    await asyncio.gather(batch(), *later)
+    assert "".join(loop.done) == "bbbbTbbbbbbbbr"
+
+
+async def test_a_request_that_is_cancelled_holds_up_nobody(loop: Loop) -> None:
+    sent = loop.burst(50, Priority.TRANSACTION)
+    await asyncio.sleep(0)
+    sent.cancel()
+    await asyncio.gather(sent, return_exceptions=True)
+    assert await loop.request("read")

@@ -1,0 +1,70 @@
+"""Whole messages pass however the stream is cut; fragments do not."""
+
+import asyncio
+from itertools import pairwise
+from random import Random
+
+import pytest
+from websockets.protocol import State
+from websockets.server import ServerProtocol
+
+from chandlery.node.transport.frames import FrameError
+from chandlery.node.transport.link import PARSED_BYTES, Link
+from tests.node.transport.wire import BINARY, CONTINUATION, PING, frame
+
+
+class Written(asyncio.Transport):
+    """Keeps what is written."""
+
+    def __init__(self) -> None:
+        self.data = b""
+
+    def write(self, data: bytes) -> None:
+        self.data += data
+
+    def is_closing(self) -> bool:
+        return False
+
+
+def new_link() -> tuple[Link, Written]:
+    link, transport = Link(ServerProtocol(state=State.OPEN)), Written()
+    link.connection_made(transport)
+    return link, transport
+
+
+def received(data: bytes, random: Random) -> list[bytes]:
+    """The payloads of a stream that arrives in random pieces."""
+    link, _ = new_link()
+    cuts = sorted(random.randrange(len(data)) for _ in range(random.randrange(12)))
+    payloads = []
+    for start, end in pairwise([0, *cuts, len(data)]):
+        link.data_received(data[start:end])
+        payloads += [payload for _, payload in iter(link.next_frame, None)]
+    return payloads
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_messages_are_the_same_however_the_stream_is_cut(seed: int) -> None:
+    random = Random(seed)
+    sizes = random.choices([0, 1, 125, 126, 5_000, 65_535, 65_536], k=4)
+    payloads = [random.randbytes(size) for size in sizes]
+    data = b"".join(frame(BINARY, each, mask=random.randbytes(4)) for each in payloads)
+    found = received(data, random)
+    assert found == payloads
+    assert {type(each) for each in found} == {bytes}  # they are used as keys
+
+
+@pytest.mark.parametrize("piece", [(BINARY, False), (CONTINUATION, True)])
+async def test_the_first_fragment_is_an_error(piece: tuple[int, bool]) -> None:
+    data = frame(BINARY, b"whole") + frame(piece[0], b"part", fin=piece[1])
+    for seed in range(10):
+        with pytest.raises(FrameError, match="WebSocket"):
+            received(data, Random(seed))
+
+
+async def test_a_flood_of_pings_is_parsed_only_as_far_as_it_is_taken() -> None:
+    link, transport = new_link()
+    link.data_received(frame(PING, b"") * 50_000)
+    assert transport.data == b""
+    assert link.next_frame() is not None
+    assert 0 < len(transport.data) < PARSED_BYTES

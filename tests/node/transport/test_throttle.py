@@ -1,0 +1,80 @@
+"""The queue of an address, where tokens come back only when a test gives them."""
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from chandlery.node.transport import limits, throttle
+from chandlery.node.transport.throttle import HandshakeThrottle
+from tests.node.transport.loopback import eventually
+
+HERE, THERE = "127.0.0.2", "127.0.0.3"
+
+
+class Port:
+    """Connections by their number, and what became of them."""
+
+    def __init__(self) -> None:
+        self.sockets: list[socket.socket] = []
+        self.begun: list[int] = []
+        self.refused: list[str] = []
+        self.throttle = HandshakeThrottle(
+            lambda raw, _: self.begun.append(self.sockets.index(raw)),
+            self.refused.append,
+        )
+
+    def accept(self, *addresses: str) -> list[bool]:
+        self.sockets += [socket.socket() for _ in addresses]
+        return list(map(self.throttle.add, self.sockets[-len(addresses) :], addresses))
+
+    @property
+    def closed(self) -> list[int]:
+        return [number for number, raw in enumerate(self.sockets) if raw.fileno() < 0]
+
+
+@pytest.fixture
+def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
+    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 2)
+    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    made = Port()
+    yield made
+    made.throttle.close()
+    for raw in made.sockets:
+        raw.close()
+
+
+async def test_tokens_that_are_given_back_go_to_the_newest_at_once(port: Port) -> None:
+    assert port.accept(*[HERE] * 5) == [True, True, False, False, False]
+    port.throttle.on_authenticated(HERE)
+    assert (port.begun, port.closed) == ([0, 1, 4, 3], [])
+    port.throttle.on_authenticated(HERE)
+    assert port.begun[4:] == [2]
+    assert port.accept(HERE, HERE) == [True, False]
+
+
+async def test_tokens_of_one_address_do_nothing_for_another(port: Port) -> None:
+    assert port.accept(HERE, HERE, HERE, THERE) == [True, True, False, True]
+    port.throttle.on_authenticated(THERE)
+    assert port.begun == [0, 1, 3]
+
+
+async def test_who_has_waited_too_long_is_closed_and_costs_no_token(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(throttle, "EXPIRY_INTERVAL_S", 0.01)
+    port.accept(*[HERE] * 4)
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.02)
+    await eventually(lambda: port.closed == [2, 3])
+    assert port.refused == [HERE, HERE]
+    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    port.throttle.on_authenticated(HERE)
+    assert port.accept(HERE, HERE, HERE) == [True, True, False]
+
+
+async def test_a_port_that_closes_leaves_nobody_waiting(port: Port) -> None:
+    port.accept(HERE, HERE, HERE, THERE, THERE, THERE)
+    port.throttle.close()
+    port.throttle.on_authenticated(HERE)
+    assert (port.begun, port.closed, port.refused) == ([0, 1, 3, 4], [2, 5], [])
