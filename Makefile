@@ -26,7 +26,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install native programs picture republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -58,8 +58,10 @@ test-rest: $(VENV)/.tools .compiled ## only those that test-all adds to test
 test-rust: ## the native executor's own tests; needs Rust
 	cd node/execution/rust && cargo test --release --locked
 
-test-long: $(VENV)/.tools .compiled ## more seeds, kills and mutation tests (hours)
+test-long: $(VENV)/.tools .compiled ## more seeds, kills and signatures, fuzzing and mutation tests (hours)
+	$(BIN)/python -m pip install --quiet --no-build-isolation -e '.[fuzz]' || echo "fuzzing is skipped"
 	$(PYTEST) -m long -v --durations=20
+	cd node/execution/rust && cargo test --release --locked -- --ignored
 
 check: $(VENV)/.tools ## lint, types, import directions, links and generated pages
 	$(BIN)/ruff check .
@@ -85,13 +87,16 @@ simulate: $(VENV)/.installed ## one simulated network with the faults of SEED
 picture: $(VENV)/.tools .provided ## the README's, and the recorded story; takes Chromium and ten minutes
 	$(BIN)/python -m tools.story_picture
 
+republish: $(VENV)/.installed ## regenerate the pages in docs/results from their stored data
+	$(BIN)/python -m tools.republish
+
 chaos: $(VENV)/.tools .provided ## kills, pauses and partitions of real nodes under load, for MINUTES
 	$(BIN)/python -m tools.chaos $(MINUTES)
 
-flood: $(VENV)/.tools .provided ## what floods of bad frames cost real nodes, SECONDS a kind
+flood: $(VENV)/.tools .provided ## flood real nodes with bad frames, SECONDS per kind; fails on loss, a stall or memory growth
 	$(BIN)/python -m tools.flood $(SECONDS)
 
-overload: .provided ## what four validators still sell at 1.5, 2 and 3 times their highest rate, or VISITS a second
+overload: .provided ## load four validators with 1.5, 2 and 3 times their maximum, or VISITS per second
 	$(BIN)/python -m tools.overload $(VISITS)
 
 soak: $(VENV)/.tools .provided ## what a network keeps of each block: memory, disk and logs, over HOURS
