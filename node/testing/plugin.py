@@ -17,13 +17,15 @@ Of one that used a dev chain it shows why transactions failed on it, and what co
 printed stands in its output. See docs/testing.md.
 """
 
+import argparse
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from glob import glob
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -98,6 +100,7 @@ class Isolating:
         self, fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
     ) -> Generator[None, object, object]:
         """Have what the fixture does stay as long as the fixture itself."""
+        __tracebackhide__ = True
         self._begin(request.node)
         depth = _depth_of(request.node)
         deeper = [level for level in self._levels.values() if level.depth > depth]
@@ -133,6 +136,10 @@ def _depth_of(node: pytest.Item | pytest.Collector) -> int:
 
 MEASURING = "chandlery-measuring"
 ISOLATING = "chandlery-isolating"
+OVERRIDES = "chandlery-overridden-fixtures"
+CONFTEST = "conftest.py"
+FORK_URL = "--fork-url"
+HYPOTHESIS_SETTINGS = "_hypothesis_internal_use_settings"
 HIDDEN = (
     "web3.",
     "chandlery.node.testing.",
@@ -143,10 +150,10 @@ HIDDEN = (
 NETWORKS: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKey()
 SETTINGS = {
     "executor": "native or pyevm",
-    "hardfork": "whose rules the contracts have",
-    "code_size_limit": "bytes of a contract",
+    "hardfork": "the hard fork, such as cancun",
+    "code_size_limit": "the maximum size of a contract in bytes",
     "chain_id": "the chain id",
-    "gas_limit": "of a block",
+    "gas_limit": "the block gas limit",
     "timestamps": "rising or shared",
     "fork_url": "the node to fork, such as $NODE_URL or URL@BLOCK",
     "fork_block": "the block to fork",
@@ -166,10 +173,11 @@ MARKS = (
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Tell of the marks, and begin to measure where an option asks for it."""
+    """Register the marks, and start measuring if an option asks for it."""
     for mark in MARKS:
         config.addinivalue_line("markers", mark)
     _keep_compiled(config)
+    _prefer_earlier_fixtures(config.pluginmanager)
     config.pluginmanager.register(Isolating(), ISOLATING)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
         from chandlery.node.devchain.sources.source_map import SourcesError
@@ -190,18 +198,49 @@ def _keep_compiled(config: pytest.Config) -> None:
     getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options, and those of the ini file."""
+def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
+    """Let another plugin's fixture win over ours of the same name. pytest prefers the
+    plugin that it loaded last, so fixtures of earlier ones are registered again."""
+    ours = {name for name, value in globals().items() if _fixture_name(value)}
+    theirs = ModuleType(OVERRIDES)
+    for plugin_name, plugin in plugins.list_name_plugin():
+        if plugin is sys.modules[__name__]:
+            break
+        if plugin_name.endswith(CONFTEST):  # it wins in its own directory anyway
+            continue
+        owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
+        for owner in owners:
+            for attribute, value in vars(owner).items():
+                if (name := _fixture_name(value)) in ours:
+                    setattr(theirs, name, getattr(plugin, attribute))
+    if not ours.isdisjoint(vars(theirs)):
+        plugins.register(theirs, OVERRIDES)
+
+
+def _fixture_name(value: object) -> str:
+    """The name under which tests request a fixture; empty for any other value."""
+    if type(value) is not type(devchain):
+        return ""
+    legacy = getattr(value, "_pytestfixturefunction", None)  # before pytest 8.4
+    if legacy is not None:
+        return str(legacy.name or getattr(value, "__name__", ""))
+    return str(getattr(value, "name", ""))
+
+
+def pytest_addoption(
+    parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
+) -> None:
+    """Add the command-line options and ini keys."""
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
         action="store_true",
-        help="the gas that contracts used on dev chains, by function",
+        help="report the gas that contracts used on dev chains, by function",
     )
     group.addoption(
         "--chandlery-coverage",
         action="store_true",
-        help="the lines of contracts that ran on dev chains, also as lcov",
+        help="report the lines of contracts that ran on dev chains, also as lcov",
     )
     group.addoption(
         "--chandlery-lcov",
@@ -209,22 +248,101 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="FILE",
         help="where --chandlery-coverage writes (lcov.info)",
     )
-    fork = {
-        "dest": "chandlery_fork_url",
-        "metavar": "URL[@BLOCK]",
-        "help": "have all dev chains go on from this node's",
-    }
-    try:
-        group.addoption("--chandlery-fork-url", "--fork-url", **fork)
-    except ValueError:  # another plugin has the short name
-        group.addoption("--chandlery-fork-url", **fork)
+    group.addoption(
+        "--chandlery-fork-url",
+        metavar="URL[@BLOCK]",
+        help=f"fork all dev chains from this node; also {FORK_URL}, unless the project "
+        "or another plugin defines that option",
+    )
+    config: Any = pluginmanager.get_plugin("pytestconfig")
     for name, text in SETTINGS.items():
-        parser.addini(f"devchain_{name}", f"{text}, of all dev chains", default="")
-    parser.addini(
-        "devchain_sources",
-        "compilers' output (`vyper -f combined_json`, solc): failures are shown with "
-        "their line",
-        type="paths",
+        if not _has_ini_key(config, f"devchain_{name}"):
+            parser.addini(f"devchain_{name}", f"of all dev chains: {text}", default="")
+    if not _has_ini_key(config, "devchain_sources"):
+        text = "compiler output, so that failures are shown with their source line"
+        parser.addini("devchain_sources", text, type="paths")
+    if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
+        # A conftest loads this plugin, too late for pytest_load_initial_conftests.
+        _claim_fork_url(parser, config.invocation_params.args)
+
+
+def _has_ini_key(config: pytest.Config, name: str) -> bool:
+    try:
+        config.getini(name)
+    except ValueError:
+        return False
+    return True
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(
+    parser: pytest.Parser, args: list[str]
+) -> Generator[None]:
+    """Add `--fork-url` only after all plugins and conftests have added their options."""
+    __tracebackhide__ = True
+    yield
+    _claim_fork_url(parser, args)
+
+
+def _claim_fork_url(parser: pytest.Parser, args: Sequence[str]) -> None:
+    """Define `--fork-url` if it was given and pytest would otherwise reject it."""
+    _, unknown = parser.parse_known_and_unknown_args(args)
+    if any(word.partition("=")[0] == FORK_URL for word in unknown):
+        group = parser.getgroup("chandlery")
+        group.addoption(FORK_URL, dest="chandlery_fork_url", help=argparse.SUPPRESS)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    """Let a Hypothesis test use function-scoped fixtures that are built on a dev chain:
+    the chain is restored after each example, so they are as good as new."""
+    __tracebackhide__ = True
+    test = getattr(item, "function", None)
+    settings = getattr(test, HYPOTHESIS_SETTINGS, None)
+    if settings is not None and _uses(item, "_devchains"):
+        from hypothesis import HealthCheck
+
+        changes: dict[str, Any] = {}
+        if _has_only_chain_fixtures(item):
+            check = HealthCheck.function_scoped_fixture
+            changes["suppress_health_check"] = {*settings.suppress_health_check, check}
+        if settings.deadline == settings.get_profile("default").deadline:
+            changes["deadline"] = None  # the first example may have to compile
+        setattr(test, HYPOTHESIS_SETTINGS, type(settings)(settings, **changes))
+    yield
+
+
+def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any]"]]:
+    """The fixtures of a test by name, with overridden definitions first. pytest has no
+    public way to ask for them."""
+    info = getattr(holder, "_fixtureinfo", None)
+    return {} if info is None else info.name2fixturedefs
+
+
+def _uses(test: object, name: str) -> bool:
+    """Whether a test uses our fixture of this name, and not a project's namesake."""
+    for definition in reversed(_definitions(test).get(name, ())):
+        if definition.func.__module__ == __name__:
+            return True
+        if name not in definition.argnames:
+            break
+    return False
+
+
+def _has_only_chain_fixtures(item: Any) -> bool:
+    """Whether every function-scoped argument of a test depends on a dev chain."""
+    definitions = _definitions(item)
+
+    def needs_chain(name: str) -> bool:
+        needed = {n for each in definitions.get(name, ()) for n in each.argnames}
+        return "_devchains" in needed or any(map(needs_chain, needed - {name}))
+
+    return all(
+        needs_chain(name)
+        for name in item._fixtureinfo.argnames
+        if name in definitions
+        and definitions[name][-1].scope == "function"
+        and name not in getattr(getattr(item, "callspec", None), "params", ())
     )
 
 
@@ -285,7 +403,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Shared fixtures, too, are on the chain that the mark of a test, a class or a
     module asks for: pytest makes them anew where it is another one."""
     mark = metafunc.definition.get_closest_marker("devchain")
-    if mark is None or "devchain_session" not in metafunc.fixturenames:
+    if mark is None or not _uses(metafunc.definition, "devchain_session"):
         return
     # The same object for the same settings: by that pytest knows what it has made.
     known = metafunc.config.stash.setdefault(CHOSEN, {})
@@ -323,7 +441,7 @@ def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any
 
 def _defaults(config: pytest.Config) -> dict[str, Any]:
     """What the ini file says of every dev chain."""
-    given = {name: config.getini(f"devchain_{name}") for name in SETTINGS}
+    given = {name: str(config.getini(f"devchain_{name}") or "") for name in SETTINGS}
     settings: dict[str, Any] = {
         name: int(text) if text.isdecimal() else text
         for name, text in given.items()
