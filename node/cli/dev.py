@@ -15,6 +15,8 @@ from chandlery.node.devchain.fork_settings import ForkSettings, with_start
 
 ETHER = 10**18
 MOST = 2**63 - 1
+NO_GAS_LIMIT = 2**53 - 1
+"""The largest block gas limit that JavaScript clients can hold in a number."""
 NUMBERS = {
     "accounts": (("-a", "--accounts"), "N", 1, 1_000, "how many there are (10)"),
     "balance": (("--balance",), "ETHER", 0, 10**9, "of each of them (10000)"),
@@ -41,6 +43,7 @@ SWITCHES = {
     "auto_impersonate": "let every account send without a key",
     "mixed_mining": "with --block-time: seal transactions at once, too",
     "print_traces": "log the calls of every transaction",
+    "enable_tx_gas_limit": "cap the gas of a transaction at 16,777,216 (EIP-7825)",
 }
 STATES = {
     "state": "--load-state and --dump-state with one file, which may not exist yet",
@@ -79,11 +82,19 @@ TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294
 MAX_TRANSACTION_BYTES = 131_072  # node.execution.executor, which is slow to import
 MNEMONIC_WORDS = (12, 15, 18, 21, 24)
-BEGUN_WITH = ("chain_id", "gas_limit", "hardfork", "code_size_limit", "mnemonic")
+BEGUN_WITH = (
+    "chain_id",
+    "gas_limit",
+    "hardfork",
+    "code_size_limit",
+    "mnemonic",
+    "derivation_path",
+)
 """What a chain keeps."""
 NOT_OF_NETWORKS = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
+    "derivation_path",
     *NAMES,
 )
 
@@ -104,7 +115,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help="a name under which clients reach it (Host header); can be repeated",
     )
-    parser.add_argument("--port", type=int, default=8545, help="0 chooses a free one")
+    parser.add_argument(
+        "-p", "--port", type=int, default=8545, help="0 chooses a free one"
+    )
     parser.add_argument(
         "--cors",
         action="append",
@@ -114,7 +127,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--chain-id", type=int, help="(31337)")
     _add_rules(parser)
-    parser.add_argument("--mnemonic", help="of the ten accounts")
+    _add_accounts(parser)
     parser.add_argument("--executor", choices=("auto", "native", "pyevm"))
     parser.add_argument(
         "--compat",
@@ -141,29 +154,56 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_anvil_arguments(parser)
     add_fork_arguments(parser)
-    parser.add_argument("--quiet", action="store_true", help="log no transactions")
+    parser.add_argument(
+        "-q", "--quiet", "--silent", action="store_true", help="log no transactions"
+    )
     parser.set_defaults(run=run)
 
 
+def _add_accounts(parser: argparse.ArgumentParser) -> None:
+    """Arguments for the keys of the funded accounts."""
+    parser.add_argument("-m", "--mnemonic", help="of the funded accounts")
+    parser.add_argument(
+        "--derivation-path", metavar="PATH", help="of their keys (m/44'/60'/0'/0)"
+    )
+
+
 def _fork_name(text: str) -> str:
-    """As other development chains take it, too: Cancun, merge."""
-    return {"merge": Hardfork.PARIS.label}.get(text.lower(), text.lower())
+    """Accept the spellings of other development chains too: Cancun, merge, latest."""
+    aliases = {"merge": Hardfork.PARIS.label, "latest": HARDFORKS[-1]}
+    return aliases.get(text.lower(), text.lower())
 
 
 def _add_rules(parser: argparse.ArgumentParser) -> None:
     """Arguments for what blocks and contracts may do."""
-    parser.add_argument("--gas-limit", type=int, help="of a block (30000000)")
+    gas = parser.add_mutually_exclusive_group()
+    gas.add_argument("--gas-limit", type=int, help="of a block (30000000)")
+    gas.add_argument(
+        "--disable-block-gas-limit",
+        action="store_const",
+        const=NO_GAS_LIMIT,
+        dest="gas_limit",
+        help="let a transaction ask for any amount of gas",
+    )
     parser.add_argument(
         "--hardfork",
         type=_fork_name,
         choices=HARDFORKS,
-        help="whose rules the contracts have (prague)",
+        help="the EVM rules (osaka); naming osaka implies --enable-tx-gas-limit",
     )
-    parser.add_argument(
+    size = parser.add_mutually_exclusive_group()
+    size.add_argument(
         "--code-size-limit",
         type=int,
         metavar="BYTES",
         help="of a contract (24576); its creation may have twice as many",
+    )
+    size.add_argument(
+        "--disable-code-size-limit",
+        action="store_const",
+        const=MAX_TRANSACTION_BYTES,
+        dest="code_size_limit",
+        help="allow contracts as large as a transaction",
     )
 
 
@@ -171,10 +211,17 @@ def _add_sealing(parser: argparse.ArgumentParser) -> None:
     """Arguments for mining and timestamps."""
     sealing = parser.add_mutually_exclusive_group()
     sealing.add_argument(
-        "--block-time", type=float, metavar="S", help="seal every S seconds instead"
+        "-b",
+        "--block-time",
+        type=float,
+        metavar="S",
+        help="seal every S seconds instead",
     )
     sealing.add_argument(
-        "--no-mining", action="store_true", help="seal only when evm_mine asks for it"
+        "--no-mining",
+        "--no-mine",
+        action="store_true",
+        help="seal only when evm_mine asks for it",
     )
     parser.add_argument(
         "--timestamps",
@@ -212,7 +259,8 @@ def run(arguments: argparse.Namespace) -> int:
         automine=not arguments.no_mining,
         timestamps=arguments.timestamps or RISING,
         gas_limit=arguments.gas_limit or GAS_LIMIT,
-        hardfork=arguments.hardfork or Hardfork.PRAGUE.label,
+        hardfork=arguments.hardfork,
+        derivation_path=arguments.derivation_path or "",
         code_size_limit=arguments.code_size_limit or MAX_CODE_BYTES,
         compat=arguments.compat or "",
         mnemonic=mnemonic,
@@ -248,6 +296,16 @@ def _check(arguments: argparse.Namespace) -> None:
     check_bounds("--gas-limit", arguments.gas_limit, 21_000, MOST)
     size = arguments.code_size_limit
     check_bounds("--code-size-limit", size, 1, MAX_TRANSACTION_BYTES)
+    _path_of(arguments)
+
+
+def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
+    from chandlery.node.devchain.accounts import parse_path
+
+    try:
+        return parse_path(arguments.derivation_path or "")
+    except ValueError as error:
+        raise CommandError(f"--derivation-path: {error}") from None
 
 
 def read_mnemonic(text: str | None) -> str | None:
@@ -275,14 +333,19 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
     from chandlery.node.devchain.journal import Journal
 
     asked = given(arguments, BEGUN_WITH)
-    genesis = Journal.open(arguments.dir).genesis if asked and arguments.dir else None
-    if genesis is None:
+    if arguments.enable_tx_gas_limit:
+        asked["enable_tx_gas_limit"] = True
+    journal = Journal.open(arguments.dir) if asked and arguments.dir else None
+    if journal is None or (genesis := journal.genesis) is None:
         return
-    is_known = derive_accounts(mnemonic, 1)[0].address in genesis.alloc
+    [first] = derive_accounts(mnemonic, 1, _path_of(arguments))
+    is_known = first.address in genesis.alloc
     there = {
         "chain_id": genesis.chain_id,
         "gas_limit": genesis.consensus.gas_limit,
         "mnemonic": arguments.mnemonic if is_known else None,
+        "derivation_path": arguments.derivation_path if is_known else None,
+        "enable_tx_gas_limit": journal.has_gas_cap,
         "hardfork": genesis.consensus.rules.fork.label,
         "code_size_limit": genesis.consensus.rules.max_code_bytes,
     }
@@ -345,6 +408,22 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     for name, text in STATES.items():
         flag = flag_of(name)
         group.add_argument(flag, type=Path, metavar="FILE", help=text)
+    group.add_argument(
+        "--steps-tracing",
+        action="store_true",
+        help="has no effect: opcode traces are always available",
+    )
+    group.add_argument("--version", action=_Version, nargs=0, help="print the version")
+
+
+class _Version(argparse.Action):
+    """Tools run `anvil --version` before they start a node."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
+        from importlib.metadata import version  # slow to import
+
+        print(f"chandlery {version('chandlery')}")
+        parser.exit()
 
 
 def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:

@@ -6,6 +6,7 @@ Sources: BIP-39 (seed), BIP-32 (derivation), BIP-44 (m/44'/60'/0'/0/n).
 
 import hashlib
 import hmac
+import re
 import unicodedata
 from dataclasses import dataclass
 
@@ -39,16 +40,29 @@ class _Node:
 
 
 def derive_accounts(
-    mnemonic: str = MNEMONIC, count: int = ACCOUNTS
+    mnemonic: str = MNEMONIC, count: int = ACCOUNTS, path: tuple[int, ...] = PATH
 ) -> list[PrivateKey]:
     """The first keys of a mnemonic, as wallets derive them."""
     words = unicodedata.normalize("NFKD", mnemonic).encode()
     seed = hashlib.pbkdf2_hmac("sha512", words, b"mnemonic", SEED_ROUNDS)
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
     node = _Node(master[:32], master[32:])
-    for index in PATH:
+    for index in path:
         node = node.child(index)
     return [PrivateKey(node.child(index).secret) for index in range(count)]
+
+
+def parse_path(text: str) -> tuple[int, ...]:
+    """A derivation path without the account's index, such as m/44'/60'/0'/0; empty
+    text is that default. Raises ValueError."""
+    if not text:
+        return PATH
+    root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
+    found = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
+    steps = [(int(m[1]), bool(m[2])) for m in found if m and int(m[1]) < HARDENED]
+    if root != "m" or len(steps) != len(parts):
+        raise ValueError("a derivation path has the form m/44'/60'/0'/0")
+    return tuple(index + HARDENED * is_hardened for index, is_hardened in steps)
 
 
 def balances_of(keys: list[PrivateKey], wei: int = BALANCE_WEI) -> dict[Address, int]:

@@ -9,22 +9,15 @@ fetched, whatever reads or changes the state runs there.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
-from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, HeaderRules
-from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.hardforks import (
-    GAS_PER_BLOB,
-    BlobRules,
-    ForkAt,
-    Hardfork,
-)
+from chandlery.node.chain.hardforks import ForkAt, Hardfork
 from chandlery.node.chain.transaction import TxInfo, decode_transaction
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -33,8 +26,21 @@ from chandlery.node.chain.validators import (
     commit_payload,
 )
 from chandlery.node.devchain.blobs import has_blobs, without_blobs
+from chandlery.node.devchain.blocks import (
+    BLOB_BASE_COST,  # noqa: F401 - released under this module
+    ChainPosition,
+    DevRules,
+    Draft,
+    Environment,
+    ForkBase,
+    MinedBlocks,  # noqa: F401
+    Sealed,
+    Step,
+    numbered,  # noqa: F401
+)
 from chandlery.node.devchain.clock import ClockState, DevClock
-from chandlery.node.driver.heads import BlockAndReceipts, Topic
+from chandlery.node.devchain.skipped import SkippedBlocks
+from chandlery.node.driver.heads import Topic
 from chandlery.node.driver.transactions import answers_of
 from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_marked
 from chandlery.node.execution.executor import (
@@ -44,6 +50,7 @@ from chandlery.node.execution.executor import (
     BuildLimits,
     BuiltBlock,
     ErrorKind,
+    StateView,
     TxError,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -53,10 +60,7 @@ from chandlery.node.rpc.chain import MAX_RUN_FIRST, Chain, Pending
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import DropReason, Entry, PoolLimits, Selection
-
-if TYPE_CHECKING:
-    from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.txpool.queues import DropReason, Entry, PoolLimits
 
 T = TypeVar("T")
 
@@ -70,9 +74,11 @@ GONE = "dropped: another transaction took its nonce, or the chain was moved back
 Answer = Hash32 | TxError
 """A transaction's hash, or why it is neither in a block nor waits."""
 Waiter = asyncio.Future[list[Answer]]
-MAX_MINED_BLOCKS = 100_000  # in one request
-BLOB_BASE_COST = 2**13
-"""Gas for which a blob may be had at least (EIP-7918)."""
+MAX_MINED_BLOCKS = 10**10
+"""Maximum number of blocks in one request."""
+MAX_EXECUTED_BLOCKS = 1_000
+"""If one request asks for more empty blocks, they are skipped (see `skipped`)."""
+MAX_TIMESTAMP = 2**63 - 1
 BUILD_TIME_MS = 10_000
 BUILD_BYTES = 7_000_000
 SELECTED_GAS_FACTOR = 2
@@ -84,191 +90,16 @@ CLIENTS = {"hardhat": "HardhatNetwork"}
 VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
 """Anyone can make this key: a certificate of a dev chain proves nothing."""
 
-Step = tuple[str, Any]
-"""block: Block; edit: changes; chain_id: number; rewind: (height, mark); base: (old,
-new)."""
 
+class Fetching(Protocol):
+    """What the executor of a fork adds: running work without waiting for the network
+    (`fork.FetchingExecutor`)."""
 
-@dataclass(frozen=True, slots=True)
-class Sealed(BlockAndReceipts):
-    """A mined block and data derived from it; `mark` is the state just before it."""
+    def at_once(self, work: Callable[[], T]) -> tuple[T] | None: ...
 
-    hashes: tuple[Hash32, ...]
-    senders: tuple[Address, ...]
-    mark: int
-
-    @classmethod
-    def of(
-        cls,
-        executor: DevExecutor,
-        block: Block,
-        receipts: tuple[bytes, ...],
-        mark: int,
-    ) -> "Sealed":
-        """A block whose transactions were executed after `mark`."""
-        infos = executor.recover(block.transactions)
-        hashes = tuple(info.hash for info in infos)
-        senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
-        return cls(block, receipts, hashes, senders, mark)
-
-
-class MinedBlocks(list[Sealed]):
-    """All blocks from the first to the newest, by height, hash and transaction.
-
-    The first is the genesis, or the block of another chain that was forked. Change the
-    list only by `add` and `cut`.
-    """
-
-    def __init__(self, first: Iterable[Sealed]) -> None:
-        super().__init__()
-        self.first = 0
-        """The height of the first block."""
-        self._numbers: dict[Hash32, int] = {}
-        self._places: dict[Hash32, tuple[int, int]] = {}
-        for sealed in first:
-            self.first = self.first if self else sealed.block.header.number
-            self.add(sealed)
-
-    def number_of(self, digest: Hash32) -> int | None:
-        """The height of a block hash."""
-        return self._numbers.get(digest)
-
-    def at(self, height: int) -> Sealed | None:
-        """The block at a height."""
-        position = height - self.first
-        return self[position] if 0 <= position < len(self) else None
-
-    def above(self, height: int) -> list[Sealed]:
-        """The blocks above a height."""
-        return self[height - self.first + 1 :]
-
-    def locate(self, transaction: Hash32) -> tuple[int, int] | None:
-        """(height, position) of a transaction."""
-        return self._places.get(transaction)
-
-    def add(self, sealed: Sealed) -> None:
-        """Append the next block."""
-        number = self.first + len(self)
-        self.append(sealed)
-        self._numbers[sealed.block.digest] = number
-        for position, transaction in enumerate(sealed.hashes):
-            self._places[transaction] = number, position
-
-    def cut(self, height: int) -> list[Sealed]:
-        """Remove the blocks above a height; returns them."""
-        gone = self.above(height)
-        del self[height - self.first + 1 :]
-        for sealed in gone:
-            del self._numbers[sealed.block.digest]
-            for transaction in sealed.hashes:
-                self._places.pop(transaction, None)
-        return gone
-
-
-@dataclass(frozen=True, slots=True)
-class Draft:
-    """A block to be built: the mark of its parent state, and the selected
-    transactions."""
-
-    mark: int
-    timestamp: int
-    chosen: Selection
-    senders: tuple[Address, ...]
-    build: partial[BuiltBlock]
-    """Calls the executor's `build`."""
-
-    def block(self, built: BuiltBlock) -> Block:
-        """The built block; its transactions need not be decoded again."""
-        header, *_ = rlp.split_list(built.block)
-        raws = tuple(self.chosen.raws[position] for position in built.included)
-        return Block(Header.decode(header), raws)
-
-
-@dataclass(frozen=True, slots=True)
-class Environment:
-    """Settings of cheat methods for future blocks; `next_*` apply to the next one
-    only."""
-
-    coinbase: Address
-    gas_limit: int
-    next_base_fee: int | None = None
-    next_prev_randao: Hash32 | None = None
-    chain_id: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class DevRules(HeaderRules):
-    """The usual header rules, and blobs; `next_base_fee`, if set, applies to the next
-    block."""
-
-    next_base_fee: int | None = None
-    fork: Hardfork = Hardfork.PRAGUE
-
-    def base_fee_after(self, parent: Header) -> int:
-        """The fee that was set, else by the usual rule."""
-        if self.next_base_fee is not None:
-            return self.next_base_fee
-        # Not super(): dataclasses with slots are made anew, and super() loses them.
-        return HeaderRules.base_fee_after(self, parent)
-
-    def excess_blob_gas_after(self, parent: Header) -> int:
-        """EIP-4844, and from osaka on EIP-7918: where gas is dear, blobs do not become
-        cheaper."""
-        blobs = BlobRules.of(self.fork)
-        used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
-        excess = parent.excess_blob_gas + used - target
-        if excess < 0:
-            return 0
-        price = blobs.base_fee(parent.excess_blob_gas)
-        reserve = parent.base_fee_per_gas * BLOB_BASE_COST
-        if self.fork >= Hardfork.OSAKA and reserve > GAS_PER_BLOB * price:
-            spared = used * (blobs.most - blobs.target) // blobs.most
-            return parent.excess_blob_gas + spared
-        return excess
-
-
-class ChainPosition(NamedTuple):
-    """A position in the chain: its height, the mark of its state, and the chain id."""
-
-    height: int
-    mark: int
-    chain_id: int
-
-
-class ForkBase(NamedTuple):
-    """What a dev chain goes on from: its first block, and the states and blocks since.
-    A reset may lead to another one, and back."""
-
-    genesis: Genesis
-    executor: DevExecutor
-    forked: Header | None
-    """Stands in for the block of another chain that this one goes on from."""
-    sealed: MinedBlocks
-    first: ChainPosition
-    first_environment: Environment
-
-    @classmethod
-    def of(
-        cls,
-        genesis: Genesis,
-        executor: DevExecutor,
-        forked: Header | None = None,
-        replayed: Sealed | None = None,
-    ) -> "ForkBase":
-        """`replayed` follows the forked block, where the chain begins at a transaction
-        of the other one."""
-        block = Block(forked or genesis.header, ())
-        sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])
-        if replayed is not None:
-            sealed.add(replayed)
-        environment = Environment(
-            coinbase=genesis.validators.addresses[0],
-            gas_limit=genesis.consensus.gas_limit,
-            chain_id=genesis.chain_id,
-        )
-        height = sealed[-1].block.header.number
-        first = ChainPosition(height, executor.mark(), genesis.chain_id)
-        return cls(genesis, executor, forked, sealed, first, environment)
+    def built_at_once(
+        self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
+    ) -> BuiltBlock | None: ...
 
 
 class MiningChain(Chain):
@@ -389,6 +220,15 @@ class MiningChain(Chain):
     def number_of(self, digest: Hash32) -> int | None:
         return self.sealed.number_of(digest)
 
+    def view(self, digest: Hash32) -> StateView:
+        run = self.sealed.run_of(digest)
+        return self.executor.view(digest if run is None else run.parent.digest)
+
+    def heights_with_transactions(self, heights: range) -> list[int]:
+        """The blocks of a range that a search for logs or traces has to read."""
+        blocks = self.sealed.between(heights.start, heights.stop - 1)
+        return [sealed.header.number for sealed in blocks if sealed.hashes]
+
     def height_of(self, block_id: BlockId) -> int | None:
         if block_id.tag == "earliest" and self.forked is None:
             return self.sealed.first  # `--number` says which
@@ -442,7 +282,7 @@ class MiningChain(Chain):
     async def read(self, work: Callable[[], T]) -> T:
         if self.forked is None:
             return work()
-        known = cast("FetchingExecutor", self.executor).at_once(work)
+        known = cast("Fetching", self.executor).at_once(work)
         return known[0] if known else await asyncio.to_thread(work)
 
     async def blocking(self, work: Callable[[], T]) -> T:
@@ -470,6 +310,33 @@ class MiningChain(Chain):
         if self.forked is not None:  # the pool asks for their senders on the loop
             await self.read(lambda: self._accounts_of(self.executor.recover(raws)))
         return await self.intake.submit(raws)
+
+    async def submit_free(self, raw: bytes) -> Hash32 | TxError:
+        """Submit a transaction that offers no fee. Its block has a base fee of zero,
+        and later blocks continue with the fee that it would have had."""
+        if self.forked is not None:
+            await self.read(lambda: self._accounts_of(self.executor.recover([raw])))
+        async with self.lock:  # a block that is being built would use up the setting
+            if self.environment.waived_base_fee is None:
+                fee = self.rules.base_fee_after(self.head)
+                self.environment = replace(self.environment, waived_base_fee=fee)
+            self.environment = replace(self.environment, next_base_fee=0)
+            waiter = self.intake.submit([raw])
+            self._settle_waiver()  # it may have been refused
+        [answer] = await waiter
+        return answer
+
+    def _settle_waiver(self) -> None:
+        """Keep the base fee at zero exactly as long as a free transaction waits."""
+        fee = self.environment.waived_base_fee
+        if fee is None:
+            return
+        is_needed = any(entry.info.max_fee == 0 for entry in self.waiting)
+        self.environment = replace(
+            self.environment,
+            next_base_fee=0 if is_needed else fee,
+            waived_base_fee=fee if is_needed else None,
+        )
 
     def admit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Add transactions to the pool at once; returns an answer for each.
@@ -574,16 +441,30 @@ class MiningChain(Chain):
         blocks: int = 1,
         before_each: Callable[[int], object] | None = None,
         is_empty: bool = False,
+        spacing_s: int | None = None,
     ) -> None:
-        """Mine blocks; `before_each` is called with each one's index."""
+        """Mine blocks; `before_each` is called with the index of each executed one.
+        Skipped blocks are `spacing_s` apart, by default as the clock would have it."""
+        spacing_s = spacing_s or self.clock.spacing_s
         if blocks > MAX_MINED_BLOCKS:
             raise server_error(f"at most {MAX_MINED_BLOCKS} blocks at once")
-        for at in range(blocks):
+        if self.head.timestamp + blocks * spacing_s > MAX_TIMESTAMP:
+            raise server_error("the timestamps of these blocks would overflow")
+        at = 0
+        while at < blocks:
             await asyncio.sleep(0)  # lets other tasks run between two blocks
             async with self.lock:
+                # The first block uses up the settings for the next block, and the last
+                # one moves the clock and is announced as the new head.
+                is_idle = at and (is_empty or not self.can_seal())
+                is_long = blocks - at > MAX_EXECUTED_BLOCKS
+                if is_idle and is_long and self.executor.can_skip:
+                    self.do(("skip", (self.head.number + blocks - at - 1, spacing_s)))
+                    at = blocks - 1
                 if before_each:
                     before_each(at)
                 await self._seal(is_empty)
+            at += 1
 
     def seal_at_once(self) -> bool:
         """`seal` without yielding to other tasks; False if it would take too long, or
@@ -639,7 +520,7 @@ class MiningChain(Chain):
             return None
         if self.forked is None:
             return draft.build()
-        executor = cast("FetchingExecutor", self.executor)
+        executor = cast("Fetching", self.executor)
         return executor.built_at_once(
             self.head.number + 1, draft.timestamp, draft.build
         )
@@ -680,6 +561,7 @@ class MiningChain(Chain):
         env = self.environment
         if env.next_base_fee is not None or env.next_prev_randao is not None:
             self.environment = replace(env, next_base_fee=None, next_prev_randao=None)
+        self._settle_waiver()
         self.heads.publish(sealed)
 
     async def pending(self) -> Pending:
@@ -752,6 +634,8 @@ class MiningChain(Chain):
         kind, content = step
         if kind == "block":
             self._adopt(content)
+        elif kind == "skip":
+            self._skip(*content)
         elif kind == "edit":
             self.executor.edit(content)
         elif kind == "chain_id":
@@ -767,6 +651,15 @@ class MiningChain(Chain):
         executed = self.executor.execute(block.encode())
         self.executor.commit(executed.digest)
         self.sealed.add(Sealed.of(self.executor, block, executed.receipts, mark))
+
+    def _skip(self, last: int, spacing_s: int) -> None:
+        if last <= self.head.number:
+            raise BlockInvalid(f"block {last} does not follow the head")
+        rules = replace(self._rules, next_base_fee=None)
+        run = SkippedBlocks(self.head, last, spacing_s, rules)
+        mark = self.executor.mark()
+        self.executor.skip_to(last, run.recent_digests())
+        self.sealed.add(Sealed(Block(run.header(last), ()), (), (), (), mark, run))
 
     def _go_back(self, height: int, mark: int) -> None:
         """Remove blocks above a height and edits after a mark."""
@@ -942,14 +835,6 @@ class Sealer:
                 await self._chain.mine()
             except RemoteFailed as error:  # the node of a forked chain may come back
                 log.warning("no block was made: %s", error)
-
-
-def numbered(genesis: Genesis, number: int) -> Genesis:
-    """A genesis whose block has another number; elsewhere every chain begins at 0."""
-    changed = replace(genesis)
-    header = replace(genesis.header, number=number)
-    object.__setattr__(changed, "header", header)
-    return changed
 
 
 async def _signed(raw: bytes) -> bytes | TxError:

@@ -10,10 +10,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from chandlery.node.devchain.chain import (
-    ForkBase,
-    Sealer,
-)
+from chandlery.node.devchain.blocks import ForkBase
+from chandlery.node.devchain.chain import Sealer
 from chandlery.node.devchain.clock import TimeGoesBack
 from chandlery.node.devchain.dump import (
     DumpTooLarge,
@@ -54,6 +52,7 @@ MAX_TIME = 2**43
 """Also in milliseconds, as JavaScript gives them, it is far away."""
 MAX_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
+MAX_DETAILED_BLOCKS = 100_000
 PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
@@ -107,7 +106,7 @@ class MiningMethods:
             if interval_s:
                 self._increase(interval_s)
 
-        await self._chain.mine(blocks, move)
+        await self._chain.mine(blocks, move, spacing_s=interval_s)
 
     async def hardhat_mine(self, raw: Any) -> None:
         """[blocks, seconds between them]; the first has the current time."""
@@ -118,7 +117,8 @@ class MiningMethods:
                 parent_s = self._chain.head.timestamp
                 self._chain.clock.set_next(parent_s + max(1, interval_s), parent_s)
 
-        await self._chain.mine(blocks, keep_distance)
+        spacing_s = None if interval_s is None else max(1, interval_s)
+        await self._chain.mine(blocks, keep_distance, spacing_s=spacing_s)
 
     async def evm_mine(self, raw: Any) -> str:
         """[timestamp | {timestamp, blocks}]"""
@@ -128,7 +128,7 @@ class MiningMethods:
     async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
         """As evm_mine; returns the blocks with their transactions."""
         first = self._chain.head.number + 1
-        await self._mine_as_asked(Params(raw, 1))
+        await self._mine_as_asked(Params(raw, 1), MAX_DETAILED_BLOCKS)
         answer = []
         for number in range(first, self._chain.head.number + 1):
             block = self._chain.block(number)
@@ -137,14 +137,14 @@ class MiningMethods:
                 answer.append(block_json(block, senders))
         return answer
 
-    async def _mine_as_asked(self, params: Params) -> None:
+    async def _mine_as_asked(self, params: Params, most: int = MAX_UINT64) -> None:
         options = params.raw(0)
         if not isinstance(options, dict):
             options = {"timestamp": options}
         blocks, timestamp = options.get("blocks"), options.get("timestamp")
+        count = 1 if blocks is None else parse_quantity(blocks, "blocks", most)
         if timestamp is not None:
             self._set_next(parse_quantity(timestamp, "timestamp", MAX_TIME))
-        count = 1 if blocks is None else parse_quantity(blocks, "blocks")
         await self._chain.mine(count)
 
     async def get_automine(self, raw: Any) -> bool:
@@ -318,6 +318,7 @@ class CheatMethods:
             "loadState": self.load_state,
             "metadata": self.metadata,
             "nodeInfo": self.node_info,
+            "getGenesisTime": self.genesis_time,
         }
         as_hardhat: dict[str, Handler] = {
             "hardhat_dropTransaction": self.has_dropped_transaction
@@ -531,6 +532,10 @@ class CheatMethods:
             },
             "forkConfig": self._fork_config(),
         }
+
+    async def genesis_time(self, raw: Any) -> int:
+        Params(raw, 0)
+        return self._chain.sealed[0].header.timestamp
 
     def _fork_config(self) -> dict[str, Any]:
         forked = self._chain.forked

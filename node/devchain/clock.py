@@ -20,6 +20,8 @@ class ClockState:
     step_s: int | None = None
     set_s: int = 0
     """The time that was set last; a fixed distance counts from there."""
+    is_moved: bool = False
+    """Whether the time was changed since the newest block."""
 
 
 class TimeGoesBack(ValueError):
@@ -59,19 +61,26 @@ class DevClock:
             return max(parent_s, state.set_s) + state.step_s
         return max(parent_s + self._least_s, self._now() + state.offset_s)
 
+    @property
+    def spacing_s(self) -> int:
+        """Seconds between blocks that are mined in quick succession."""
+        return self._least_s if self.state.step_s is None else self.state.step_s
+
     def sealed(self, timestamp_s: int) -> None:
         """A block was mined with this timestamp; a timestamp that was set also moves
         the clock."""
         if self.state.next_s is not None:
             offset = timestamp_s - self._now()
             self.state = replace(self.state, next_s=None, offset_s=offset, set_s=0)
+        if self.state.is_moved:
+            self.state = replace(self.state, is_moved=False)
 
     def increase(self, by_s: int, parent_s: int) -> int:
         """Increase the offset and return it. Counts from the newest block's time if
         that is ahead, as after many blocks in one second."""
         now = self._now()
         from_s = max(now + self.state.offset_s, parent_s)
-        self.state = replace(self.state, offset_s=from_s + by_s - now)
+        self.state = replace(self.state, offset_s=from_s + by_s - now, is_moved=True)
         return self.state.offset_s
 
     def set_time(self, to_s: int) -> int:
@@ -79,14 +88,14 @@ class DevClock:
         back."""
         now = self._now()
         ahead = max(0, to_s - now - self.state.offset_s)
-        self.state = replace(self.state, offset_s=to_s - now, next_s=None, set_s=to_s)
+        self.state = ClockState(to_s - now, None, self.state.step_s, to_s, True)
         return ahead
 
     def go_on_from(self, head_s: int) -> None:
         """Continue as if the newest block had been mined now, without any setting for
         the next."""
         offset = head_s - self._now()
-        self.state = replace(self.state, offset_s=offset, next_s=None, set_s=0)
+        self.state = ClockState(offset, None, self.state.step_s)
 
     def set_next(self, to_s: int, parent_s: int) -> None:
         """The timestamp of the next block alone. Raises TimeGoesBack."""
@@ -96,7 +105,7 @@ class DevClock:
                 f"timestamp error: {to_s} is not {least} the previous block's "
                 f"{parent_s}"
             )
-        self.state = replace(self.state, next_s=to_s)
+        self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:
         """Set a fixed interval between blocks, or none; returns whether there was

@@ -1,5 +1,6 @@
-"""What JSON-RPC methods answer otherwise by a dev chain's settings."""
+"""JSON-RPC methods whose responses differ on a dev chain, or with its settings."""
 
+import asyncio
 from functools import partial
 from typing import Any
 
@@ -8,8 +9,11 @@ from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import PREFIXES
 from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
 from chandlery.node.rpc.errors import invalid_params
+from chandlery.node.rpc.methods.transactions import not_final, receipt_timeout_ms
+from chandlery.node.rpc.params import Params
 
 HARDHAT = "hardhat"
+PRIORITY_FEE = "eth_maxPriorityFeePerGas"
 ZERO, SHORT_ZERO = "0x0", "0x"
 GAS_LIMIT, METADATA = "setBlockGasLimit", "metadata"
 OF_NUMBERS = (
@@ -42,6 +46,56 @@ def add_hardhat(dispatcher: Dispatcher) -> None:
         )
     every = dispatcher.handlers([prefix + METADATA for prefix in PREFIXES])
     dispatcher.extend({at: partial(metadata, handler) for at, handler in every.items()})
+
+
+class DevMethods:
+    """Methods that a dev chain composes from its other methods."""
+
+    def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
+        self._chain, self._dispatcher = chain, dispatcher
+        self._send, self._receipt, self._tip = dispatcher.handlers(
+            ["eth_sendTransaction", "eth_getTransactionReceipt", PRIORITY_FEE]
+        ).values()
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        return {
+            "eth_sendTransactionSync": self.send_sync,
+            "rpc_modules": self.modules,
+            PRIORITY_FEE: self.priority_fee,
+        }
+
+    async def send_sync(self, raw: Any) -> Any:
+        """As eth_sendTransaction, but waits for the receipt and returns it."""
+        params = Params(raw, 2)
+        timeout_ms = receipt_timeout_ms(params)
+        sent = await self._send([params.object(0)])
+        mined = asyncio.Event()
+        stop = self._chain.heads.subscribe(lambda _: mined.set())
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                while (receipt := await self._receipt([sent])) is None:
+                    await mined.wait()
+                    mined.clear()
+        except TimeoutError:
+            raise not_final(sent, timeout_ms) from None
+        finally:
+            stop()
+        return receipt
+
+    async def modules(self, raw: Any) -> dict[str, str]:
+        """The namespaces of all methods."""
+        Params(raw, 0)
+        names = sorted(name.partition("_")[0] for name in self._dispatcher.methods)
+        return dict.fromkeys(names, "1.0")
+
+    async def priority_fee(self, raw: Any) -> str:
+        """Clients offer the newest block's base fee plus this tip. After a block whose
+        base fee was waived, the tip has to cover the next block's base fee too."""
+        head, tip = self._chain.head, int(await self._tip(raw), 16)
+        if not head.base_fee_per_gas:
+            tip += self._chain.rules.base_fee_after(head)
+        return hex(tip)
 
 
 NAMING_BLOCKS = ("eth_", "debug_", "trace_")

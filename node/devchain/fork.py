@@ -19,8 +19,9 @@ from typing import Any, TypeVar, cast
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo, decode_transaction
-from chandlery.node.devchain.chain import ForkBase
+from chandlery.node.devchain.blocks import ForkBase
 from chandlery.node.devchain.fork_client import Failure, OriginClient, Question
 from chandlery.node.devchain.fork_origin import Origin
 from chandlery.node.devchain.fork_settings import ForkSettings
@@ -349,8 +350,9 @@ class AccessListPrefetch:
 MIN_GAS_LIMIT = 21_000
 MAX_GAS_LIMIT = 2**53 - 1
 
-MakeGenesis = Callable[[int, int], Genesis]
-"""From a chain id and a gas limit to the rules of a chain."""
+MakeGenesis = Callable[[int, int, Callable[[], Hardfork]], Genesis]
+"""From a chain id, a gas limit and a way to ask for the origin's hard fork to the rules
+of a chain."""
 
 
 async def open_fork(
@@ -359,13 +361,16 @@ async def open_fork(
     make_genesis: MakeGenesis,
     accounts: Mapping[Address, int],
     number_ahead: int | None = None,
+    has_gas_cap: bool = True,
 ) -> ForkBase:
     """The accounts get these balances, in wei, and keep their nonces. Code that they
     are delegated to (EIP-7702) is gone: everyone has their keys. `number_ahead` is that
     of ForkedExecutor, by itself as on the origin. Raises RemoteFailed, ForkRefused and
     ExecutorUnavailable."""
     client = OriginClient(settings)
-    work = partial(_opened, client, kind, make_genesis, accounts, number_ahead)
+    work = partial(
+        _opened, client, kind, make_genesis, accounts, number_ahead, has_gas_cap
+    )
     try:
         return await asyncio.to_thread(work)
     except BaseException:
@@ -379,15 +384,16 @@ def _opened(
     make_genesis: MakeGenesis,
     accounts: Mapping[Address, int],
     number_ahead: int | None,
+    has_gas_cap: bool,
 ) -> ForkBase:
     origin = Origin.open(client)
     try:
         first = origin.header
         chain_id = client.settings.own_chain_id or origin.chain_id
         gas_limit = min(max(first.gas_limit, MIN_GAS_LIMIT), MAX_GAS_LIMIT)
-        genesis = make_genesis(chain_id, gas_limit)
+        genesis = make_genesis(chain_id, gas_limit, origin.hardfork)
         ahead = origin.number_ahead if number_ahead is None else number_ahead
-        inner = open_forked_executor(kind, genesis, first, ahead)
+        inner = open_forked_executor(kind, genesis, first, ahead, has_gas_cap)
         executor = FetchingExecutor(inner, origin)
         executor.prepare((*accounts, genesis.validators.addresses[0]))
         rich = {

@@ -207,6 +207,9 @@ class OriginClient:
             found = orjson.loads(body)
         except ValueError:
             found = None
+        if (limit := self._limit_in(found)) is not None:
+            self._slow_down(429)
+            raise _Again(limit.message, _retry_after(headers), is_limit=True)
         if is_batch and (status in REFUSES_BATCHES or _is_refused(found)):
             raise _TooMany
         if status in (401, 403):
@@ -221,6 +224,15 @@ class OriginClient:
                 f"{status}): is it the address of a JSON-RPC server?"
             )
         return self._in_order(answers)
+
+    def _limit_in(self, found: Any) -> Failure | None:
+        """A rate limit that answers the whole request. Gateways in front of a node send
+        it as a bare error, or in an envelope without the request's id."""
+        if not isinstance(found, Mapping) or "result" in found:
+            return None
+        failure = self._failure(found.get("error") or found)
+        is_about_size = "batch" in failure.message.lower()
+        return failure if failure.is_limit and not is_about_size else None
 
     def _slow_down(self, status: int) -> None:
         if status == 429:

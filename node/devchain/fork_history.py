@@ -18,6 +18,7 @@ from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.rpc.dispatch import Dispatcher, Handler
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.methods.logs import MAX_FILTERS
+from chandlery.node.rpc.methods.tracing import page_of
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 
 Ask = Callable[[str, list[Any]], Awaitable[Any]]
@@ -96,6 +97,25 @@ async def fee_history(
     return joined
 
 
+async def traces_across(
+    ask: Ask, heights: tuple[int, int], request: Mapping[str, Any], handler: Handler
+) -> Any:
+    """trace_filter; `heights` are those of the forked block and of the newest. Without
+    a first block, only the fork's own blocks are searched."""
+    forked, head = heights
+    given = request.get("fromBlock")
+    first = forked + 1 if given is None else _height(given, head)
+    last = _height(request.get("toBlock"), head)
+    if first > forked or last < first:
+        return await handler([request])
+    whole = {k: v for k, v in request.items() if k not in ("after", "count")}
+    before = {**whole, "fromBlock": hex(first), "toBlock": hex(min(last, forked))}
+    rows = await ask("trace_filter", [before])
+    if last > forked:
+        rows += await handler([{**whole, "fromBlock": hex(forked + 1)}])
+    return rows[page_of(request)]
+
+
 OF_BLOCKS = {
     "eth_getBlockByNumber": 0,
     "eth_getBlockByHash": 0,
@@ -124,6 +144,8 @@ OF_STATE = {
     "eth_getBalance": 1,
     "eth_getTransactionCount": 1,
     "eth_getCode": 1,
+    "eth_getAccount": 1,
+    "eth_getAccountInfo": 1,
     "eth_getStorageAt": 2,
     "eth_getStorageValues": 1,
     "eth_call": 1,
@@ -144,6 +166,7 @@ OF_TRANSACTIONS = frozenset(
         "debug_getRawTransaction",
         "debug_traceTransaction",
         "trace_transaction",
+        "trace_get",
         "trace_replayTransaction",
     }
 )
@@ -221,6 +244,8 @@ class ForkHistory:
         if name == "eth_feeHistory" and len(params) > 1:
             heights = origin.number, head
             return await fee_history(ask, heights, params, handler)
+        if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
+            return await traces_across(ask, (origin.number, head), params[0], handler)
         is_of_block = name in OF_BLOCKS
         at = OF_BLOCKS.get(name, OF_STATE.get(name))
         if at is None or len(params) <= at:

@@ -22,8 +22,9 @@ import orjson
 from chandlery.common.documents import cache_folder
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
+from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
-from chandlery.node.devchain.chain import Sealed
+from chandlery.node.devchain.blocks import Sealed
 from chandlery.node.devchain.fork_client import (
     Failure,
     NodeUnreachable,
@@ -139,6 +140,11 @@ class Cache:
             for question, answer in self._rows(query, (block, start, start + "~")):
                 method, params = orjson.loads(question)
                 yield (method, params), orjson.loads(answer)
+
+    def has_state(self, block: int) -> bool:
+        """Whether any account of a block is cached."""
+        query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
+        return bool(self._rows(query, (block, '["eth_getBalance"%')))
 
     def newest(self) -> int | None:
         """The highest block that something is known about."""
@@ -308,6 +314,8 @@ DEFAULT_BASE_FEE = 10**9
 """Base fee of the first block after one that had none."""
 MAX_UINT64 = 2**64 - 1
 LATEST = "latest"
+CLZ_OF_ONE = "0x60011e60005260206000f3"
+"""Creation code that returns the number of leading zero bits of 1."""
 
 
 class Origin:
@@ -448,6 +456,17 @@ class Origin:
             )
         executor.set_chain_id(self.chain_id)
         return self._replay.run(executor, self.header)
+
+    def hardfork(self) -> Hardfork:
+        """Osaka if the forked block has its opcode CLZ, else prague, which runs the
+        contracts of all earlier forks. A block that was cached without this answer
+        stays with prague, so that the same run needs no network."""
+        question: Question = "eth_call", [{"data": CLZ_OF_ONE}, hex(self.number)]
+        [kept] = self._cache.find(self.number, [question])
+        answer = None if kept is None else orjson.loads(kept)
+        if kept is None and not self._cache.has_state(self.number):
+            [answer] = self.ask([question])
+        return Hardfork.OSAKA if answer == f"0x{255:064x}" else Hardfork.PRAGUE
 
     def _find_chain_id(self) -> int:
         [answer] = self.ask([("eth_chainId", [])], ANY_BLOCK)

@@ -23,14 +23,14 @@ from functools import partial
 from typing import NamedTuple
 
 from chandlery.node.chain.block import Block, Header
-from chandlery.node.devchain.chain import (
+from chandlery.node.devchain.blocks import (
     ChainPosition,
     Environment,
     ForkBase,
-    MiningChain,
     Sealed,
     Step,
 )
+from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.clock import ClockState
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import (
@@ -130,7 +130,11 @@ class Snapshots:
                 raise server_error(
                     f"cannot roll back {depth} blocks at height {chain.head.number}"
                 )
-            chain.do(("rewind", (height, gone.mark)))
+            run = gone.skipped
+            below = height if run is None else run.parent.number
+            chain.do(("rewind", (below, gone.mark)))
+            if run is not None and height > below:
+                chain.do(("skip", (height, run.spacing_s)))
             self.kept = {
                 number: kept
                 for number, kept in self.kept.items()

@@ -1,7 +1,8 @@
 """Persists a dev chain as a journal: one JSON line per step, replayed on restart.
 
 The first line is the genesis, and the block that was forked, if one was; then follow
-blocks, edits and changes of the chain id in order, and "rewind" lines that undo steps.
+blocks, runs of skipped blocks, edits and changes of the chain id in order, and "rewind"
+lines that undo steps.
 Lines are written after each step but not synced: the journal survives the process, not
 necessarily the machine. Settings for future blocks (coinbase, time, gas limit, base
 fee) are not persisted.
@@ -17,7 +18,8 @@ from chandlery.common.showing import shown_error
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
-from chandlery.node.devchain.chain import MiningChain, Step, numbered
+from chandlery.node.devchain.blocks import Step, numbered
+from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork_settings import ForkRefused, ForkSettings
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -28,6 +30,7 @@ from chandlery.node.primitives.types import Address, address
 from chandlery.node.rpc.params import MAX_UINT64
 
 FILE_NAME = "devchain.jsonl"
+GAS_CAP = "tx_gas_cap"
 REFUSALS = (
     BlockInvalid,
     ExecutorFailed,
@@ -122,9 +125,14 @@ class Journal:
             return None
         return int(self._steps[0].get("forked", {}).get("number_ahead", 0))
 
-    def restore(self, chain: MiningChain) -> None:
+    @property
+    def has_gas_cap(self) -> bool | None:
+        """Whether EIP-7825 applies to the stored chain; None for a new chain."""
+        return self._steps[0].get(GAS_CAP) is not False if self._steps else None
+
+    def restore(self, chain: MiningChain, has_gas_cap: bool = True) -> None:
         """Replay all steps, then record new ones. Raises JournalError."""
-        first = _first(chain)
+        first = _first(chain) | ({} if has_gas_cap else {GAS_CAP: False})
         if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
             raise JournalError(
                 f"the chain in {self._path.parent} is a fork of another chain than "
@@ -174,6 +182,8 @@ def _forked_hash(first: Mapping[str, Any]) -> Any:
 def _redo(chain: MiningChain, step: Mapping[str, Any]) -> None:
     if "block" in step:
         chain.redo(("block", Block.decode(bytes.fromhex(step["block"]))))
+    elif "skip" in step:
+        chain.redo(("skip", (_count(step["skip"]), _count(step["spacing_s"]))))
     elif "edit" in step:
         edit = {_address(k): _change(v) for k, v in step["edit"].items()}
         chain.redo(("edit", edit))
@@ -187,6 +197,8 @@ def _encode(step: Step) -> dict[str, Any]:
     kind, content = step
     if kind == "block":
         return {"block": content.encode().hex()}
+    if kind == "skip":
+        return {"skip": content[0], "spacing_s": content[1]}
     if kind == "edit":
         return {"edit": {at.hex(): _change_json(c) for at, c in content.items()}}
     if kind == "chain_id":

@@ -5,7 +5,7 @@ the process. `serve` adds HTTP and WebSocket.
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,14 +21,10 @@ from chandlery.node.devchain.accounts import (
     MNEMONIC,
     balances_of,
     derive_accounts,
+    parse_path,
 )
-from chandlery.node.devchain.chain import (
-    VALIDATOR,
-    ForkBase,
-    MiningChain,
-    Sealer,
-    numbered,
-)
+from chandlery.node.devchain.blocks import ForkBase, numbered
+from chandlery.node.devchain.chain import VALIDATOR, MiningChain, Sealer
 from chandlery.node.devchain.cheats import (
     CheatMethods,
     MiningMethods,
@@ -38,6 +34,7 @@ from chandlery.node.devchain.cheats import (
 from chandlery.node.devchain.clock import DevClock, clock_from, wall_s
 from chandlery.node.devchain.compat import (
     HARDHAT,
+    DevMethods,
     HardforkMethods,
     add_hardhat,
     add_tags,
@@ -54,6 +51,7 @@ from chandlery.node.devchain.output import (
     print_traces,
 )
 from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.transact import AnySenderMethods
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     BEACON_ROOTS,
@@ -75,8 +73,8 @@ SINCE_PRAGUE = (HISTORY, WITHDRAWALS, CONSOLIDATIONS)
 MAX_BATCH = 1_000
 """Requests in one body."""
 MAX_LOGS = 10_000_000
-"""Blocks that are searched in one request, and logs found: there is one client, and it
-is the owner's own."""
+"""Maximum number of logs in a response. The only client is the chain's owner."""
+ALL_BLOCKS = 2**63 - 1
 MAX_BODY_BYTES = 2 * MAX_PACKED_BYTES + 1_000
 """`loadState` takes every dump that there is."""
 
@@ -86,7 +84,7 @@ def dev_rpc(**settings: Any) -> RpcConfig:
     limits = {
         "max_batch": MAX_BATCH,
         "max_body_bytes": MAX_BODY_BYTES,
-        "max_log_blocks": MAX_LOGS,
+        "max_log_blocks": ALL_BLOCKS,
         "max_log_results": MAX_LOGS,
     }
     return RpcConfig(**{**limits, **settings})
@@ -105,7 +103,8 @@ class DevSettings:
     timestamps: str = RISING
     """SHARED lets a block have its parent's, as on a network."""
     gas_limit: int = GAS_LIMIT
-    hardfork: str = Hardfork.PRAGUE.label
+    hardfork: str | None = None
+    """None is osaka, or for a fork the rules of the forked block."""
     code_size_limit: int = MAX_CODE_BYTES
     """Bytes of a contract; its creation may have twice as many."""
     compat: str = ""
@@ -135,6 +134,15 @@ class DevSettings:
     sources: Sources = field(default_factory=Sources)
     """Contracts whose failures are logged with their line."""
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc())
+    enable_tx_gas_limit: bool = False
+    """Cap the gas of a transaction (EIP-7825), as naming osaka explicitly does."""
+    derivation_path: str = ""
+    """The path of the accounts' keys; empty is m/44'/60'/0'/0."""
+
+    @property
+    def has_gas_cap(self) -> bool:
+        """Whether a new chain enforces EIP-7825, if its hard fork has it."""
+        return self.enable_tx_gas_limit or self.hardfork is not None
 
 
 class DevChainExposed(Exception):
@@ -164,6 +172,9 @@ class DevNode:
             wallet.table(),
             MiningMethods(self.snapshots, self.sealer, wallet).table(),
             cheats.table(),
+            AnySenderMethods(
+                self.chain, keys, wallet, settings.rpc.call_gas_cap
+            ).table(),
         ):
             self.dispatcher.extend(table)
         fork, asked = chain.genesis.consensus.rules.fork, settings.rpc
@@ -176,6 +187,7 @@ class DevNode:
         first = "0x" + keys[0].address.hex()
         calls = ExplainedCalls(self.report, handlers, first)
         self.dispatcher.extend(calls.table())
+        self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).table())
         self._add_forking(settings)
         self._begin(settings)
         if settings.block_time_s:
@@ -236,14 +248,18 @@ class DevNode:
         ExecutorUnavailable."""
         if settings.timestamps not in (RISING, SHARED):
             raise ValueError(f"timestamps are {RISING!r} or {SHARED!r}")
-        if settings.hardfork not in HARDFORKS:
+        if settings.hardfork not in (None, *HARDFORKS):
             raise ValueError(f"hardfork is one of {', '.join(HARDFORKS)}")
-        keys = derive_accounts(settings.mnemonic, settings.accounts)
+        path = parse_path(settings.derivation_path)
+        keys = derive_accounts(settings.mnemonic, settings.accounts, path)
         is_shared = settings.timestamps == SHARED
         clock = DevClock(clock_from(settings.timestamp), is_shared)
         journal = Journal.open(settings.directory) if settings.directory else None
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
+        if journal is not None and journal.has_gas_cap is not None:
+            cap = journal.has_gas_cap  # a stored chain keeps its rules
+            settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
         if forks is not None:
             ahead = journal.number_ahead if journal else None
             base = await fork_for(settings, keys, forks, genesis, ahead)
@@ -251,7 +267,7 @@ class DevNode:
             base = plain_base(settings, keys, genesis)
         chain = MiningChain(base, clock, settings.automine, settings.compat)
         if journal is not None:
-            await asyncio.to_thread(journal.restore, chain)
+            await asyncio.to_thread(journal.restore, chain, settings.has_gas_cap)
         return cls(chain, keys, settings)
 
     async def serve(self) -> str:
@@ -282,7 +298,8 @@ def plain_base(
     """The base of a chain that is no fork, with the genesis of one that goes on, if
     any. Raises ExecutorUnavailable."""
     genesis = genesis or dev_genesis(settings, keys)
-    return ForkBase.of(genesis, open_dev_executor(settings.executor, genesis))
+    executor = open_dev_executor(settings.executor, genesis, settings.has_gas_cap)
+    return ForkBase.of(genesis, executor)
 
 
 def fork_for(
@@ -296,16 +313,19 @@ def fork_for(
     goes on. Raises RemoteFailed and ForkRefused."""
     from chandlery.node.devchain.fork import open_fork
 
-    def make(chain_id: int, gas_limit: int) -> Genesis:
+    def make(chain_id: int, gas_limit: int, theirs: Callable[[], Hardfork]) -> Genesis:
         if genesis is not None:
             return genesis
         if settings.gas_limit != GAS_LIMIT:
             gas_limit = settings.gas_limit
         chosen = replace(settings, chain_id=chain_id, gas_limit=gas_limit)
-        return dev_genesis(chosen, keys)
+        hardfork = settings.hardfork or theirs().label
+        return dev_genesis(replace(chosen, hardfork=hardfork), keys)
 
     rich = balances_of(keys, settings.balance)
-    return open_fork(fork, settings.executor, make, rich, number_ahead)
+    return open_fork(
+        fork, settings.executor, make, rich, number_ahead, settings.has_gas_cap
+    )
 
 
 def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
@@ -315,7 +335,7 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
     consensus = ConsensusConfig(
         gas_limit=settings.gas_limit,
         allow_unprotected_txs=True,
-        fork_schedule=(ForkAt(0, settings.hardfork),),
+        fork_schedule=(ForkAt(0, settings.hardfork or Hardfork.OSAKA.label),),
         max_code_bytes=0 if size == MAX_CODE_BYTES else size,
     )
     genesis = make_genesis(

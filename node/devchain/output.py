@@ -15,18 +15,26 @@ from collections.abc import (
 from typing import Any, NamedTuple
 
 from chandlery.node.chain.block import Block, decode_receipt, gas_used_each
+from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import decode_transaction
-from chandlery.node.devchain.chain import MiningChain, Step
+from chandlery.node.devchain.blocks import Step
+from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
+from chandlery.node.devchain.later_forks import (
+    INVALID_OPCODE,
+    has_invalid_opcode,
+    hints,
+)
 from chandlery.node.devchain.sources.interfaces import Interface, address_of
 from chandlery.node.devchain.sources.project import Sources, last_counters
 from chandlery.node.devchain.traces import NAME, Contracts, printed, tree_lines
+from chandlery.node.devchain.transact import TRANSACT
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.dispatch import Handler, Methods
-from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError
+from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError, server_error
 from chandlery.node.rpc.formats import contract_address
 from chandlery.node.rpc.params import Params
 
@@ -45,6 +53,8 @@ class Explained(NamedTuple):
     failure: str = ""
     line: str | None = None
     """Where it began to fail, if the source is known."""
+    hints: tuple[str, ...] = ()
+    """What it used of a later hard fork, and how to enable that."""
 
 
 class Traced(NamedTuple):
@@ -80,7 +90,21 @@ class Explainer:
     @property
     def traces_all(self) -> bool:
         """True if also what succeeds has to be explained."""
-        return self.prints or self._on_traced is not None
+        return self.prints or self._on_traced is not None or self._is_outdated
+
+    @property
+    def _fork(self) -> Hardfork:
+        return self._chain.genesis.consensus.rules.fork
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether contracts may use something that only a later fork has."""
+        return self._fork < max(Hardfork)
+
+    def _wants_steps(self, trace: Mapping[str, Any]) -> bool:
+        if self._needs_steps or (self._sources and trace.get("error")):
+            return True
+        return self._is_outdated and has_invalid_opcode(trace)
 
     @property
     def knows_sources(self) -> bool:
@@ -108,9 +132,7 @@ class Explainer:
                 lambda: view.trace_block(encoded, CALL_TRACER)
             )
             steps: list[Any] = [None] * len(traces)
-            if self._needs_steps or (
-                self._sources and any(trace.get("error") for trace in traces)
-            ):
+            if any(map(self._wants_steps, traces)):
                 steps = await chain.blocking(
                     lambda: _steps_of(view, encoded, len(traces))
                 )
@@ -124,7 +146,7 @@ class Explainer:
     async def explain_call(self, trace: Trace) -> Explained:
         """Explain a call; `trace` runs it again. Raises RpcError."""
         tree, steps = await trace({"tracer": CALL_TRACER.name}), None
-        if self._needs_steps or (tree.get("error") and self._sources):
+        if self._wants_steps(tree):
             with contextlib.suppress(RpcError):  # there are too many
                 steps = await trace(PLAIN_STEPS.options)
         return self._explained(self._chain.head.digest, tree, steps)
@@ -137,14 +159,16 @@ class Explainer:
         is_transaction: bool = False,
     ) -> Explained:
         """`digest` is the block whose state contains the contracts."""
+        ran = steps["structLogs"] if steps else None
         if self._on_traced is not None:
-            ran = steps["structLogs"] if steps else None
             self._on_traced(Traced(digest, trace, ran, is_transaction))
         lines = list(printed(trace))
+        later = hints(self._fork, trace, ran or ()) if self._is_outdated else ()
         if not trace.get("error"):
-            return Explained(lines)
-        failure = failure_of(trace, self._sources.errors)
-        return Explained(lines, failure, self._line(digest, trace, steps))
+            return Explained(lines, hints=later)
+        output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
+        failure = failure_of(trace, self._sources.errors_for(output))
+        return Explained(lines, failure, self._line(digest, trace, steps), later)
 
     def _line(self, digest: Hash32, trace: Mapping[str, Any], steps: Any) -> str | None:
         if steps is None:
@@ -266,6 +290,9 @@ class ChainLog:
         self.on_explained = Topic[tuple[str, Explained]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._lines: list[str] = []
+        self.logs_hints = True
+        """False if a subscriber shows the hints about later forks instead."""
+        self._hinted: set[str] = set()
         self._stop = chain.heads.subscribe(self._on_head)
 
     def stop(self) -> None:
@@ -283,6 +310,10 @@ class ChainLog:
     def tell(self, source: str, explained: Explained) -> None:
         """Log what something printed, and why it failed; `source` names it."""
         self.on_explained.publish((source, explained))
+        for hint in explained.hints:
+            if self.logs_hints and hint not in self._hinted:
+                self._hinted.add(hint)
+                log.warning("warning: %s", hint)
         if not self._is_logged:
             return
         self._say(*(f"    {text}" for text in explained.printed))
@@ -343,7 +374,7 @@ class ChainLog:
 
 
 CALL, SEND, TRACE = "eth_call", "eth_sendTransaction", "debug_traceCall"
-EXPLAINED = (CALL, "eth_estimateGas", SEND)
+EXPLAINED = (CALL, "eth_estimateGas", SEND, TRANSACT)
 
 
 class ExplainedCalls:
@@ -371,8 +402,11 @@ class ExplainedCalls:
                 answer = await handler(raw)
             except RpcError as error:
                 has_words = explainer.traces_all or explainer.knows_sources
-                if error.code == EXECUTION_REVERTED and has_words:
-                    await self._tell(name, raw)
+                is_invalid = error.message.startswith(INVALID_OPCODE)
+                if has_words and (is_invalid or error.code == EXECUTION_REVERTED):
+                    later = await self._tell(name, raw)
+                    if later and is_invalid:  # clients parse the message of a revert
+                        raise server_error(f"{error.message}: {later[0]}") from None
                 raise
             if name == CALL and explainer.traces_all:
                 await self._tell(name, raw)
@@ -380,7 +414,8 @@ class ExplainedCalls:
 
         return run
 
-    async def _tell(self, name: str, raw: Any) -> None:
+    async def _tell(self, name: str, raw: Any) -> tuple[str, ...]:
+        """Trace the call and report it; returns its hints about later forks."""
         params = Params(raw, 4)
         request = params.object(0)
         if name == SEND:
@@ -397,3 +432,5 @@ class ExplainedCalls:
                 )
             )
             self._report.tell(name, explained)
+            return explained.hints
+        return ()

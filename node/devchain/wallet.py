@@ -14,6 +14,7 @@ from chandlery.common.documents import MAX_DEPTH, is_deeper, parse_json
 from chandlery.node.chain.transaction import (
     BLOB,
     DYNAMIC_FEE,
+    SET_CODE,
     Transaction,
     decode_transaction,
 )
@@ -26,7 +27,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.call_arguments import HASHES
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import RpcError, invalid_params, refused, server_error
+from chandlery.node.rpc.errors import RpcError, invalid_params, refused
 from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
 from chandlery.node.rpc.params import Params, parse_address
 from chandlery.node.rpc.signing import SenderLocks, encode_signed, fill, signing_payload
@@ -223,7 +224,7 @@ class WalletMethods:
         self._chain = chain
         self._keys = {key.address: key for key in keys}
         self._gas_cap = gas_cap
-        self._turns = SenderLocks()
+        self.sender_locks = SenderLocks()
 
     def table(self) -> Methods:
         """Name -> handler."""
@@ -256,7 +257,7 @@ class WalletMethods:
             has_blobs = request.get("blobs") is not None
             if self._chain.has_blobs and request.get(HASHES) and not has_blobs:
                 raise invalid_params("blob transaction without its blobs")
-        return await self._submit(request, self._encode)
+        return await self._submit(request, self.encode)
 
     async def send_unsigned(self, raw: Any) -> str:
         """Send from any account, without a signature."""
@@ -269,7 +270,7 @@ class WalletMethods:
         sender = parse_address(request["from"], "from")
         key = self._key(sender)
         sidecar = await self._sidecar_of(request)
-        async with self._turns.of(sender):
+        async with self.sender_locks.of(sender):
             _, tx = await fill(self._chain, _naming(request, sidecar), self._gas_cap)
         signed = _signed(tx, key)
         shown = transaction_json(decode_transaction(signed), sender, WAITING, None)
@@ -291,7 +292,7 @@ class WalletMethods:
             return await self._fill_and_submit(request, sender, encode)
         # Held until the transaction is mined or pending, because the gas, outcome and
         # nonce of the next one may depend on it.
-        async with self._turns.of(sender):
+        async with self.sender_locks.of(sender):
             return await self._fill_and_submit(request, sender, encode)
 
     async def _fill_and_submit(
@@ -310,7 +311,8 @@ class WalletMethods:
             return None
         return await asyncio.to_thread(Sidecar.of_request, request)
 
-    def _encode(self, tx: Transaction, sender: Address) -> bytes:
+    def encode(self, tx: Transaction, sender: Address) -> bytes:
+        """The raw transaction: signed, or marked if the sender is impersonated."""
         if self._is_impersonated(sender):
             return _marked(tx, sender)
         return _signed(tx, self._key(sender))
@@ -377,9 +379,7 @@ def _signed(tx: Transaction, key: PrivateKey) -> bytes:
 
 
 def _marked(tx: Transaction, sender: Address) -> bytes:
-    if tx.authorizations:
-        raise server_error("an impersonated account cannot send authorizations")
-    plain = replace(tx, type=BLOB if tx.type == BLOB else DYNAMIC_FEE)
+    plain = replace(tx, type=tx.type if tx.type in (BLOB, SET_CODE) else DYNAMIC_FEE)
     return encode_signed(plain, 0, int.from_bytes(sender, "big"), MARK_S)
 
 

@@ -11,11 +11,12 @@ the block that was forked. An executor does not fetch: what it does not know rea
 nothing and is noted as missing. The caller learns it and runs again, until nothing is.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.hardforks import UNLIMITED, Rules
 from chandlery.node.chain.transaction import Transaction, decode_transaction
 from chandlery.node.execution.executor import AccountOverride, Executor
 from chandlery.node.primitives.keccak import keccak256
@@ -58,6 +59,14 @@ class Known:
     digests: Mapping[int, Hash32] = field(default_factory=dict)
 
 
+class UncappedRules(Rules):
+    """A fork's rules without the gas cap of a transaction (EIP-7825)."""
+
+    @property
+    def max_gas(self) -> int:
+        return UNLIMITED
+
+
 class DevExecutor(Executor, Protocol):
     """An executor for a dev chain. Use it from one thread at a time."""
 
@@ -68,6 +77,16 @@ class DevExecutor(Executor, Protocol):
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         """Change accounts in the newest state; pending blocks are dropped."""
+        ...
+
+    @property
+    def can_skip(self) -> bool:
+        """False for an older build of the native executor, which lacks `skip_to`."""
+        ...
+
+    def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
+        """Advance to block `number` without executing the empty blocks up to it.
+        `digests` are the hashes of the last of them, oldest first."""
         ...
 
     def mark(self) -> int:

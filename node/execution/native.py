@@ -402,9 +402,9 @@ class NativeDevExecutor(NativeExecutor):
     """The native `DevExecutor`. Each block and edit is a layer; rolling back removes
     layers."""
 
-    def __init__(self, genesis: Genesis) -> None:
+    def __init__(self, genesis: Genesis, has_gas_cap: bool = True) -> None:
         """Begin in memory. Raises ExecutorFailed."""
-        encoded = json.dumps(genesis.to_json()).encode()
+        encoded = json.dumps({**genesis.to_json(), "txGasCap": has_gas_cap}).encode()
         header = genesis.header.encoded
         try:
             self._native = chandlery_native.DevExecutor(encoded, header)
@@ -414,6 +414,16 @@ class NativeDevExecutor(NativeExecutor):
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         try:
             self._native.edit(native_overrides(changes))
+        except chandlery_native.Broken as error:
+            raise ExecutorFailed(str(error)) from error
+
+    @property
+    def can_skip(self) -> bool:
+        return hasattr(self._native, "skip_to")
+
+    def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
+        try:
+            self._native.skip_to(number, list(digests))
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
@@ -451,11 +461,18 @@ class NativeDevExecutor(NativeExecutor):
 class ForkedNativeExecutor(NativeDevExecutor):
     """The native `ForkedExecutor`: a dev chain's, over the state of another chain."""
 
-    def __init__(self, genesis: Genesis, first: Header, number_ahead: int = 0) -> None:
+    def __init__(
+        self,
+        genesis: Genesis,
+        first: Header,
+        number_ahead: int = 0,
+        has_gas_cap: bool = True,
+    ) -> None:
         """Begin in memory. Raises ExecutorFailed."""
         self.number_ahead = number_ahead
         more = {"number_ahead": number_ahead} if number_ahead else {}
-        encoded = json.dumps({**genesis.to_json(), "alloc": {}}).encode()
+        document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}
+        encoded = json.dumps(document).encode()
         try:
             self._native = chandlery_native.DevExecutor(
                 encoded, first.encoded, forked=first.digest, **more

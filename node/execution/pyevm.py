@@ -26,7 +26,13 @@ from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork, Rules
 from chandlery.node.chain.transaction import TxInfo
-from chandlery.node.execution.dev import Known, Missing, decode_marked, is_marked
+from chandlery.node.execution.dev import (
+    Known,
+    Missing,
+    UncappedRules,
+    decode_marked,
+    is_marked,
+)
 from chandlery.node.execution.executor import (
     MAX_PENDING_BLOCKS,
     AccountOverride,
@@ -509,10 +515,18 @@ class ForkedStore(MemoryStore):
 class PyEvmDevExecutor(PyEvmExecutor):
     """The `DevExecutor` on py-evm: its states are in memory, and can be edited."""
 
-    def __init__(self, genesis: Genesis, memory: MemoryStore | None = None) -> None:
+    can_skip = True
+
+    def __init__(
+        self,
+        genesis: Genesis,
+        memory: MemoryStore | None = None,
+        has_gas_cap: bool = True,
+    ) -> None:
         self._memory = memory or MemoryStore()
         super().__init__(Path(), genesis, self._memory)
-        self._memory.rules = replace(self._memory.rules, has_blobs=True)
+        kind, rules = Rules if has_gas_cap else UncappedRules, self._memory.rules
+        self._memory.rules = kind(rules.fork, rules.max_code_bytes, has_blobs=True)
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         newest = self._newest()
@@ -522,6 +536,12 @@ class PyEvmDevExecutor(PyEvmExecutor):
         sealed = world.seal()
         head = replace(newest, root=sealed.root)
         self._memory.add_named(head, sealed.nodes, sealed.codes, _changed(world))
+        self._pending.clear()
+
+    def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
+        newest = self._newest()
+        for height, digest in enumerate(digests, number - len(digests) + 1):
+            self._memory.add(replace(newest, height=height, digest=digest), {}, {})
         self._pending.clear()
 
     def mark(self) -> int:
@@ -599,11 +619,17 @@ class PyEvmDevExecutor(PyEvmExecutor):
 class ForkedPyEvmExecutor(PyEvmDevExecutor):
     """The `ForkedExecutor` on py-evm: a dev chain's, over the state of another."""
 
-    def __init__(self, genesis: Genesis, first: Header, number_ahead: int = 0) -> None:
+    def __init__(
+        self,
+        genesis: Genesis,
+        first: Header,
+        number_ahead: int = 0,
+        has_gas_cap: bool = True,
+    ) -> None:
         self._first = first
         self._forked = ForkedStore()
         self._forked.number_ahead = self.number_ahead = number_ahead
-        super().__init__(genesis, self._forked)
+        super().__init__(genesis, self._forked, has_gas_cap)
 
     def missing(self) -> Missing:
         return self._forked.remote.missing()

@@ -68,20 +68,27 @@ def open_executor(
     return VerifyingExecutor(executor, other)
 
 
-def open_dev_executor(kind: str, genesis: Genesis) -> DevExecutor:
-    """An in-memory executor for a dev chain. Raises ExecutorUnavailable."""
+def open_dev_executor(
+    kind: str, genesis: Genesis, has_gas_cap: bool = True
+) -> DevExecutor:
+    """An in-memory executor for a dev chain; `has_gas_cap` says whether EIP-7825
+    applies from osaka on. Raises ExecutorUnavailable."""
     if choose(kind) == "native":
         from chandlery.node.execution.native import NativeDevExecutor
 
-        native: DevExecutor = NativeDevExecutor(genesis)
+        native: DevExecutor = NativeDevExecutor(genesis, has_gas_cap)
         return native
     from chandlery.node.execution.pyevm import PyEvmDevExecutor
 
-    return PyEvmDevExecutor(genesis)
+    return PyEvmDevExecutor(genesis, has_gas_cap=has_gas_cap)
 
 
 def open_forked_executor(
-    kind: str, genesis: Genesis, first: Header, number_ahead: int = 0
+    kind: str,
+    genesis: Genesis,
+    first: Header,
+    number_ahead: int = 0,
+    has_gas_cap: bool = True,
 ) -> ForkedExecutor:
     """The same for a fork. `genesis` gives the rules; `first` stands in for the block
     that was forked, with its hash. `number_ahead` is that of ForkedExecutor. Raises
@@ -95,11 +102,13 @@ def open_forked_executor(
     if choose(kind) == "native":
         from chandlery.node.execution.native import ForkedNativeExecutor
 
-        native: ForkedExecutor = ForkedNativeExecutor(genesis, first, number_ahead)
+        native: ForkedExecutor = ForkedNativeExecutor(
+            genesis, first, number_ahead, has_gas_cap
+        )
         return native
     from chandlery.node.execution.pyevm import ForkedPyEvmExecutor
 
-    return ForkedPyEvmExecutor(genesis, first, number_ahead)
+    return ForkedPyEvmExecutor(genesis, first, number_ahead, has_gas_cap)
 
 
 def choose(kind: str) -> str:

@@ -94,7 +94,7 @@ AS_GIVEN = {
     *("dev --host", "dev --allow-host", "dev --cors", "dev --mnemonic", "init --host"),
     *("network up --host", "start --rpc-host", "shop demo --dir", "keys new file"),
     *("keys import file", "shop receipt --out", "simulate --log", "replay --host"),
-    "shop page --out",
+    *("shop page --out", "dev --derivation-path"),
     *("bench run --out", "compare --out", "bench cost --out", "bench spof --out"),
     *(
         "bench reproduce --out",

@@ -38,6 +38,14 @@ class AbiEntry(NamedTuple):
     inputs: tuple[Value, ...]
     outputs: tuple[Value, ...]
 
+    @classmethod
+    def of(cls, item: Mapping[str, Any]) -> "AbiEntry":
+        """From an item of a JSON ABI."""
+        inputs, outputs = (
+            _values(item.get(key) or ()) for key in ("inputs", "outputs")
+        )
+        return cls(str(item.get("name", "")), inputs, outputs)
+
     @property
     def signature(self) -> str:
         """Name and types: what selectors and topics are hashes of."""
@@ -64,7 +72,7 @@ class Interface:
             return
         if kind not in ("function", "event", "error"):
             return
-        entry = AbiEntry(str(item["name"]), inputs, _values(item.get("outputs", ())))
+        entry = AbiEntry.of(item)
         digest = keccak256(entry.signature.encode())
         if kind == "event":
             topics = sum(value.is_indexed for value in inputs)
@@ -87,6 +95,10 @@ class Interface:
         """A custom error with its arguments; None for an unknown one."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
         return self._shown(entry, output[SELECTOR_BYTES:])
+
+    def error_entry(self, output: bytes) -> AbiEntry | None:
+        """The custom error whose selector the output begins with."""
+        return self._errors.get(output[:SELECTOR_BYTES])
 
     def error_parts(self, output: bytes) -> tuple[str, Sequence[Any]] | None:
         """Name and arguments of a custom error; None for an unknown one."""

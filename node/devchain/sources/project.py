@@ -12,7 +12,7 @@ told: no old contract runs in its place.
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
@@ -20,11 +20,12 @@ from typing import Any
 
 from chandlery.common.documents import Unreadable, did_you_mean, read_json
 from chandlery.common.showing import shown_error
-from chandlery.node.devchain.sources.interfaces import Interface
+from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, Interface
 from chandlery.node.devchain.sources.solidity import (
     MAX_DEPTH,
     MAX_FILE_BYTES,
     artifact_contract,
+    is_artifact,
     is_solidity,
     solidity_contracts,
 )
@@ -35,8 +36,10 @@ from chandlery.node.devchain.sources.source_map import (
 )
 from chandlery.node.devchain.sources.vyper import (
     compile_vyper,
+    interface_only,
     vyper_contracts,
 )
+from chandlery.node.execution.calls import ERROR, PANIC
 from chandlery.node.primitives.keccak import keccak256
 
 LAST_STEPS = 1000
@@ -59,6 +62,10 @@ class Sources:
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
         self._contracts: dict[tuple[str, str, str], Compiled] = {}
         self._errors: Interface | None = None
+        self._more = Interface(())
+        self.more_errors: Callable[[], Interface] | None = None
+        """Finds the custom errors of contracts that were not read, such as a whole
+        project's. It is only called for an error that is otherwise unknown."""
         self.of = lru_cache(KNOWN_CODES)(self._of)
         """The contract with this code, if it is known."""
         self.add(map(Compiled.of, maps))
@@ -114,6 +121,17 @@ class Sources:
             self._errors = Interface(entries)
         return self._errors
 
+    def errors_for(self, output: bytes) -> Interface:
+        """The interface that decodes the output of a revert, if any does."""
+        is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
+            (ERROR, PANIC)
+        )
+        if not is_custom or self.errors.error_entry(output):
+            return self.errors
+        if self.more_errors and not self._more.error_entry(output):
+            self._more = self.more_errors()
+        return self._more
+
     def creating(self, code: bytes) -> SourceMap | None:
         """The map of a creation's code, which arguments may follow."""
         made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
@@ -160,14 +178,13 @@ def read_contracts(path: Path) -> list[Compiled]:
         document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
         if is_solidity(document):
             return solidity_contracts(document, path)
-        if isinstance(document, dict) and "deployedBytecode" in document:
+        if is_artifact(document):
             return [artifact_contract(document, path)]
         if isinstance(document, dict) and not ABOUT_OTHERS.isdisjoint(document):
             return []
         interface = _interface(document)
         if interface:
-            known = SourceMap(str(path), b"", {}, {}, (), name=path.stem, abi=interface)
-            return [Compiled.of(known)]
+            return [interface_only(str(path), interface)]
         return vyper_contracts(document, path)
     except Unreadable as error:
         raise SourcesError(f"{error}; {HOW}") from None
@@ -220,8 +237,9 @@ HOW_TO_COMPILE = {
     "hardhat.config.": "npx hardhat compile",
     "": "solc --combined-json abi,bin,bin-runtime,srcmap,srcmap-runtime {} > {}",
 }
-WITH_FILE = re.compile(r"(?P<path>.+\.(?:sol|vy))(?::(?P<own>\w+))?")
+WITH_FILE = re.compile(r"(?P<path>.+\.(?:sol|vyi?))(?::(?P<own>\w+))?")
 """How a contract is named together with its file."""
+ARTIFACT = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
 LIBRARY = re.compile(r"__(.{36})__")
 
 
@@ -234,15 +252,44 @@ class Project:
         self.sources = Sources() if sources is None else sources
         self._files: dict[str, list[Path]] = {}
 
+    def errors(self) -> Interface:
+        """The custom errors of every compiled contract in the folder."""
+        files = chain.from_iterable(self._index(again=True).values())
+        outputs = [
+            path
+            for path in files
+            if path.suffix == ".json" and path.parent.name != "build-info"
+        ]
+        return Interface([entry for path in outputs for entry in _errors_in(path)])
+
     def find(self, name: str) -> Compiled:
         """A contract by its name, such as "Vault", "src/Vault.sol:Vault" or
-        "src/Vault.vy". Raises SourcesError."""
+        "src/Vault.vy", or by the path of its artifact. Raises SourcesError."""
+        if artifact := ARTIFACT.fullmatch(name):
+            return self._from_artifact(self.root / artifact["path"], artifact["own"])
         named = WITH_FILE.fullmatch(name)
         path = named["path"] if named else ""
         own = (named and named["own"]) or Path(path or name).stem
         found = {made.full_name: made for made in self._candidates(path, own)}
         exact = f"{os.path.normpath(path)}:{own}"
         found = {exact: found[exact]} if exact in found else found
+        return self._the_one(found, path, own)
+
+    def _from_artifact(self, file: Path, own: str | None) -> Compiled:
+        """The file may be anywhere, also among the dependencies."""
+        if (
+            not file.is_file()
+            and len(same := self._index(True).get(file.name, [])) == 1
+        ):
+            file = same[0] if file.parent == self.root else file
+        contracts = read_contracts(file)
+        found = {at.full_name: at for at in contracts if own in (None, at.name)}
+        if len(found) != 1:
+            names = ", ".join(sorted(at.name for at in contracts)) or "no contract"
+            raise SourcesError(f"{file} has {names}: name one as {file.name}:NAME")
+        return self._the_one(found, str(file), own or file.stem)
+
+    def _the_one(self, found: Mapping[str, Compiled], path: str, own: str) -> Compiled:
         if not found:
             raise SourcesError(self._missing(path, own))
         if len(found) > 1:
@@ -272,7 +319,8 @@ class Project:
         for known in self._all_compiled():
             digest = f"${keccak256(known.full_name.encode()).hex()[:34]}$"
             if place in (digest, known.full_name[:36].ljust(36, "_")):
-                return known
+                has_file = WITH_FILE.fullmatch(known.full_name)
+                return self.find(known.full_name) if has_file else known
         raise SourcesError(f"{user.name} needs a library that is not in {self.root}")
 
     def _all_compiled(self) -> Iterator[Compiled]:
@@ -287,13 +335,8 @@ class Project:
         for again in (False, True):
             files = self._index(again)
             sources = [at for at in files.get(f"{own}.vy", ()) if _is_at(path, at)]
-            modules = [
-                at for each in files.values() for at in each if at.suffix != ".json"
-            ]
-            for source in sources:
-                vyper = [at for at in modules if at.suffix in (".vy", ".vyi")]
-                yield from compile_vyper(source, self.root, vyper)
             if sources:
+                yield from self._compiled_vyper(sources)
                 return
             outputs = list(files.get(f"{own}.json", ()))
             if again:  # a compiler's output may be called as anybody likes
@@ -304,6 +347,14 @@ class Project:
             if fitting:
                 yield from fitting
                 return
+        interfaces = self._index().get(f"{own}.vyi", ())
+        yield from self._compiled_vyper([at for at in interfaces if _is_at(path, at)])
+
+    def _compiled_vyper(self, sources: Sequence[Path]) -> Iterator[Compiled]:
+        files = chain.from_iterable(self._index().values())
+        modules = [at for at in files if at.suffix in (".vy", ".vyi")]
+        for source in sources:
+            yield from compile_vyper(source, self.root, modules)
 
     def _index(self, again: bool = False) -> dict[str, list[Path]]:
         """Name -> files, of those that may tell of contracts."""
@@ -358,7 +409,7 @@ def _is_at(wanted: str, path: str | Path) -> bool:
 
 def _is_own(path: Path) -> bool:
     """Whether it is a source, and no dependency."""
-    return path.suffix in (".vy", ".sol") and "lib" not in path.parts
+    return path.suffix in (".vy", ".vyi", ".sol") and "lib" not in path.parts
 
 
 def _is_artifact(path: Path) -> bool:
@@ -377,6 +428,23 @@ def _read(path: Path) -> list[Compiled]:
         return read_contracts(path)
     except SourcesError:  # somebody else's file
         return []
+
+
+def _errors_in(path: Path) -> tuple[Mapping[str, Any], ...]:
+    try:
+        return _errors_as_of(path, path.stat().st_mtime_ns)
+    except OSError:  # a dangling link, or a build has just removed it
+        return ()
+
+
+@lru_cache(MAX_ARTIFACTS)
+def _errors_as_of(path: Path, _changed_ns: int) -> tuple[Mapping[str, Any], ...]:
+    entries = (entry for made in _read(path) for entry in made.abi)
+    return tuple(
+        entry
+        for entry in entries
+        if isinstance(entry, dict) and entry.get("type") == "error"
+    )
 
 
 def project_root(start: Path) -> Path:

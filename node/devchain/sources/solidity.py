@@ -647,6 +647,11 @@ class _Failures:
         return found
 
 
+CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
+RUNTIME_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
+"""What artifacts call their code: solc and its tools, --combined-json, and ape."""
+
+
 def is_solidity(document: object) -> bool:
     """Whether it is one of the files above."""
     names = ({"contracts"}, {"output"}, {"input"})
@@ -732,7 +737,11 @@ def code_of(entry: object) -> MappedCode:
         return MappedCode(entry, "")
     if not isinstance(entry, dict):
         return MappedCode("", "")
-    return MappedCode(entry.get("object", ""), entry.get("sourceMap", ""))
+    source_map = entry.get("sourceMap")
+    return MappedCode(
+        entry.get("object") or entry.get("bytecode") or "",
+        source_map if isinstance(source_map, str) else "",  # Vyper's is an object
+    )
 
 
 def compiled(
@@ -848,7 +857,7 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
     target = metadata.get("settings", {}).get("compilationTarget", {})
     path = document.get("sourceName") or next(iter(target), near.stem)
     name = document.get("contractName") or target.get(path, near.stem)
-    codes = [code_of(document.get(kind)) for kind in ("bytecode", "deployedBytecode")]
+    codes = [_artifact_code(document, names) for names in (CREATION_KEYS, RUNTIME_KEYS)]
     if str(document.get("_format", "")).startswith("hh"):
         return _hardhats(
             document,
@@ -859,6 +868,23 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
     numbers = _numbers(document.get("id", 0), path, hashes, near)
     files = SourceFiles(numbers, near, hashes=hashes)
     return compiled(path, name, abi_of(document), files, *codes)
+
+
+def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCode:
+    """The code under the first of these keys, at the top or in solc's `evm`."""
+    for table in (document, document.get("evm") or {}):
+        for key in keys:
+            if (code := code_of(table.get(key))).hex:
+                return code
+    return MappedCode("", "")
+
+
+def is_artifact(document: object) -> bool:
+    """Whether a document describes one contract with its code."""
+    if not isinstance(document, dict):
+        return False
+    has_code = not {*CREATION_KEYS, "evm"}.isdisjoint(document)
+    return "deployedBytecode" in document or ("abi" in document and has_code)
 
 
 def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:

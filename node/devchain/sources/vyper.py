@@ -194,7 +194,7 @@ def _code_map(
         if opcode == JUMPI and at in lines:
             line, column, *_ = places[at]
             text = (files.get(at) or known.get(own) or SourceFile(name)).text
-            if CHOICE.match(text[line - 1][column:]):
+            if line <= len(text) and CHOICE.match(text[line - 1][column:]):
                 branches[at] = column, pushed
         pushed = number
     return SourceMap(
@@ -264,7 +264,14 @@ def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Com
         document = _compiled(name, root)
         files = _digests(read | {str(path) for path in modules_of(document, near)})
         _keep(kept, {"compiler": _version(), "files": files, "told": document})
+    if source.suffix == ".vyi":
+        return [interface_only(name, tuple(document[name]["abi"]))]
     return vyper_contracts(document, near)
+
+
+def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> Compiled:
+    """A contract of which only the interface is known."""
+    return Compiled.of(SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi))
 
 
 def _compiled(name: str, root: Path) -> dict[str, Any]:
@@ -277,14 +284,15 @@ def _compiled(name: str, root: Path) -> dict[str, Any]:
                 + how_to_get("vyper")
             )
         command = [program]
-    command += ["-f", "combined_json", name]
+    is_interface = name.endswith(".vyi")
+    command += ["-f", "abi" if is_interface else "combined_json", name]
     ended = subprocess.run(
         command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S
     )
     if ended.returncode:
         raise SourcesError(f"{name} cannot be compiled:\n{ended.stderr.strip()}")
     found = parse_json(ended.stdout, f"what Vyper says of {name}", MAX_DEPTH)
-    return dict(found)
+    return {name: {"abi": found}} if is_interface else dict(found)
 
 
 def _version() -> str:

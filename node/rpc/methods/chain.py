@@ -31,6 +31,8 @@ from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
 from chandlery.node.rpc.params import LATEST, BlockId, Params, parse_address, parse_slot
 from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill, signing_payload
 
+MODULES = ("chandlery", "debug", "eth", "net", "qbft", "rpc", "trace", "txpool", "web3")
+
 
 class ChainMethods:
     """Constants, fees, peers, consensus."""
@@ -52,6 +54,10 @@ class ChainMethods:
             "eth_maxPriorityFeePerGas": self.max_priority_fee,
             "eth_baseFee": self.base_fee,
             "eth_blobBaseFee": self.blob_base_fee,
+            "eth_capabilities": self.capabilities,
+            "eth_networkId": self.net_version,
+            "debug_getBadBlocks": self.bad_blocks,
+            "rpc_modules": self.modules,
             "net_version": self.net_version,
             "net_listening": self.net_listening,
             "net_peerCount": self.net_peer_count,
@@ -117,6 +123,30 @@ class ChainMethods:
         Params(raw, 0)
         chain = self._chain
         return hex(chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head)))
+
+    async def capabilities(self, raw: Any) -> dict[str, Any]:
+        """Which history can be queried, for load balancers (execution-apis). The oldest
+        available state is not named, which the specification allows."""
+        Params(raw, 0)
+        head = self._chain.head
+        oldest = self._chain.height_of(BlockId(tag="earliest")) or 0
+        kept = {"disabled": False, "oldestBlock": hex(oldest)}
+        return {
+            "head": {"number": hex(head.number), "hash": hex_data(head.digest)},
+            **dict.fromkeys(("blocks", "tx", "receipts", "logs"), kept),
+            "state": {"disabled": False},
+            "stateproofs": {"disabled": False},
+        }
+
+    async def bad_blocks(self, raw: Any) -> list[Any]:
+        """Always empty: an invalid proposal is rejected and not stored."""
+        Params(raw, 0)
+        return []
+
+    async def modules(self, raw: Any) -> dict[str, str]:
+        """The namespaces that a node serves."""
+        Params(raw, 0)
+        return dict.fromkeys(MODULES, "1.0")
 
     async def net_version(self, raw: Any) -> str:
         Params(raw, 0)

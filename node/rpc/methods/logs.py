@@ -32,6 +32,7 @@ from chandlery.node.rpc.errors import (
     server_error,
 )
 from chandlery.node.rpc.formats import admitted_json, hex_data
+from chandlery.node.rpc.methods.ranges import heights_to_search
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 
 MAX_FILTERS = 1_000
@@ -140,7 +141,7 @@ class LogMethods:
                 f"block range is too wide: {last - first + 1} blocks, at most "
                 f"{self._max_blocks}; ask for smaller ranges",
             )
-        return range(first, last + 1)
+        return heights_to_search(self._chain, first, last)
 
     def _bound(self, value: Any, head: int) -> int:
         if value is None:

@@ -10,7 +10,10 @@ from typing import Any
 import orjson
 
 from chandlery.node.execution.calls import BaseView
+from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.execution.executor import CALL_TIME_MS, Call, CallResult
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import ZERO_HASH
 from chandlery.node.rpc.call_arguments import (
     CallLimits,
     PreparedCall,
@@ -62,6 +65,8 @@ class StateMethods:
             "eth_getTransactionCount": self.get_transaction_count,
             "eth_getCode": self.get_code,
             "eth_getStorageAt": self.get_storage_at,
+            "eth_getAccount": self.get_account,
+            "eth_getAccountInfo": self.get_account_info,
             "eth_getProof": self.get_proof,
             "eth_call": self.call,
             "eth_estimateGas": self.estimate_gas,
@@ -103,6 +108,38 @@ class StateMethods:
             params.block(2), lambda view: view.slot(account, slot)
         )
         return f"0x{word:064x}"
+
+    async def get_account(self, raw: Any) -> dict[str, str]:
+        """The four fields of an account in the state trie."""
+        params = Params(raw, 2)
+        account = params.address(0)
+        _, view = await self._chain.state_at(params.block(1))
+
+        def read() -> dict[str, str]:
+            root = ZERO_HASH  # a fork holds only a part of an account's storage
+            with suppress(RemoteFailed):
+                root = view.proof(account, []).storage_root
+            return {
+                "balance": hex(view.balance(account)),
+                "nonce": hex(view.nonce(account)),
+                "codeHash": hex_data(keccak256(view.code(account))),
+                "storageRoot": hex_data(root),
+            }
+
+        return await self._chain.blocking(read)
+
+    async def get_account_info(self, raw: Any) -> dict[str, str]:
+        """Balance, nonce and code in one request."""
+        params = Params(raw, 2)
+        account = params.address(0)
+        return await self._chain.read_state(
+            params.block(1),
+            lambda view: {
+                "balance": hex(view.balance(account)),
+                "nonce": hex(view.nonce(account)),
+                "code": hex_data(view.code(account)),
+            },
+        )
 
     async def get_proof(self, raw: Any) -> dict[str, Any]:
         params = Params(raw, 3)

@@ -12,7 +12,9 @@ Sources: go-ethereum eth/tracers/native/{prestate,call_flat}.go; OpenEthereum's 
 module, whose `trace_replay*` answers Blockscout reads.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from chandlery.node.chain.block import Block
@@ -36,9 +38,21 @@ from chandlery.node.rpc.call_arguments import (
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import invalid_params, server_error
+from chandlery.node.rpc.errors import (
+    LIMIT_EXCEEDED,
+    RpcError,
+    invalid_params,
+    server_error,
+)
 from chandlery.node.rpc.formats import hex_data
-from chandlery.node.rpc.params import BlockId, Params
+from chandlery.node.rpc.methods.ranges import heights_to_search
+from chandlery.node.rpc.params import (
+    BlockId,
+    Params,
+    parse_address,
+    parse_block_id,
+    parse_quantity,
+)
 
 Touched = Mapping[str, Any]
 """{"accounts": {address: {"before", "after", "slots"}}}, see `TouchTracer`."""
@@ -282,6 +296,10 @@ NOT_OPTIONS = (
     "txIndex",
 )
 """What geth's configuration holds beside the struct logger's options."""
+MAX_FILTERED_BLOCKS = 10_000
+MAX_FILTERED_ROWS = 50_000
+FILTER_TIME_S = 10.0
+"""The limits of one trace_filter request."""
 PRESTATE_TRACER = "prestateTracer"
 FLAT_TRACER = "flatCallTracer"
 CALL_TREE = TracerConfig("callTracer")
@@ -291,7 +309,7 @@ PARITY = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
 
 class TracingMethods:
     """debug_traceTransaction, debug_traceCall, debug_traceBlockByNumber and ByHash;
-    trace_transaction, trace_block, trace_replayTransaction and
+    trace_transaction, trace_block, trace_filter, trace_get, trace_replayTransaction and
     trace_replayBlockTransactions."""
 
     def __init__(
@@ -314,6 +332,8 @@ class TracingMethods:
             "debug_traceBlockByHash": self.trace_by_hash,
             "trace_transaction": self.rows_of_transaction,
             "trace_block": self.rows_of_block,
+            "trace_filter": self.filter_rows,
+            "trace_get": self.one_row,
             "trace_replayTransaction": self.replay_transaction,
             "trace_replayBlockTransactions": self.replay_block,
         }
@@ -351,6 +371,47 @@ class TracingMethods:
             for at, (rows, _) in enumerate(await self._parity_rows(found.block))
             for row in placed(rows, found.block, at)
         ]
+
+    async def one_row(self, raw: Any) -> dict[str, Any] | None:
+        """[hash, position in the call tree]"""
+        params = Params(raw, 2)
+        path = params.required(1)
+        if not isinstance(path, list):
+            raise invalid_params("invalid argument 1: expected a list of indices")
+        wanted = [parse_quantity(index, "index") for index in path]
+        rows = await self.rows_of_transaction([params.required(0)])
+        return next((row for row in rows if row["traceAddress"] == wanted), None)
+
+    async def filter_rows(self, raw: Any) -> list[dict[str, Any]]:
+        """[{fromBlock, toBlock, fromAddress, toAddress, mode, after, count}]"""
+        request = Params(raw, 1).object(0)
+        is_wanted, page = _row_filter(request), page_of(request)
+        first = await self._bound(request.get("fromBlock"), "earliest")
+        last = await self._bound(request.get("toBlock"), "latest")
+        if first > last:
+            raise invalid_params("invalid block range: fromBlock is above toBlock")
+        heights = heights_to_search(self._chain, first, last)
+        if len(heights) > MAX_FILTERED_BLOCKS:
+            raise _too_much(f"more than {MAX_FILTERED_BLOCKS} blocks")
+        found: list[dict[str, Any]] = []
+        until = time.monotonic() + FILTER_TIME_S
+        for height in heights:
+            if page.stop is not None and len(found) >= page.stop:
+                break
+            if time.monotonic() > until:
+                raise _too_much(f"more than {FILTER_TIME_S:g} s")
+            await asyncio.sleep(0)  # empty blocks are read without yielding
+            found += filter(is_wanted, await self.rows_of_block([hex(height)]))
+            if len(found) > MAX_FILTERED_ROWS:
+                raise _too_much(f"more than {MAX_FILTERED_ROWS} traces")
+        return found[page]
+
+    async def _bound(self, value: Any, default: str) -> int:
+        block_id = parse_block_id(default if value is None else value, "block")
+        height = await self._chain.read(lambda: self._chain.height_of(block_id))
+        if height is None:
+            raise invalid_params("block range extends beyond current head block")
+        return height
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
         """[hash, ["trace", "stateDiff"]]"""
@@ -471,6 +532,45 @@ class TracingMethods:
             forks = await self._chain.read(lambda: self._chain.forks)
             fork = fork_at(forks, height)
         return [answer_of(tracer, answer, fork) for answer in answers]
+
+
+def page_of(request: Mapping[str, Any]) -> slice:
+    """The rows that `after` and `count` of trace_filter select. Raises RpcError."""
+    after = parse_quantity(request.get("after") or 0, "after")
+    count = request.get("count")
+    return slice(
+        after, None if count is None else after + parse_quantity(count, "count")
+    )
+
+
+def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
+    """Whether a row has one of the senders and, or with the mode "union" or, one of the
+    recipients. A list that is empty or missing is no condition. Raises RpcError."""
+    mode = request.get("mode") or "intersection"
+    if mode not in ("union", "intersection"):
+        raise invalid_params('invalid mode: expected "union" or "intersection"')
+    lists = [_addresses(request, name) for name in ("fromAddress", "toAddress")]
+
+    def is_wanted(row: Mapping[str, Any]) -> bool:
+        action, result = row["action"], row.get("result") or {}
+        sender = action.get("from") or action.get("address")
+        to = action.get("to") or action.get("refundAddress") or result.get("address")
+        pairs = zip((sender, to), lists, strict=True)
+        matches = [at in listed for at, listed in pairs if listed]
+        return any(matches) if mode == "union" and matches else all(matches)
+
+    return is_wanted
+
+
+def _addresses(request: Mapping[str, Any], name: str) -> set[str]:
+    given = request.get(name) or []
+    if not isinstance(given, list):
+        raise invalid_params(f"invalid {name}: expected a list of addresses")
+    return {hex_data(parse_address(at, name)) for at in given}
+
+
+def _too_much(what: str) -> RpcError:
+    return RpcError(LIMIT_EXCEEDED, f"the query takes {what}; ask for smaller ranges")
 
 
 def asked_of_executor(tracer: TracerConfig) -> TracerConfig:

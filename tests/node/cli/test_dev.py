@@ -16,7 +16,7 @@ from web3 import AsyncWeb3, Web3, WebSocketProvider
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.cli.dev import add_fork_arguments, fork_settings
-from chandlery.node.devchain.accounts import derive_accounts
+from chandlery.node.devchain.accounts import MNEMONIC, derive_accounts
 from chandlery.node.devchain.fork_settings import (
     ForkRefused,
     ForkSettings,
@@ -67,6 +67,28 @@ def dev() -> Iterator[DevProcess]:
 @pytest.fixture
 def w3(dev: DevProcess) -> Web3:
     return Web3(Web3.HTTPProvider(dev.url))
+
+
+def test_it_starts_with_the_arguments_that_ape_gives_anvil() -> None:
+    from eth_account import Account
+
+    path = "m/44'/60'/1'/0"
+    started = DevProcess(
+        *("--mnemonic", MNEMONIC, "--accounts", "2", "--derivation-path", path),
+        *("--balance", "7", "--steps-tracing", "--block-base-fee-per-gas", "0"),
+        *("--gas-price", "0", "--disable-block-gas-limit"),
+    )
+    try:
+        eth = Web3(Web3.HTTPProvider(started.url)).eth
+        Account.enable_unaudited_hdwallet_features()
+        second = Account.from_mnemonic(MNEMONIC, account_path=f"{path}/1").address
+        assert eth.accounts[1:] == [second]
+        sent = eth.send_transaction(
+            {"from": second, "to": second, "gas": 10**12, "gasPrice": 0}
+        )
+        assert eth.get_transaction_receipt(sent)["status"] == 1
+    finally:
+        assert started.stop() == 0
 
 
 def test_it_prints_its_accounts_and_keys(dev: DevProcess) -> None:

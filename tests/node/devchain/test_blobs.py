@@ -175,7 +175,7 @@ async def test_calls_see_the_blobs_that_they_name() -> None:
 
 
 async def test_a_chain_with_blobs_can_be_led_back_and_repeated() -> None:
-    async with dev_chain() as ask:
+    async with dev_chain(hardfork="prague") as ask:
         kept = await ask("evm_snapshot")
         first = await in_the_name_of_somebody(ask, 9)
         await in_the_name_of_somebody(ask, 9)

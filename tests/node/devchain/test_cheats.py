@@ -269,7 +269,7 @@ async def test_the_node_says_what_it_is() -> None:
     async with dev_chain(compat="anvil", chain_id=7) as ask:
         assert (await ask("web3_clientVersion")).startswith("anvil/")
         info = await ask("anvil_nodeInfo")
-        assert (info["hardFork"], info["environment"]["chainId"]) == ("Prague", 7)
+        assert (info["hardFork"], info["environment"]["chainId"]) == ("Osaka", 7)
         assert info["currentBlockNumber"] == "0x0"
         metadata = await ask("hardhat_metadata")
         assert metadata["chainId"] == 7

@@ -246,7 +246,7 @@ async def test_a_search_for_logs_is_bounded_in_blocks_results_and_time(
             await ask("eth_getLogs", everything)
         monkeypatch.setattr(logs, "SCAN_TIME_S", -1.0)
         with pytest.raises(Asked, match="query timeout exceeded: 0 blocks of 1"):
-            await ask("eth_getLogs", {})
+            await ask("eth_getLogs", {"fromBlock": "0x2"})
 
 
 def test_what_ordinary_clients_bring_is_below_the_limits() -> None:

@@ -1,0 +1,75 @@
+"""Finds opcodes and precompiles in a trace that only a later hard fork has.
+
+Such an opcode is a bare "invalid opcode", and such a precompile is an empty account
+that accepts every call, so neither shows that the chain's settings are the cause.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.rpc.methods.chain import P256, PRECOMPILES
+
+INVALID_OPCODE = "invalid opcode"
+OPCODES = {
+    "PUSH0": (0x5F, Hardfork.SHANGHAI),
+    "BLOBHASH": (0x49, Hardfork.CANCUN),
+    "BLOBBASEFEE": (0x4A, Hardfork.CANCUN),
+    "TLOAD": (0x5C, Hardfork.CANCUN),
+    "TSTORE": (0x5D, Hardfork.CANCUN),
+    "MCOPY": (0x5E, Hardfork.CANCUN),
+    "CLZ": (0x1E, Hardfork.OSAKA),
+}
+SPELLINGS = {
+    spelling: name
+    for name, (code, _) in OPCODES.items()
+    for spelling in (name, f"opcode {code:#x} not defined")
+}
+"""How the struct logger names each of these opcodes."""
+LATER_PRECOMPILES = {
+    f"0x{at:040x}": (name, fork)
+    for prefix, fork in (
+        ("KZG", Hardfork.CANCUN),
+        ("BLS12", Hardfork.PRAGUE),
+        ("P256", Hardfork.OSAKA),
+    )
+    for name, at in (PRECOMPILES | P256).items()
+    if name.startswith(prefix)
+}
+
+
+def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
+    """Whether a call, or one within it, ended with an invalid opcode."""
+    errors = (str(frame.get("error", "")) for frame in _frames(call))
+    return any(error.startswith(INVALID_OPCODE) for error in errors)
+
+
+def hints(
+    fork: Hardfork, call: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]
+) -> tuple[str, ...]:
+    """One sentence for each opcode or precompile that `fork` lacks. `call` is the
+    result of callTracer, and `steps` that of the struct logger, which may be left
+    empty."""
+    used = {}
+    for step in steps:
+        if name := SPELLINGS.get(step["op"]):
+            used[f"the opcode {name}"] = OPCODES[name][1]
+    for frame in _frames(call):
+        is_unanswered = (
+            frame.get("input", "0x") != "0x" and frame.get("output", "0x") == "0x"
+        )
+        if is_unanswered and (known := LATER_PRECOMPILES.get(frame.get("to", ""))):
+            used[f"the precompile {known[0]}"] = known[1]
+    return tuple(
+        f"this chain runs {fork.label} and lacks {what}, which --hardfork "
+        f'{since.label} (in Python, hardfork="{since.label}") enables'
+        for what, since in used.items()
+        if since > fork
+    )
+
+
+def _frames(call: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    unseen = [call]
+    while unseen:
+        yield (frame := unseen.pop())
+        unseen += frame.get("calls", ())

@@ -1,0 +1,82 @@
+"""Long runs of empty blocks, which a dev chain skips instead of executing them.
+
+A header of such a run is computed when somebody asks for it. Hashing the headers in
+order would take as long as mining them, so a block's hash is a prefix that identifies
+the run, followed by the block's number. Only the last block has the real hash of its
+header, because the executor builds on it.
+"""
+
+from dataclasses import replace
+
+from chandlery.node.chain.block import Header, HeaderRules, prev_randao_of
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
+from chandlery.node.primitives.types import Hash32
+
+PREFIX_BYTES = 24
+VISIBLE_HASHES = 256
+"""The number of recent block hashes that the opcode BLOCKHASH can read."""
+
+
+class SkippedBlocks:
+    """The empty blocks after `parent`, up to and including the height `last`."""
+
+    def __init__(
+        self, parent: Header, last: int, spacing_s: int, rules: HeaderRules
+    ) -> None:
+        self.parent, self.last, self.spacing_s = parent, last, spacing_s
+        self._prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[:PREFIX_BYTES]
+        self._templates = _until_fees_settle(parent, last - parent.number, rules)
+
+    def header(self, number: int) -> Header:
+        """The header at a height within the run."""
+        distance = number - self.parent.number
+        parent_hash = self._digest(number - 1)
+        header = replace(
+            self._templates[min(distance, len(self._templates)) - 1],
+            parent_hash=parent_hash,
+            number=number,
+            timestamp=self.parent.timestamp + distance * self.spacing_s,
+            prev_randao=prev_randao_of(parent_hash, number),
+        )
+        if number != self.last:
+            object.__setattr__(header, "digest", self._digest(number))
+        return header
+
+    def number_of(self, digest: Hash32) -> int | None:
+        """The height of a block of the run other than the last."""
+        number = int.from_bytes(digest[PREFIX_BYTES:])
+        is_inside = self.parent.number < number < self.last
+        return number if is_inside and digest.startswith(self._prefix) else None
+
+    def recent_digests(self) -> list[Hash32]:
+        """The hashes that contracts can read after the run, oldest first."""
+        first = max(self.parent.number, self.last - VISIBLE_HASHES) + 1
+        earlier = map(self._digest, range(first, self.last))
+        return [*earlier, self.header(self.last).digest]
+
+    def _digest(self, number: int) -> Hash32:
+        if number == self.parent.number:
+            return self.parent.digest
+        return Hash32(self._prefix + number.to_bytes(32 - PREFIX_BYTES))
+
+
+def _until_fees_settle(parent: Header, most: int, rules: HeaderRules) -> list[Header]:
+    """Empty headers with the falling fees of consecutive blocks; all later blocks have
+    the fees of the last one."""
+    found: list[Header] = []
+    while len(found) < most:
+        header = replace(
+            parent,
+            transactions_root=EMPTY_TRIE_ROOT,
+            receipts_root=EMPTY_TRIE_ROOT,
+            logs_bloom=bytes(256),
+            gas_used=0,
+            blob_gas_used=0,
+            base_fee_per_gas=rules.base_fee_after(parent),
+            excess_blob_gas=rules.excess_blob_gas_after(parent),
+        )
+        if found and header == parent:
+            break
+        found.append(parent := header)
+    return found
