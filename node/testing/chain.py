@@ -1,45 +1,41 @@
 """A dev chain in this process, for tests, scripts and notebooks."""
 
 import json
+import sys
+import traceback
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import orjson
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.devchain.chain import Step
+from chandlery.node.devchain.blocks import Step
 from chandlery.node.devchain.history import (
-    Checkpoint,
     Checkpoints,
     Made,
     made_by,
     repeat,
 )
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.devchain.output import EXPLAINED, Explained
+from chandlery.node.devchain.output import EXPLAINED, SEND, Explained
 from chandlery.node.devchain.sources.project import Project
+from chandlery.node.devchain.transact import TRANSACT
 from chandlery.node.primitives.types import Hash32
+from chandlery.node.testing.abi import Account, Amount, address_of, wei_of
 from chandlery.node.testing.background import Background
-from chandlery.node.testing.contracts import (
-    REVERTED,
-    Account,
-    Amount,
-    Deploying,
-    DevChainError,
-    Reverted,
-    address_of,
-    wei_of,
-)
-from chandlery.node.testing.isolated import Isolated
+from chandlery.node.testing.contracts import Deploying
+from chandlery.node.testing.isolated import Isolated, Rest
 from chandlery.node.testing.lazy_imports import (
     import_eth_account,
     import_web3,
     no_pairings,
 )
+from chandlery.node.testing.reverts import DevChainError, chain_error, is_failure
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -58,14 +54,9 @@ HEARD: ContextVar[list[Explained] | None] = ContextVar("HEARD", default=None)
 """What a request was told of contracts, for its error."""
 
 
-class Rest(NamedTuple):
-    """A state to bring back, and how often the chain was asked until then."""
-
-    asked: int
-    kept: Checkpoint
-    automine: bool
-    interval_s: float
-    impersonates_all: bool
+class HardforkWarning(UserWarning):
+    """A contract used a precompile or an opcode that only a later hard fork has, and
+    the call succeeded without it."""
 
 
 class InProcessChain(Deploying):
@@ -92,7 +83,10 @@ class InProcessChain(Deploying):
         self._node.report.on_explained.subscribe(self._note)
         self._url: str | None = None
         self._client: InProcessWeb3 | None = None
-        self.sources = settings.sources
+        self._hints: deque[str] = deque()
+        self._node.report.logs_hints = False
+        self._is_in_example = False
+        super().__init__(settings.sources)
         OPEN.append(self)
 
     def close(self) -> None:
@@ -109,20 +103,15 @@ class InProcessChain(Deploying):
         Reverted if a contract did, and TypeError for parameters that are no JSON."""
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
         # Unlike the standard library, it refuses what would take the process down.
-        body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
+        body = orjson.dumps(request, _as_json, orjson.OPT_NON_STR_KEYS)
         heard: list[Explained] = []
         answer = json.loads(self._answer(body, heard))
-        if "error" in answer:
-            raise self._error(answer["error"], heard)
-        return answer["result"]
-
-    def _error(
-        self, error: dict[str, Any], heard: Sequence[Explained]
-    ) -> DevChainError:
-        if error["code"] != REVERTED:
-            return DevChainError(error)
-        line = next((told.line for told in heard if told.failure), None)
-        return Reverted(error, self.sources.errors, line)
+        if "error" not in answer:
+            return answer["result"]
+        if not is_failure(answer["error"]):
+            raise DevChainError(answer["error"])
+        explained = next((each for each in heard if each.failure), None)
+        raise self.reverted(answer["error"], explained)
 
     @property
     def w3(self) -> "InProcessWeb3":
@@ -159,16 +148,16 @@ class InProcessChain(Deploying):
 
     @property
     def accounts(self) -> "list[LocalAccount]":
-        """The ten accounts with their keys."""
+        """The funded accounts with their keys. Each equals its address."""
         import_eth_account()
-        from eth_account import Account
+        from chandlery.node.testing.accounts import account_of
 
-        return [Account.from_key(key.secret) for key in self._node.keys]
+        return [account_of(key.secret) for key in self._node.keys]
 
     # -- shorthands of the dev methods
 
     def mine(self, blocks: int = 1, interval_s: int | None = None) -> None:
-        """Seal blocks."""
+        """Mine blocks, also millions of them."""
         self.request("anvil_mine", blocks, interval_s)
 
     def snapshot(self) -> str:
@@ -179,7 +168,7 @@ class InProcessChain(Deploying):
         """Revert to a snapshot. Raises DevChainError if it no longer exists."""
         if not self.request("evm_revert", snapshot):
             gone = f"snapshot {snapshot} is used up: each can be reverted to once"
-            raise DevChainError({"code": -32000, "message": gone})
+            raise chain_error(gone)
 
     def isolated(self) -> Isolated:
         """A context that undoes all changes made in its block, including resets. An
@@ -190,14 +179,15 @@ class InProcessChain(Deploying):
     def failures(self) -> str:
         """Why transactions failed since `isolated` began, with source lines where
         known. Empty if none failed."""
-        return self._background.run(self._failures())
+        mined = self._background.run(self._failed_in_blocks())
+        return "\n".join([*self._refused, *mined])
 
     def balance(self, account: Account) -> int:
         """What an account has, in wei."""
         return int(self.request("eth_getBalance", address_of(account), "latest"), 16)
 
     def set_balance(self, account: Account, wei: Amount) -> None:
-        """Give any account so much."""
+        """Set the balance of any account."""
         self.request("anvil_setBalance", address_of(account), hex(wei_of(wei)))
 
     def impersonate(self, account: Account) -> None:
@@ -205,7 +195,7 @@ class InProcessChain(Deploying):
         self.request("anvil_impersonateAccount", address_of(account))
 
     def increase_time(self, seconds: int) -> None:
-        """Move the time of the next block."""
+        """Move the time forward, for views and for the next block."""
         self.request("evm_increaseTime", seconds)
 
     # -- for `isolated`
@@ -223,7 +213,7 @@ class InProcessChain(Deploying):
         if rest.asked != self._asked or self._is_driven:
             self._background.run(self._restore(rest))
             self._rest = rest._replace(asked=self._asked)
-        self._client = None
+        self._client = self.last_receipt = None
 
     def is_at(self, rest: Rest) -> bool:
         """Whether nothing has changed since."""
@@ -268,11 +258,13 @@ class InProcessChain(Deploying):
         return [key.address for key in self._node.keys]
 
     def _answer(self, body: bytes, heard: list[Explained] | None = None) -> bytes:
+        self._isolate_example()
         answer = self._background.run(self._dispatch(body, heard))
         self._print()
         return answer
 
     async def _answer_async(self, body: bytes) -> bytes:
+        self._isolate_example()
         answer = await self._background.call(self._dispatch(body))
         self._print()
         return answer
@@ -293,7 +285,9 @@ class InProcessChain(Deploying):
         if heard is not None:
             heard.append(explained)
         if explained.failure:
-            self.refused_line = explained.line
+            self.last_failure = explained
+        else:  # a failure carries its hints itself
+            self._hints += explained.hints
         if explained.failure and source in EXPLAINED:
             self._refused.append(_shown(source, explained))
 
@@ -301,21 +295,48 @@ class InProcessChain(Deploying):
         """On the thread of the test, whose output pytest keeps."""
         while self._printed:
             print(self._printed.popleft())
+        while self._hints:
+            warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
+
+    def explanation_of(self, transaction: str) -> Explained | None:
+        """Why a transaction in a block failed."""
+        return self._background.run(self._explain(bytes.fromhex(transaction[2:])))
 
     def line_of(self, transaction: str) -> str | None:
         """Where a transaction in a block failed, if the source is known."""
-        return self._background.run(self._line_of(bytes.fromhex(transaction[2:])))
+        explained = self.explanation_of(transaction)
+        return explained.line if explained else None
 
-    async def _line_of(self, transaction: bytes) -> str | None:
+    def failed_since(self, height: int) -> str | None:
+        """The hash of the first transaction above a height that failed."""
+        for sealed in self._node.chain.sealed.above(height):
+            for transaction, receipt in zip(
+                sealed.hashes, sealed.receipts, strict=True
+            ):
+                if has_failed(receipt):
+                    return f"0x{transaction.hex()}"
+        return None
+
+    @property
+    def default_sender(self) -> str:
+        return f"0x{self._node.keys[0].address.hex()}"
+
+    def view_overrides(self) -> dict[str, str]:
+        chain = self._node.chain
+        if not chain.clock.state.is_moved:
+            return {}
+        return {"time": hex(chain.clock.next_timestamp(chain.head.timestamp))}
+
+    async def _explain(self, transaction: bytes) -> Explained | None:
         place = self._node.chain.sealed.locate(Hash32(transaction))
         sealed = self._node.chain.made(place[0]) if place else None
         if place is None or sealed is None:
             return None
         explained = await self._node.report.explainer.explain(sealed.block)
-        return explained[place[1]].line if explained else None
+        return explained[place[1]] if explained else None
 
-    async def _failures(self) -> str:
-        found = list(self._refused)
+    async def _failed_in_blocks(self) -> list[str]:
+        found = []
         made = self._node.chain.sealed.above(self._began_at)
         failed = [sealed for sealed in made if any(map(has_failed, sealed.receipts))]
         for sealed in failed[-MAX_EXPLAINED:]:
@@ -325,7 +346,34 @@ class InProcessChain(Deploying):
             ):
                 if explained.failure:
                     found.append(_shown(f"0x{transaction.hex()}", explained))
-        return "\n".join(found)
+        return found
+
+    def _isolate_example(self) -> None:
+        """On the first request of a Hypothesis example, arrange for the chain to be
+        restored when the example ends. One run of a state machine is one example."""
+        control = sys.modules.get("hypothesis.control")
+        if control is None or self._is_in_example:
+            return
+        if not control.currently_in_test_context():
+            return
+        rest, self._is_in_example = self.keep(), True
+
+        def restore() -> None:
+            self._is_in_example = False
+            if not self.is_closed:
+                # The report of a failing test is made after its last example.
+                self._refused += self._background.run(self._failed_in_blocks())
+                self.bring_back(rest)
+
+        control.cleanup(restore)
+
+
+def _user_stack_level() -> int:
+    """The `stacklevel` of the nearest caller outside chandlery and web3.py."""
+    for level, (frame, _) in enumerate(traceback.walk_stack(sys._getframe(1)), 1):
+        if not frame.f_globals.get("__name__", "").startswith(("chandlery.", "web3.")):
+            return level
+    return 1
 
 
 def has_failed(receipt: bytes) -> bool:
@@ -334,8 +382,16 @@ def has_failed(receipt: bytes) -> bool:
 
 
 def _shown(source: str, explained: Explained) -> str:
-    line = f"\n    {explained.line}" if explained.line else ""
-    return f"{source}: {explained.failure}{line}"
+    source = SEND if source == TRANSACT else source
+    details = filter(None, (explained.line, *explained.hints))
+    return "\n    ".join((f"{source}: {explained.failure}", *details))
+
+
+def _as_json(value: object) -> str:
+    """Accounts and contracts stand for their addresses in a request too."""
+    if not isinstance(address := getattr(value, "address", None), str):
+        raise TypeError
+    return address
 
 
 def with_fork(settings: dict[str, Any]) -> dict[str, Any]:

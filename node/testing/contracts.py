@@ -7,301 +7,332 @@
         vault.deposit(value=1)
 
 A function that only reads is called; any other one is a transaction, which is in a
-block when the call returns. Both return what the function returned. What web3.py has
-for a contract is at `vault.w3`.
+block when the call returns. Both return what the function returned. web3.py's object
+for a contract is `vault.w3`.
 """
 
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections import namedtuple
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from decimal import Decimal
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
-from chandlery.node.devchain.sources.interfaces import Interface
-from chandlery.node.devchain.sources.project import (
-    Project,
-    Sources,
-    project_root,
+from chandlery.common.documents import did_you_mean
+from chandlery.node.devchain.output import Explained
+from chandlery.node.devchain.sources.interfaces import (
+    SELECTOR_BYTES,
+    AbiEntry,
+    Interface,
 )
+from chandlery.node.devchain.sources.interfaces import Abi as Entries
+from chandlery.node.devchain.sources.project import Project, Sources, project_root
 from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
-from chandlery.node.execution.calls import revert_reason
-from chandlery.node.primitives.keccak import to_checksum_address
-from chandlery.node.primitives.types import Address
+from chandlery.node.devchain.transact import TRANSACT
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.testing.abi import (
+    ADDRESS,
+    UNITS,
+    Account,
+    Address,
+    Amount,
+    ArgumentError,
+    HasAddress,
+    address_of,
+    argument,
+    wei_of,
+)
+from chandlery.node.testing.calls import (
+    READS,
+    Bound,
+    bind,
+    is_view,
+    request_of,
+    returned,
+)
+from chandlery.node.testing.events import Events, Log
+from chandlery.node.testing.reverts import (
+    KIND,
+    REMARK,
+    REVERTED,
+    CaughtRevert,
+    DevChainError,
+    Reason,
+    Reverted,
+    chain_error,
+    is_failure,
+)
 
 if TYPE_CHECKING:
     from web3 import Web3
     from web3.contract import Contract as Web3Contract
 
+# Includes the names that earlier releases defined in this module.
+__all__ = [
+    "ADDRESS",
+    "KIND",
+    "NOT_MINED",
+    "READS",
+    "REMARK",
+    "REVERTED",
+    "TOP_CALL",
+    "UNITS",
+    "Account",
+    "Amount",
+    "CaughtRevert",
+    "Contract",
+    "Deploying",
+    "DevChainError",
+    "Entries",
+    "Events",
+    "Function",
+    "Receipt",
+    "Reverted",
+    "address_of",
+    "argument",
+    "returned",
+    "wei_of",
+]
 
-ADDRESS = re.compile(r"0x(?:[0-9a-f]{40}|[0-9A-F]{40})")
-"""In one case, without a checksum, which web3.py wants."""
-
-Entries = Sequence[Mapping[str, Any]]
-"""Types and names, as interfaces have them."""
-
-
-Amount: TypeAlias = int | str
-"""In wei, or as text with its unit: "1.5 ether"."""
-UNITS = {"wei": 0, "gwei": 9, "ether": 18}
-
-
-def wei_of(amount: Amount) -> int:
-    """An amount in wei. Raises ValueError for one below 0, and for text without a
-    number or a unit."""
-    if not isinstance(amount, str):
-        if amount < 0:
-            raise ValueError(f"{amount} wei is less than nothing")
-        return amount
-    number, _, unit = amount.replace("_", "").partition(" ")
-    try:
-        return int(Decimal(number) * 10 ** UNITS[unit.strip()])
-    except (ArithmeticError, LookupError):
-        raise ValueError(f"{amount!r} is no amount such as '1.5 ether'") from None
-
-
-def argument(value: Any) -> Any:
-    """As web3.py takes it: accounts and contracts stand for their address."""
-    if isinstance(value, Mapping):
-        return {name: argument(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return list(map(argument, value))
-    value = getattr(value, "address", value)
-    if isinstance(value, str) and ADDRESS.fullmatch(value):
-        return to_checksum_address(Address(bytes.fromhex(value[2:])))
-    return value
+TOP_CALL = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
+NOT_MINED = "the transaction is not in a block yet: call mine() first, or use automine"
+NO_CONSTRUCTOR: Mapping[str, Any] = {"type": "constructor", "inputs": []}
+BLUEPRINT_PREAMBLE = "fe7100"
+"""ERC-5202: an invalid opcode, so that nobody can call a blueprint, and version 0."""
+LIBRARY_PREFIX = "73" + "00" * 20
+"""The runtime code of a Solidity library begins by pushing its own address."""
 
 
-def returned(outputs: Entries, data: str) -> Any:
-    """What a function returned: nothing, a value, or a tuple of several. Structs are
-    named tuples."""
-    from eth_abi.abi import decode
-
-    found = decode([_kind(entry) for entry in outputs], bytes.fromhex(data[2:]))
-    values = tuple(map(_native, outputs, found))
-    return values[0] if len(values) == 1 else values or None
-
-
-def _kind(entry: Mapping[str, Any]) -> str:
-    kind = str(entry["type"])
-    if not kind.startswith("tuple"):
-        return kind
-    parts = ",".join(map(_kind, entry["components"]))
-    return f"({parts}){kind.removeprefix('tuple')}"
-
-
-def _native(entry: Mapping[str, Any], value: Any) -> Any:
-    kind = str(entry["type"])
-    if kind.endswith("]"):
-        inner = {**entry, "type": kind[: kind.rindex("[")]}
-        return [_native(inner, item) for item in value]
-    if kind == "tuple":
-        parts = entry["components"]
-        names = tuple(str(part["name"]) for part in parts)
-        return _struct(names)(*map(_native, parts, value))
-    if kind == "address":
-        return to_checksum_address(Address(bytes.fromhex(value[2:])))
-    return value
-
-
-@cache
-def _struct(names: tuple[str, ...]) -> Any:
-    return namedtuple("Struct", names, rename=True)
-
-
-Account: TypeAlias = Any
-"""An address, or what has one: an account with its key, or a contract."""
-READS = ("view", "pure")
-
-
-class Contract:
-    """A contract at an address. A function whose name is taken here, or one of
-    several of a name, is `vault["deposit(uint256)"]`."""
+class Contract(HasAddress):
+    """A contract at an address, which it equals. A function whose name is taken here,
+    or one of several overloads, is `vault["deposit(uint256)"]`."""
 
     def __init__(
         self, chain: "Deploying", address: str, made: Compiled, first: int = 0
     ) -> None:
-        """`first` is the block from which on it has events."""
-        self._chain = chain
-        self._name = made.name
-        self.address = address
+        """`first` is the first block that may have its events."""
+        # Private names are mangled, because contracts have functions such as `_name`.
+        self.__chain, self.__name, self.__first = chain, made.name, first
+        self.address = address_of(address)
         self.abi = made.abi
-        self.w3: Web3Contract = chain.w3.eth.contract(address=address, abi=made.abi)  # type: ignore[call-overload]
-        self.events = Events(self.w3, first)
+
+    @cached_property
+    def w3(self) -> "Web3Contract":
+        """web3.py's object for this contract."""
+        return self.__chain.w3.eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
+
+    @cached_property
+    def events(self) -> Events:
+        """The events that it has emitted."""
+        return Events(self.abi, self.__logs)
+
+    def __logs(self, topics: Sequence[str] | None) -> Sequence[Log]:
+        self.__chain.require_code(self, "latest")
+        request = {"address": self.address, "fromBlock": hex(self.__first)}
+        only = {"topics": [topics]} if topics else {}
+        logs: list[Log] = self.__chain.request("eth_getLogs", request | only)
+        return logs
 
     def __repr__(self) -> str:
-        return f"<{self._name} at {self.address}>"
+        return f"<{self.__name} at {self.address}>"
 
     def __getitem__(self, name: str) -> "Function":
-        entries = [
-            entry
-            for entry in self.abi
-            if entry["type"] == "function" and name.partition("(")[0] == entry["name"]
+        if not isinstance(name, str):
+            raise TypeError(f"a function of {self.__name} is selected by its name")
+        name = name.replace(" ", "")
+        functions = self.__functions()
+        named = [item for item in functions if item["name"] == name.partition("(")[0]]
+        overloads = [
+            item
+            for item in named
+            if name in (item["name"], AbiEntry.of(item).signature)
         ]
-        if not entries:
-            raise AttributeError(f"{self._name} has no function {name}")
-        return Function(self._chain, self.w3, name)
+        if overloads:
+            return Function(self.__chain, self, f"{self.__name}.{name}", overloads)
+        known = {AbiEntry.of(item).signature for item in named}
+        hint = did_you_mean(name, known or {item["name"] for item in functions})
+        raise AttributeError(f"{self.__name} has no function {name}; {hint}")
 
     def __getattr__(self, name: str) -> "Function":
-        if name.startswith("__"):
-            raise AttributeError(name)
+        if name == "abi" or name.endswith("__") or name.startswith("_Contract__"):
+            raise AttributeError(name)  # copy and pickle ask before __init__ has run
         return self[name]
 
     def __dir__(self) -> Iterator[str]:
         yield from ("address", "abi", "events", "w3")
-        yield from (entry["name"] for entry in self.abi if entry["type"] == "function")
+        yield from (item["name"] for item in self.__functions())
+
+    def __functions(self) -> list[Mapping[str, Any]]:
+        return [item for item in self.abi if item.get("type", "function") == "function"]
 
 
 class Function:
-    """One function of a contract."""
+    """A function of a contract, with all its overloads.
 
-    def __init__(self, chain: "Deploying", w3: "Web3Contract", name: str) -> None:
-        self._chain = chain
-        self._w3 = w3
-        self._name = name
+    Arguments are positional or named as in the contract. The keywords `sender` (by
+    default the first account), `value` and `gas` describe the transaction, unless the
+    function has a parameter of that name that is not given by position. All methods
+    raise Reverted, DevChainError and ArgumentError.
+    """
 
-    def __call__(
-        self,
-        *arguments: Any,
-        sender: Account = None,
-        value: Amount = 0,
-        gas: int | None = None,
-        **named: Any,
-    ) -> Any:
-        """Run it; `value` is in wei, and the first account sends by default. Raises
-        Reverted."""
-        entry, request = self._request(arguments, named, sender, value)
-        if gas is not None:
-            request["gas"] = hex(gas)
-        if entry.get("stateMutability") in READS:
-            output = self._chain.request("eth_call", request, "latest")
-        else:
-            output = self._chain.send(request, has_answer=bool(entry.get("outputs")))
-        return None if output is None else returned(entry.get("outputs", ()), output)
+    def __init__(
+        self, chain: "Deploying", contract: Contract, title: str, overloads: Entries
+    ) -> None:
+        self._chain, self._contract = chain, contract
+        self._title, self._overloads = title.partition("(")[0], overloads
 
-    def call(
-        self, *arguments: Any, sender: Account = None, value: Amount = 0, **named: Any
-    ) -> Any:
-        """What it would return now, without a transaction. Raises Reverted."""
-        entry, request = self._request(arguments, named, sender, value)
-        output = self._chain.request("eth_call", request, "latest")
-        return returned(entry.get("outputs", ()), output)
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        """Call it if it only reads, else send a transaction; returns its result. A
+        transaction that is not mined yet returns None."""
+        bound = bind(self._title, self._overloads, arguments, named)
+        if is_view(bound.item):
+            return self._call(bound)
+        receipt = self._transact(bound)
+        has_result = bound.item.get("outputs") and receipt.is_mined
+        return receipt.return_value if has_result else None
 
-    def _request(
-        self,
-        arguments: Sequence[Any],
-        named: Mapping[str, Any],
-        sender: Account,
-        value: Amount,
-    ) -> tuple[Mapping[str, Any], dict[str, Any]]:
-        """The function that takes these arguments, and what runs it."""
-        from web3.utils.abi import get_abi_element_info
+    def call(self, /, *arguments: Any, **named: Any) -> Any:
+        """What it would return now, without a transaction."""
+        return self._call(bind(self._title, self._overloads, arguments, named))
 
-        given = [argument(value) for value in arguments]
-        names = {name: argument(value) for name, value in named.items()}
-        codec = self._w3.w3.codec
-        found = get_abi_element_info(
-            self._w3.abi, self._name, *given, abi_codec=codec, **names
-        )
-        data = self._w3.encode_abi(self._name, given, names)
-        plain = self._chain.transaction(sender, value)
-        return found["abi"], {**plain, "to": self._w3.address, "data": data}
+    def transact(self, /, *arguments: Any, **named: Any) -> "Receipt":
+        """Send a transaction, also for a function that only reads; returns its
+        receipt."""
+        return self._transact(bind(self._title, self._overloads, arguments, named))
 
+    def __repr__(self) -> str:
+        return f"<function {self._title}>"
 
-class Events:
-    """The events of a contract by name: lists, the newest last."""
+    def __bool__(self) -> bool:
+        self._refuse_as_value()
+        return True
 
-    def __init__(self, w3: "Web3Contract", first: int) -> None:
-        self._w3 = w3
-        self._first = first
+    def __eq__(self, other: object) -> bool:
+        if other is not None and not isinstance(other, Function):
+            self._refuse_as_value()
+        return self is other
 
-    def __getattr__(self, name: str) -> list[Any]:
-        names = [entry["name"] for entry in self._w3.abi if entry["type"] == "event"]
-        if name not in names:
-            raise AttributeError(f"there is no event {name}; known: {', '.join(names)}")
-        found = self._w3.events[name].get_logs(from_block=self._first)
-        return [log["args"] for log in found]
+    __hash__ = object.__hash__
 
-    __getitem__ = __getattr__
+    def _refuse_as_value(self) -> None:
+        """`assert vault.paused`, without the parentheses, would always pass."""
+        if any(is_view(item) and not item.get("inputs") for item in self._overloads):
+            raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
+    def _request(self, bound: Bound) -> dict[str, str]:
+        signature = AbiEntry.of(bound.item).signature
+        data = keccak256(signature.encode())[:SELECTOR_BYTES] + bound.arguments
+        request = request_of(bound.options, self._chain.default_sender)
+        return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
-REVERTED = 3
-"""The code of JSON-RPC errors that come from a contract."""
-KIND = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
-"""What Vyper calls the failure of a line."""
-REMARK = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
+    def _call(self, bound: Bound) -> Any:
+        """A view runs in the newest block, at the time that was set since. Any other
+        function runs where its transaction would: in the next block."""
+        chain, request = self._chain, self._request(bound)
+        block = "latest" if is_view(bound.item) else "pending"
+        overrides = chain.view_overrides() if is_view(bound.item) else {}
+        with self._own_errors():
+            output = chain.request("eth_call", request, block, None, overrides)
+        if output == "0x":
+            chain.require_code(self._contract, block)
+        return returned(bound.item.get("outputs") or (), output)
 
+    def _transact(self, bound: Bound) -> "Receipt":
+        request = self._request(bound)
+        self._chain.require_code(self._contract, "pending")
+        with self._own_errors():
+            outputs = bound.item.get("outputs") or ()
+            return self._chain.transact(request, self._contract.abi, outputs)
 
-class DevChainError(Exception):
-    """The chain answered with an error; `code` and `data` as in JSON-RPC."""
-
-    def __init__(self, error: dict[str, Any]) -> None:
-        super().__init__(error["message"])
-        self.code = int(error["code"])
-        self.data = error.get("data")
-
-
-class Reverted(DevChainError):
-    """A contract refused: `reason` is what it said, and `line` where, if the source is
-    known."""
-
-    def __init__(self, error: dict[str, Any], errors: Interface, line: str | None):
-        super().__init__(error)
-        output = bytes.fromhex(str(self.data or "0x")[2:])
-        is_refusal = self.args[0].startswith("execution reverted")
-        kind = KIND.match(line or "") if is_refusal else None
-        remark = REMARK.search(line or "") if is_refusal else None
-        self.line = line
-        self.name, self.arguments = errors.error_parts(output) or ("", ())
-        """The name and arguments of a custom error."""
-        self.reason = revert_reason(output) or errors.error(output) or ""
-        if not self.reason and remark:
-            self.reason = remark["text"].strip()
-        self.kind = kind["kind"] if kind else ""
-
-    def __str__(self) -> str:
-        text = str(self.args[0])
-        if self.reason and self.reason not in text:
-            text = f"{text}: {self.reason}"
-        return f"{text}\n    {self.line}" if self.line else text
-
-    def is_for(self, reason: str | re.Pattern[str], arguments: Sequence[Any]) -> bool:
-        """Whether it is the expected one: by its reason as a whole, by the name of a
-        custom error, or by what the compiler calls it."""
-        if isinstance(reason, re.Pattern):
-            return bool(reason.search(self.reason))
-        known = (self.reason, self.name, self.kind, f"dev: {self.reason}")
-        return reason in known and (not arguments or _same(arguments, self.arguments))
+    @contextmanager
+    def _own_errors(self) -> Iterator[None]:
+        """Contracts may give different field names to errors of the same signature."""
+        try:
+            yield
+        except Reverted as error:
+            error.decode_with(Interface(self._contract.abi))
+            raise
 
 
-def _same(wanted: Sequence[Any], found: Sequence[Any]) -> bool:
-    """Addresses are equal however they are spelt."""
-    return list(map(_plain, wanted)) == list(map(_plain, found))
+class Receipt:
+    """A transaction that was sent. All but `hash` and `is_mined` need it to be in a
+    block, and raise DevChainError until it is."""
 
+    def __init__(
+        self, chain: "Deploying", digest: str, entries: Entries, outputs: Entries
+    ) -> None:
+        self._chain, self._entries, self._outputs = chain, entries, outputs
+        self._found: Mapping[str, Any] | None = None
+        self.hash = digest
 
-def _plain(value: Any) -> Any:
-    value = getattr(value, "address", value)
-    if isinstance(value, str) and value.startswith("0x"):
-        return value.lower()
-    return list(map(_plain, value)) if isinstance(value, list | tuple) else value
+    def __repr__(self) -> str:
+        return f"<Receipt {self.hash}>"
 
+    @property
+    def is_mined(self) -> bool:
+        """Whether it is in a block."""
+        if self._found is None:
+            self._found = self._chain.request("eth_getTransactionReceipt", self.hash)
+        return self._found is not None
 
-TOP_CALL = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
-NOT_MINED = "the deployment waits for a block: mine() first makes one, or use automine"
+    @property
+    def raw(self) -> Mapping[str, Any]:
+        """The receipt as JSON-RPC returns it."""
+        if not self.is_mined or self._found is None:
+            raise chain_error(NOT_MINED)
+        return self._found
+
+    @property
+    def status(self) -> int:
+        """1 if it succeeded, 0 if it failed."""
+        return int(self.raw["status"], 16)
+
+    @property
+    def block_number(self) -> int:
+        """The height of its block."""
+        return int(self.raw["blockNumber"], 16)
+
+    @property
+    def gas_used(self) -> int:
+        """The gas that it used, after refunds."""
+        return int(self.raw["gasUsed"], 16)
+
+    @property
+    def fee(self) -> int:
+        """What the sender paid for the gas, in wei."""
+        return self.gas_used * int(self.raw["effectiveGasPrice"], 16)
+
+    @property
+    def events(self) -> Events:
+        """Its events, also those that other known contracts emitted."""
+        others = (item for made in self._chain.sources.contracts for item in made.abi)
+        return Events([*self._entries, *others], lambda _: self.raw["logs"])
+
+    @cached_property
+    def return_value(self) -> Any:
+        """What its function returned. Raises Reverted if it failed."""
+        if not self.status:
+            raise self._chain.failure_of(self.hash)
+        trace = self._chain.request("debug_traceTransaction", self.hash, TOP_CALL)
+        return returned(self._outputs, trace.get("output", "0x"))
 
 
 class Deploying(ABC):
-    """What every chain can do with contracts: deploy them by name, and expect that they
-    revert."""
+    """What a chain does with contracts: deploy them by name, send their transactions,
+    and expect their failures."""
 
-    sources: Sources
-    """Contracts whose failures have a line."""
-    refused_line: str | None = None
-    """Where the newest call that failed did so."""
+    def __init__(self, sources: Sources) -> None:
+        self.sources = sources
+        """The contracts whose failures are shown with a source line."""
+        sources.more_errors = lambda: self.project.errors()
+        self.last_receipt: Receipt | None = None
+        """The newest transaction of `deploy` or of a contract's function."""
+        self.last_failure: Explained | None = None
+        """The newest call that failed, if it was traced."""
+        self._libraries: dict[str, list[tuple[Address, str]]] = {}
+        """Creation code -> (address, runtime code) of each deployment of a library."""
 
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
@@ -312,146 +343,191 @@ class Deploying(ABC):
     def w3(self) -> "Web3":
         """A web3.py client."""
 
+    @property
     @abstractmethod
-    def line_of(self, transaction: str) -> str | None:
-        """Where a transaction in a block failed, if the source is known."""
+    def default_sender(self) -> str:
+        """The address of the first account."""
+
+    @abstractmethod
+    def view_overrides(self) -> dict[str, str]:
+        """The block overrides with which a view sees the time that was set."""
+
+    @abstractmethod
+    def explanation_of(self, transaction: str) -> Explained | None:
+        """Why a transaction in a block failed."""
+
+    @abstractmethod
+    def failed_since(self, height: int) -> str | None:
+        """The hash of the first transaction above a height that failed."""
 
     @cached_property
     def project(self) -> Project:
         """Where contracts are found: the project that the working directory is in."""
         return Project(project_root(Path.cwd()), self.sources)
 
+    # -- deployment
+
     def deploy(
-        self,
-        name: str,
-        *arguments: Any,
-        sender: Account = None,
-        value: Amount = 0,
-        **named: Any,
+        self, name: str | Path | None = None, /, *arguments: Any, **named: Any
     ) -> Contract:
         """Deploy a contract of the project, such as "Vault" or "src/Vault.sol:Vault",
-        with the arguments of its constructor. Raises Reverted and SourcesError."""
-        made = self.project.find(name)
-        data = self._creation(made, arguments, named)
-        receipt = self._sent({**self.transaction(sender, value), "data": data})
-        if receipt is None:
-            raise DevChainError({"code": -32000, "message": NOT_MINED})
-        first = int(receipt["blockNumber"], 16)
-        return Contract(self, address_of(receipt["contractAddress"]), made, first)
+        with the arguments of its constructor and the keywords of `Function`. Raises
+        Reverted, ArgumentError and SourcesError."""
+        if name is None and (name := named.pop("name", None)) is None:
+            raise ArgumentError("deploy needs the name of a contract")
+        made = self.project.find(str(name))
+        constructors = [item for item in made.abi if item.get("type") == "constructor"]
+        bound = bind(made.name, constructors[:1] or [NO_CONSTRUCTOR], arguments, named)
+        request = request_of(bound.options, self.default_sender)
+        code = self._linked(made)
+        receipt = self._create(request, code + bound.arguments.hex(), made.abi)
+        address = address_of(receipt.raw["contractAddress"])
+        if made.runtime.startswith(LIBRARY_PREFIX):
+            self._remember_library(code, address)
+        return Contract(self, address, made, receipt.block_number)
 
-    def contract(self, name: str, address: Account) -> Contract:
-        """A contract that is there already, by the name of its interface."""
-        return Contract(self, address_of(address), self.project.find(name))
+    def deploy_blueprint(
+        self, name: str | Path, /, *, sender: Account = None
+    ) -> Address:
+        """Deploy a contract's creation code as an ERC-5202 blueprint, for Vyper's
+        `create_from_blueprint`; returns its address."""
+        code = BLUEPRINT_PREAMBLE + self._linked(self.project.find(str(name)))
+        # PUSH3 size, DUP1, PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN
+        loader = f"62{len(code) // 2:06x}80600b3d393df3"
+        request = request_of({"sender": sender}, self.default_sender)
+        return address_of(
+            self._create(request, loader + code, ()).raw["contractAddress"]
+        )
 
-    def _creation(
-        self, made: Compiled, arguments: Sequence[Any], named: Mapping[str, Any]
-    ) -> str:
-        """What deploys a contract, once its libraries are there."""
+    def contract(self, name: str | Path, address: Account) -> Contract:
+        """A contract that is deployed already, by the name of its code or interface."""
+        return Contract(self, address, self.project.find(str(name)))
+
+    def _create(self, request: Mapping[str, str], code: str, abi: Entries) -> Receipt:
+        return self.transact({**request, "data": f"0x{code}"}, abi, ())
+
+    def _linked(self, made: Compiled) -> str:
+        """The creation code with the addresses of its libraries."""
         code = made.creation
         if not code:
             raise SourcesError(
                 f"{made.name} is an interface, or abstract: without code"
             )
-        for placeholder, library in self.project.libraries_of(made).items():
-            at = self.deploy(library.full_name).address
-            code = code.replace(placeholder, at[2:].lower())
-        factory = self.w3.eth.contract(abi=made.abi, bytecode=f"0x{code}")
-        names = {name: argument(value) for name, value in named.items()}
-        constructor = factory.constructor(*map(argument, arguments), **names)
-        return str(constructor.data_in_transaction)
+        for placeholder, library in sorted(self.project.libraries_of(made).items()):
+            code = code.replace(placeholder, self._library(library)[2:].lower())
+        return code
+
+    def _library(self, made: Compiled) -> Address:
+        """A library's address. It is deployed unless it is still on the chain:
+        reverting to a snapshot may have removed it."""
+        code = self._linked(made)
+        for address, runtime in self._libraries.get(code, ()):
+            if self.request("eth_getCode", address, "latest") == runtime:
+                return address
+        receipt = self._create(request_of({}, self.default_sender), code, made.abi)
+        address = address_of(receipt.raw["contractAddress"])
+        self._remember_library(code, address)
+        return address
+
+    def _remember_library(self, code: str, address: Address) -> None:
+        deployment = address, self.request("eth_getCode", address, "latest")
+        if deployment not in self._libraries.setdefault(code, []):
+            self._libraries[code].append(deployment)
 
     # -- transactions
 
-    def transaction(self, sender: Account, value: Amount) -> dict[str, Any]:
-        """The beginning of a request for one. Any account may send: the chain acts in
-        its name."""
-        accounts = self.request("eth_accounts")
-        source = accounts[0] if sender is None else address_of(sender).lower()
-        if source not in accounts:
-            self.request("anvil_impersonateAccount", source)
-        return {"from": source, "value": hex(wei_of(value))}
-
-    def send(self, request: Mapping[str, Any], has_answer: bool) -> str | None:
-        """Send a transaction; what its function returned, if it is in a block. Raises
-        Reverted."""
-        receipt = self._sent(request)
-        if receipt is None or not has_answer:
-            return None
-        at = receipt["transactionHash"]
-        return str(self.request("debug_traceTransaction", at, TOP_CALL)["output"])
-
-    def _sent(self, request: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        """The receipt, once there is one."""
-        sent = self.request("eth_sendTransaction", request)
-        receipt: Mapping[str, Any] | None
-        receipt = self.request("eth_getTransactionReceipt", sent)
-        if receipt is not None and receipt["status"] == "0x0":
-            raise self._why(sent)
+    def transact(
+        self, request: Mapping[str, str], abi: Entries = (), outputs: Entries = ()
+    ) -> Receipt:
+        """Send a JSON-RPC transaction from any address, with ample gas unless it names
+        some. Raises Reverted and DevChainError."""
+        self.last_receipt = None
+        sent = self.request(TRANSACT, request)
+        receipt = self.last_receipt = Receipt(self, sent, abi, outputs)
+        if receipt.is_mined and not receipt.status:
+            raise self.failure_of(sent)
         return receipt
 
-    def _why(self, transaction: str) -> Reverted:
-        """Why a transaction in a block failed."""
+    def require_code(self, contract: Contract, block: str) -> None:
+        """Raise DevChainError if there is no code at a contract's address. The EVM lets
+        every call to such an address succeed."""
+        for at in dict.fromkeys(("latest", block)):  # the pending block takes longer
+            if self.request("eth_getCode", contract.address, at) != "0x":
+                return
+        raise chain_error(
+            f"{contract!r} has no code: the address is wrong, or its deployment was "
+            "undone by a revert or at the end of a test"
+        )
+
+    # -- failures
+
+    def reverted(self, error: Mapping[str, Any], why: Explained | None) -> Reverted:
+        """The exception for the JSON-RPC error of a contract that failed."""
+        output = bytes.fromhex(str(error.get("data") or "0x")[2:])
+        line, hints = (why.line, why.hints) if why else (None, ())
+        return Reverted(error, self.sources.errors_for(output), line, hints)
+
+    def failure_of(self, transaction: str) -> Reverted:
+        """The exception for a transaction that failed in a block."""
         trace = self.request("debug_traceTransaction", transaction, TOP_CALL)
-        words, data = trace.get("error", "failed"), trace.get("output", "0x")
-        return self._reverted(words, data, self.line_of(transaction))
-
-    def _reverted(self, words: str, data: Any, line: str | None = None) -> Reverted:
-        error = {"code": REVERTED, "message": words, "data": data}
-        return Reverted(error, self.sources.errors, line)
-
-    # -- reverts
+        message, data = trace.get("error", "failed"), trace.get("output", "0x")
+        error = {"code": REVERTED, "message": message, "data": data}
+        return self.reverted(error, self.explanation_of(transaction))
 
     @contextmanager
     def reverts(
-        self, reason: str | re.Pattern[str] | None = None, *arguments: Any
-    ) -> Iterator["CaughtRevert"]:
-        """A block in which a contract has to revert: for this reason, with this custom
-        error and, if named, its arguments, or for any reason. Transactions sent with
-        web3.py count, too. Raises AssertionError."""
+        self, reason: Reason | None = None, *arguments: Any
+    ) -> Iterator[CaughtRevert]:
+        """A block in which a contract has to fail: for this reason, with this custom
+        error and, if given, its arguments, with this panic code, or for any reason.
+        Transactions sent with web3.py count too. Raises AssertionError."""
         __tracebackhide__ = True
-        height, refusal = int(self.request("eth_blockNumber"), 16), CaughtRevert()
+        _check_expectation(reason, arguments)
+        height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
         found: Reverted | None = None
+        self.last_failure = None
         try:
-            yield refusal
+            yield caught
         except Reverted as error:
             found = error
         except Exception as error:
-            found = self._from_web3(error)
-            if found is None:
+            if (failure := _web3_failure(error)) is None:
                 raise
-        found = found or self._failure_since(height)
-        if found is None:
-            raise AssertionError("nothing reverted")
-        refusal.value = found
+            found = self.reverted(failure, self.last_failure)
+        if found is None:  # with a gas limit, a failing transaction is mined
+            if (failed := self.failed_since(height)) is None:
+                raise AssertionError("nothing reverted")
+            found = self.failure_of(failed)
+        caught.value = found
+        if reason is None and found.hints:
+            raise AssertionError(f"it failed for the hard fork: {found}") from found
         if reason is not None and not found.is_for(reason, arguments):
-            wanted = getattr(reason, "pattern", reason)
-            named = f" with {arguments}" if arguments else ""
-            raise AssertionError(f"expected {wanted!r}{named}, but: {found}") from found
+            wanted = repr(getattr(reason, "pattern", reason))
+            wanted = f"panic {reason:#04x}" if isinstance(reason, int) else wanted
+            named = f" with {tuple(argument(arguments))}" if arguments else ""
+            raise AssertionError(f"expected {wanted}{named}, but: {found}") from found
 
-    def _from_web3(self, error: Exception) -> Reverted | None:
-        """web3.py has exceptions of its own for what a contract says."""
-        known = sys.modules.get("web3.exceptions")
-        if known is None or not isinstance(error, known.ContractLogicError):
-            return None
+
+def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
+    if isinstance(reason, bool) or not isinstance(
+        reason, str | int | re.Pattern | None
+    ):
+        raise ArgumentError(
+            "reverts takes a reason, the name of a custom error, a panic code or a "
+            f"compiled regular expression, not {reason!r}"
+        )
+    if arguments and isinstance(reason, int | None):
+        raise ArgumentError("reverts takes arguments only after the name of an error")
+
+
+def _web3_failure(error: Exception) -> Mapping[str, Any] | None:
+    """The JSON-RPC error behind an exception of web3.py, if a contract failed."""
+    known = sys.modules.get("web3.exceptions")
+    if known is not None and isinstance(error, known.ContractLogicError):
         data = error.data if isinstance(error.data, str) else "0x"
-        return self._reverted(str(error.message), data, self.refused_line)
-
-    def _failure_since(self, height: int) -> Reverted | None:
-        """Why a transaction failed that was mined all the same, as with a gas limit."""
-        for number in range(height + 1, int(self.request("eth_blockNumber"), 16) + 1):
-            for receipt in self.request("eth_getBlockReceipts", hex(number)):
-                if receipt["status"] == "0x0":
-                    return self._why(receipt["transactionHash"])
-        return None
-
-
-class CaughtRevert:
-    """What `reverts` found, once its block has ended."""
-
-    value: Reverted
-
-
-def address_of(account: Account) -> str:
-    """The address of whatever has one, with its checksum."""
-    at = str(getattr(account, "address", account))
-    return to_checksum_address(Address(bytes.fromhex(at.removeprefix("0x"))))
+        data = data if data.startswith("0x") else "0x"
+        return {"code": REVERTED, "message": str(error.message), "data": data}
+    if known is not None and isinstance(error, known.Web3RPCError):
+        found: Mapping[str, Any] = (error.rpc_response or {}).get("error") or {}
+        return found if is_failure(found) else None
+    return None

@@ -11,14 +11,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from chandlery.node.devchain.chain import Step
-from chandlery.node.devchain.history import Made
-
-if TYPE_CHECKING:
-    from chandlery.node.testing.chain import InProcessChain, Rest
-
+from chandlery.node.devchain.blocks import Step
+from chandlery.node.devchain.history import Checkpoint, Made
 
 DIFFERENCES = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
 
@@ -31,6 +27,33 @@ class Asks(Protocol):
     def made_by(self, steps: Sequence[Step]) -> list[Made]: ...
 
     def repeat(self, made: Sequence[Made]) -> bool: ...
+
+
+class Rest(NamedTuple):
+    """A state to restore, and the number of requests that the chain had by then."""
+
+    asked: int
+    kept: Checkpoint
+    automine: bool
+    interval_s: float
+    impersonates_all: bool
+
+
+class Restorable(Asks, Protocol):
+    """A chain whose state can be saved and restored."""
+
+    is_closed: bool
+
+    @property
+    def steps(self) -> list[Step]: ...
+
+    def keep(self) -> Rest: ...
+
+    def bring_back(self, rest: Rest) -> None: ...
+
+    def is_at(self, rest: Rest) -> bool: ...
+
+    def failures(self) -> str: ...
 
 
 @dataclass
@@ -111,7 +134,7 @@ class Isolated:
     """`with chain.isolated():` undoes all that happens within, also resets. It costs
     nothing where nothing was asked of the chain."""
 
-    def __init__(self, chain: "InProcessChain") -> None:
+    def __init__(self, chain: Restorable) -> None:
         self._chain = chain
         self._rest: Rest | None = None
         self._later: list[Changes] = []

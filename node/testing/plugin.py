@@ -152,6 +152,7 @@ SETTINGS = {
     "executor": "native or pyevm",
     "hardfork": "the hard fork, such as cancun",
     "code_size_limit": "the maximum size of a contract in bytes",
+    "enable_tx_gas_limit": "true caps the gas of a transaction (EIP-7825)",
     "chain_id": "the chain id",
     "gas_limit": "the block gas limit",
     "timestamps": "rising or shared",
@@ -160,13 +161,14 @@ SETTINGS = {
     "fork_transaction_hash": "the transaction to fork at, instead of a block",
 }
 """What the ini file may say, each with `devchain_` before its name."""
+BOOLEANS = {"true": True, "false": False}
 STARTS = frozenset({"fork_block", "fork_transaction_hash"})
 """Each stands for where a fork begins."""
 CHOSEN: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
 MARKS = (
     "devchain(**settings): a dev chain with settings of its own (chain_id, executor, "
     "automine, block_time_s, timestamps, gas_limit, hardfork, code_size_limit, compat, "
-    "mnemonic, fork_url, fork_block, fork_transaction_hash)",
+    "enable_tx_gas_limit, mnemonic, fork_url, fork_block, fork_transaction_hash)",
     "qbft(validators=4, seed=None, **settings): the network of qbft_network, or of "
     "qbft_simulation",
 )
@@ -176,7 +178,6 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the marks, and start measuring if an option asks for it."""
     for mark in MARKS:
         config.addinivalue_line("markers", mark)
-    _keep_compiled(config)
     _prefer_earlier_fixtures(config.pluginmanager)
     config.pluginmanager.register(Isolating(), ISOLATING)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
@@ -190,10 +191,11 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Measuring(config, sources), MEASURING)
 
 
-def _keep_compiled(config: pytest.Config) -> None:
+def _keep_compiled(plugins: pytest.PytestPluginManager) -> None:
     """pytest rewrites the assertions of all modules that come with a plugin. It would
-    compile the whole chain for it: a sixth of the time to the first test."""
-    hook = getattr(config.pluginmanager, "rewrite_hook", None)
+    compile the whole chain for it, which takes a sixth of the time to the first test,
+    and its loader would hide the former names of moved objects."""
+    hook = getattr(plugins, "rewrite_hook", None)
     getattr(hook, "_must_rewrite", set()).discard("chandlery")
     getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
@@ -231,6 +233,7 @@ def pytest_addoption(
     parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
 ) -> None:
     """Add the command-line options and ini keys."""
+    _keep_compiled(pluginmanager)  # before a conftest imports anything
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -278,7 +281,8 @@ def _has_ini_key(config: pytest.Config, name: str) -> bool:
 def pytest_load_initial_conftests(
     parser: pytest.Parser, args: list[str]
 ) -> Generator[None]:
-    """Add `--fork-url` only after all plugins and conftests have added their options."""
+    """Add `--fork-url` only after all plugins and conftests have added their
+    options."""
     __tracebackhide__ = True
     yield
     _claim_fork_url(parser, args)
@@ -443,7 +447,7 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
     """What the ini file says of every dev chain."""
     given = {name: str(config.getini(f"devchain_{name}") or "") for name in SETTINGS}
     settings: dict[str, Any] = {
-        name: int(text) if text.isdecimal() else text
+        name: int(text) if text.isdecimal() else BOOLEANS.get(text.lower(), text)
         for name, text in given.items()
         if text
     }
@@ -541,3 +545,12 @@ def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
     if mark is not None and mark.args:
         arguments.setdefault("validators", mark.args[0])
     return arguments
+
+
+def __getattr__(name: str) -> object:
+    """pytest imports a plugin with its own loader, which bypasses `former.txt`."""
+    if name != "OPEN":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from chandlery.node.testing.chain import OPEN
+
+    return OPEN

@@ -1,0 +1,333 @@
+"""Python values to and from the contract ABI.
+
+Conversion follows the ABI type and never the look of a value: only a parameter of type
+`address` takes an account, and a `string` stays text whatever it contains. Decoded
+values are ordinary Python values, or subclasses that compare as a test expects.
+"""
+
+import re
+from collections import namedtuple
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from fractions import Fraction
+from functools import cache
+from operator import itemgetter
+from typing import Any, Self, TypeAlias
+
+from chandlery.node.devchain.sources.interfaces import Value
+from chandlery.node.primitives import keccak, types
+
+ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
+HEX = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
+SIZED = re.compile(r"(uint|int|bytes)(\d*)")
+AS_BYTES = {"string": "bytes", "function": "bytes24"}
+"""Types that are encoded as bytes. A Solidity string need not be valid UTF-8."""
+UNITS = {"wei": 0, "gwei": 9, "ether": 18}
+MAX_SHOWN_CHARACTERS = 100
+
+Account: TypeAlias = Any
+"""An address, or something that has one: an account with its key, or a contract."""
+Amount: TypeAlias = int | str
+"""In wei, or as text with its unit: "1.5 ether"."""
+
+
+class ArgumentError(TypeError, ValueError):
+    """An argument does not fit its parameter, is missing, or is unknown."""
+
+
+class HasAddress:
+    """Makes an object equal to its address, in any spelling, and to every other object
+    with that address. It hashes like the checksummed address."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        digits = _digits_of(other)
+        return NotImplemented if digits is None else digits == _digits_of(self)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return str.__hash__(self.address)  # type: ignore[attr-defined]
+
+
+class Address(HasAddress, str):
+    """A checksummed address."""
+
+    __slots__ = ()
+
+    @property
+    def address(self) -> Self:
+        """Itself, so that it can be used like an account."""
+        return self
+
+
+def _digits_of(value: object) -> str | None:
+    """The lower-case hex digits of an address, or of what has one."""
+    if not isinstance(value, str | tuple | Mapping):
+        value = getattr(value, "address", value)
+    if isinstance(value, bytes) and len(value) == 20:
+        return bytes(value).hex()
+    found = ADDRESS.fullmatch(value) if isinstance(value, str) else None
+    return found[1].lower() if found else None
+
+
+def address_of(account: Account) -> Address:
+    """The address of whatever has one. Raises ArgumentError."""
+    if isinstance(account, Address):
+        return account
+    digits = _digits_of(account)
+    if digits is None:
+        raise ArgumentError(
+            f"{shown(account)} is not an address, an account or a contract"
+        )
+    return Address(keccak.to_checksum_address(types.Address(bytes.fromhex(digits))))
+
+
+def wei_of(amount: Amount) -> int:
+    """An amount in wei. Raises ArgumentError unless it is a whole number of at least 0
+    wei."""
+    try:
+        if isinstance(amount, str):
+            number, _, unit = amount.replace("_", "").strip().partition(" ")
+            wei = Fraction(Decimal(number)) * 10 ** UNITS[unit.strip()]
+        elif _is_integer(amount):
+            wei = Fraction(amount)
+        else:
+            raise ValueError
+    except (ArithmeticError, LookupError, ValueError):
+        expected = "an int in wei, or text such as '1.5 ether'"
+        raise ArgumentError(
+            f"{shown(amount)} is not an amount: use {expected}"
+        ) from None
+    if wei < 0:
+        raise ArgumentError(f"{shown(amount)} is less than nothing")
+    if wei.denominator != 1:
+        raise ArgumentError(f"{shown(amount)} is not a whole number of wei")
+    return int(wei)
+
+
+def argument(value: Any) -> Any:
+    """A value with its accounts and contracts replaced by their addresses, which is how
+    web3.py takes it."""
+    if isinstance(value, Mapping):
+        return {name: argument(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(argument, value))
+    return getattr(value, "address", value)
+
+
+def shown(value: object) -> str:
+    """A value for an error message."""
+    text = repr(value)
+    cut = MAX_SHOWN_CHARACTERS
+    return text if len(text) <= cut else f"{text[:cut]}..."
+
+
+class Array(list[Any]):
+    """A decoded array: a list that also equals a tuple of the same items."""
+
+    def __eq__(self, other: object) -> bool:
+        return list.__eq__(self, list(other) if isinstance(other, tuple) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
+class Struct(tuple[Any, ...]):
+    """A decoded struct, or several results: a named tuple whose fields can also be read
+    as `struct["from"]`. It equals a tuple, a list or a dict of the same values."""
+
+    __slots__ = ()
+    _keys: tuple[str, ...] = ()
+
+    def __getitem__(self, key: Any) -> Any:
+        if isinstance(key, str):
+            if key not in self._keys:
+                raise KeyError(f"{key}; the fields are {', '.join(self._keys)}")
+            key = self._keys.index(key)
+        return tuple.__getitem__(self, key)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "keys":  # for dict(struct), unless a field has this name
+            return lambda: self._keys
+        raise AttributeError(f"no field {name}; the fields are {', '.join(self._keys)}")
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Mapping):
+            return dict(zip(self._keys, self, strict=True)) == other
+        return tuple.__eq__(self, tuple(other) if isinstance(other, list) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = tuple.__hash__
+
+    def __repr__(self) -> str:
+        pairs = zip(self._keys, self, strict=True)
+        return f"Struct({', '.join(f'{key}={value!r}' for key, value in pairs)})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return struct_of, (self._keys, tuple(self))
+
+
+def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
+    """The names of parameters; an unnamed or repeated one is `_0`, `_1` and so on."""
+    keys: list[str] = []
+    for position, parameter in enumerate(parameters):
+        is_usable = parameter.name and parameter.name not in keys
+        keys.append(parameter.name if is_usable else f"_{position}")
+    return tuple(keys)
+
+
+def struct_of(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
+    """A struct with these fields."""
+    return tuple.__new__(_struct_type(keys), values)
+
+
+@cache
+def _struct_type(keys: tuple[str, ...]) -> type[Struct]:
+    # namedtuple renames keywords and names with a leading underscore.
+    base = namedtuple("base", keys, rename=True)  # type: ignore[misc]
+    fields = {
+        key: property(itemgetter(position))
+        for position, key in enumerate(keys)
+        if not key.startswith("__")
+    }
+    return type("Struct", (Struct, base), {**fields, "__slots__": (), "_keys": keys})
+
+
+def encode(parameters: Sequence[Value], values: Sequence[Any]) -> bytes:
+    """One value for each parameter. Raises ArgumentError."""
+    from eth_abi.abi import encode  # slow to import
+
+    named = zip(parameters, values, keys_of(parameters), strict=True)
+    checked = [_checked(*each) for each in named]
+    return encode(_codec_types(parameters), checked)
+
+
+def decode(parameters: Sequence[Value], data: bytes) -> Struct:
+    """The values of these parameters. Raises ValueError for other data."""
+    from eth_abi.abi import decode
+    from eth_abi.exceptions import DecodingError
+
+    try:
+        found = decode(_codec_types(parameters), data)
+    except (DecodingError, OverflowError) as error:
+        raise ValueError(str(error)) from None
+    return struct_of(keys_of(parameters), list(map(_native, parameters, found)))
+
+
+def _codec_types(parameters: Sequence[Value]) -> list[str]:
+    return [
+        re.sub("string|function", lambda found: AS_BYTES[found[0]], parameter.kind)
+        for parameter in parameters
+    ]
+
+
+def _item_of(array: Value) -> tuple[Value, str]:
+    """The type of an array's items, and its length, which is empty if it is dynamic."""
+    kind, _, length = array.kind[:-1].rpartition("[")
+    return array._replace(kind=kind), length
+
+
+def _native(parameter: Value, value: Any) -> Any:
+    if parameter.kind.endswith("]"):
+        item, _ = _item_of(parameter)
+        return Array(_native(item, each) for each in value)
+    if parameter.parts:
+        values = list(map(_native, parameter.parts, value))
+        return struct_of(keys_of(parameter.parts), values)
+    if parameter.kind == "string":
+        return value.decode(errors="surrogateescape")
+    return address_of(value) if parameter.kind == "address" else value
+
+
+def _checked(parameter: Value, value: Any, path: str) -> Any:
+    """A value as eth_abi takes it; `path` names it in errors."""
+    try:
+        if parameter.kind.endswith("]"):
+            item, length = _item_of(parameter)
+            items = _sequence(value, int(length) if length else None)
+            return [_checked(item, v, f"{path}[{at}]") for at, v in enumerate(items)]
+        if parameter.parts:
+            keys = keys_of(parameter.parts)
+            fields = zip(parameter.parts, _fields(keys, value), keys, strict=True)
+            return [_checked(part, v, f"{path}.{key}") for part, v, key in fields]
+        return _atom(parameter.kind, value)
+    except ArgumentError:
+        raise
+    except ValueError as error:
+        raise ArgumentError(
+            f"argument {path} of type {parameter.kind} cannot be {shown(value)}: "
+            f"{error}"
+        ) from None
+
+
+def _sequence(value: Any, length: int | None) -> Sequence[Any]:
+    if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
+        raise ValueError("expected a list or a tuple")
+    if length not in (None, len(value)):
+        raise ValueError(f"expected {length} items, got {len(value)}")
+    return value
+
+
+def _fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
+    if not isinstance(value, Mapping):
+        return _sequence(value, len(keys))
+    if set(value) != set(keys):
+        raise ValueError(f"expected exactly the fields {', '.join(keys)}")
+    return [value[key] for key in keys]
+
+
+def _atom(kind: str, value: Any) -> Any:
+    if kind == "address":
+        return _checked_address(value)
+    if kind == "string":
+        if not isinstance(value, str):
+            raise ValueError("expected a str")
+        return value.encode(errors="surrogateescape")
+    sized = SIZED.fullmatch(AS_BYTES.get(kind, kind))
+    if sized and sized[1] == "bytes":
+        return _checked_bytes(value, int(sized[2] or 0))
+    if sized:
+        return _checked_integer(value, int(sized[2] or 256), sized[1] == "int")
+    from eth_abi.abi import is_encodable
+
+    if not is_encodable(kind, value):
+        raise ValueError("expected a bool" if kind == "bool" else "expected a Decimal")
+    return value
+
+
+def _checked_address(value: Any) -> bytes:
+    digits = _digits_of(value)
+    if digits is None:
+        raise ValueError("expected an address, an account or a contract")
+    typed = value[-len(digits) :] if isinstance(value, str) else digits
+    if typed not in (digits, digits.upper()) and typed != address_of(digits)[2:]:
+        raise ValueError("its checksum is wrong")
+    return bytes.fromhex(digits)
+
+
+def _checked_bytes(value: Any, size: int) -> bytes:
+    if isinstance(value, str) and (digits := HEX.fullmatch(value)):
+        value = bytes.fromhex(digits[1])
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise ValueError("expected bytes, or hex digits after 0x")
+    if size and len(value) != size:
+        raise ValueError(f"expected {size} bytes, got {len(value)}")
+    return bytes(value)
+
+
+def _checked_integer(value: Any, bits: int, is_signed: bool) -> int:
+    if not _is_integer(value):
+        raise ValueError("expected an int")
+    least, end = (-(2 ** (bits - 1)), 2 ** (bits - 1)) if is_signed else (0, 2**bits)
+    if not least <= value < end:
+        raise ValueError("it is out of range")
+    return int(value)
+
+
+def _is_integer(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)

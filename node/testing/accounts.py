@@ -1,0 +1,30 @@
+"""The funded accounts of a dev chain. Importing eth_account is slow, so this module is
+loaded on first use."""
+
+from functools import lru_cache
+
+from eth_account import Account
+from eth_account.signers.local import LocalAccount
+from eth_keys.datatypes import PrivateKey
+
+from chandlery.node.testing.abi import HasAddress, address_of
+
+MAX_CACHED_ACCOUNTS = 1_000
+
+
+class DevAccount(HasAddress, LocalAccount):
+    """An eth_account account that equals its address."""
+
+    def __repr__(self) -> str:
+        return f"<Account {self.address}>"
+
+    def __str__(self) -> str:
+        return str(self.address)
+
+
+@lru_cache(MAX_CACHED_ACCOUNTS)
+def account_of(secret: bytes) -> DevAccount:
+    """The account of a private key."""
+    account = DevAccount(PrivateKey(secret), Account)  # type: ignore[arg-type]
+    account._address = address_of(account.address)  # type: ignore[assignment]
+    return account

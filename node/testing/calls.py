@@ -1,0 +1,117 @@
+"""Binds Python arguments to a contract's function or constructor, and decodes
+results."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from chandlery.common.documents import did_you_mean
+from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, shown
+from chandlery.node.testing import abi
+from chandlery.node.testing.abi import ArgumentError
+from chandlery.node.testing.reverts import chain_error
+
+OPTIONS = ("sender", "value", "gas")
+"""The keywords that describe the transaction, unless a parameter needs them."""
+READS = ("view", "pure")
+
+
+class Bound(NamedTuple):
+    """A call whose arguments fit: the ABI item, its encoded arguments, and the options
+    that were given."""
+
+    item: Mapping[str, Any]
+    arguments: bytes
+    options: dict[str, Any]
+
+
+def is_view(item: Mapping[str, Any]) -> bool:
+    """Whether a function only reads; ABIs before Solidity 0.5 say `constant`."""
+    return item.get("stateMutability") in READS or item.get("constant") is True
+
+
+def bind(
+    title: str, overloads: Abi, arguments: Sequence[Any], named: Mapping[str, Any]
+) -> Bound:
+    """The one overload that takes these arguments. Raises ArgumentError."""
+    fitting, problems = [], []
+    for item in overloads:
+        try:
+            fitting.append(_bound(item, arguments, named))
+        except ArgumentError as error:
+            problems.append(f"{title}{_parameter_list(item)}: {error}")
+    if not fitting:
+        raise ArgumentError("\n".join(problems))
+    # With deposit() and deposit(uint256 value), `value=` is the ether that is sent.
+    most = max(len(bound.options) for bound in fitting)
+    first, *others = (bound for bound in fitting if len(bound.options) == most)
+    if others:
+        names = [AbiEntry.of(bound.item).signature for bound in (first, *others)]
+        raise ArgumentError(
+            f"{title}: the arguments fit {' and '.join(names)}; choose one, as in "
+            f'contract["{names[0]}"](...)'
+        )
+    return first
+
+
+def _parameter_list(item: Mapping[str, Any]) -> str:
+    inputs = AbiEntry.of(item).inputs
+    return f"({', '.join(f'{each.kind} {each.name}'.strip() for each in inputs)})"
+
+
+def _bound(
+    item: Mapping[str, Any], arguments: Sequence[Any], named: Mapping[str, Any]
+) -> Bound:
+    inputs = AbiEntry.of(item).inputs
+    keys = abi.keys_of(inputs)
+    if len(arguments) > len(keys):
+        raise ArgumentError(f"expected {len(keys)} arguments, got {len(arguments)}")
+    unfilled = keys[len(arguments) :]
+    options = {name: value for name, value in named.items() if name not in unfilled}
+    for name in options:
+        if name in OPTIONS:
+            continue
+        if name in keys:
+            raise ArgumentError(f"argument {name} is given twice")
+        hint = did_you_mean(name, {*keys, *OPTIONS})
+        raise ArgumentError(f"unknown keyword {name}; {hint}")
+    if missing := [key for key in unfilled if key not in named]:
+        raise ArgumentError(f"missing argument {', '.join(missing)}")
+    is_payable = item.get("stateMutability") == "payable" or item.get("payable")
+    if is_payable and "value" in unfilled:
+        raise ArgumentError(
+            "value= could be the parameter of that name or the ether to send: pass the "
+            "parameter by position, and the ether as value="
+        )
+    values = [*arguments, *(named[key] for key in unfilled)]
+    return Bound(item, abi.encode(inputs, values), options)
+
+
+def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str]:
+    """The fields of a JSON-RPC transaction for OPTIONS. Raises ArgumentError."""
+    sender, gas = options.get("sender"), options.get("gas")
+    request = {
+        "from": default_sender if sender is None else abi.address_of(sender),
+        "value": hex(abi.wei_of(options.get("value", 0))),
+    }
+    if gas is not None:
+        if type(gas) is not int or gas < 0:
+            raise ArgumentError(f"gas={abi.shown(gas)} is not a number of gas units")
+        request["gas"] = hex(gas)
+    return request
+
+
+def returned(outputs: Abi, data: str) -> Any:
+    """What a function returned: None, a value, or a struct of several. Raises
+    DevChainError if the data do not fit."""
+    parameters = AbiEntry.of({"outputs": outputs}).outputs
+    raw = bytes.fromhex(data[2:])
+    try:
+        values = abi.decode(parameters, raw)
+    except ValueError as error:
+        kinds = ",".join(parameter.kind for parameter in parameters)
+        what = f"{shown(raw)} ({error})" if raw else "no data"
+        raise chain_error(
+            f"the contract returned {what}, but its ABI declares ({kinds}): is this "
+            "the right interface for the address?"
+        ) from None
+    return values[0] if len(values) == 1 else values or None

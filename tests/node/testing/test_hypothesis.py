@@ -1,0 +1,69 @@
+"""Each Hypothesis example starts with the chain as the test found it."""
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+
+pytest_plugins = ("pytester",)
+
+PAYEE = "0x" + "77" * 20
+
+
+@pytest.fixture
+def funded(devchain):
+    devchain.set_balance(PAYEE, 1)
+    return devchain
+
+
+@given(wei=st.integers(1, 10**18))
+@example(wei=5)
+@settings(max_examples=10)
+def test_examples_are_isolated_with_function_scoped_fixtures(funded, devchain_w3, wei):
+    devchain_w3.eth.send_transaction({"to": PAYEE, "value": wei})
+    assert funded.balance(PAYEE) == 1 + wei
+
+
+@given(wei=st.integers(1, 10**18))
+@settings(max_examples=5)
+async def test_asynchronous_examples_are_isolated(devchain_async_w3, wei):
+    await devchain_async_w3.eth.send_transaction({"to": PAYEE, "value": wei})
+    assert await devchain_async_w3.eth.get_balance(PAYEE) == wei
+
+
+def test_one_run_of_a_state_machine_is_one_example(devchain):
+    class Miner(RuleBasedStateMachine):
+        height = 0
+
+        @rule()
+        def mine(self):
+            devchain.mine()
+            self.height += 1
+            assert int(devchain.request("eth_blockNumber"), 16) == self.height
+
+    few = settings(max_examples=5, stateful_step_count=5)
+    run_state_machine_as_test(Miner, settings=few)
+    assert devchain.request("eth_blockNumber") == "0x0"
+
+
+@pytest.mark.slow
+def test_other_fixtures_are_still_checked_and_failures_still_explained(pytester):
+    pytester.makepyfile(
+        f"""
+        from hypothesis import given, strategies as st
+
+        @given(st.booleans())
+        def test_with_a_stale_folder(devchain, tmp_path, flag): ...
+
+        @given(st.booleans())
+        def test_that_fails(devchain, flag):
+            devchain.request("anvil_setCode", "{PAYEE}", "0xfe")
+            devchain.request("eth_sendTransaction", dict(to="{PAYEE}", gas="0xffff"))
+            assert False
+        """
+    )
+    result = pytester.runpytest_subprocess("-pno:asyncio")
+    result.assert_outcomes(failed=2)
+    result.stdout.fnmatch_lines(
+        ["*FailedHealthCheck*", "*failed transactions*", "*invalid opcode*"]
+    )

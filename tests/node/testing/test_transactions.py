@@ -1,0 +1,210 @@
+"""A transaction does what its call does, and every failure is reported."""
+
+import pytest
+
+from chandlery.testing import (
+    ArgumentError,
+    DevChainError,
+    HardforkWarning,
+    Reverted,
+)
+from tests.node.testing.handmade import (
+    REVERT_WITH_CALLDATA,
+    STOP,
+    function,
+    item,
+    returning,
+    write_artifact,
+)
+
+POOR = "0x" + "ab" * 20
+FILLS_TEN_SLOTS = "".join(f"600160{slot:02x}55" for slot in range(10))
+CALLS_ITS_ARGUMENT = returning("5f5f5f5f5f6004355af1")
+BURNS_ALL_GAS = "5f63ffffffff52"  # writes far out in memory
+CALLS_P256 = returning("5f5f60a05f6101005afa")
+
+
+def with_settings(*settings):
+    return pytest.mark.parametrize("project_chain", settings, indirect=True, ids=str)
+
+
+on_both_executors = with_settings({}, {"executor": "pyevm"})
+
+
+@with_settings({}, {"executor": "pyevm"}, {"hardfork": "osaka"}, {"gas_limit": 10**6})
+def test_an_inner_call_whose_failure_is_caught_has_enough_gas(make):
+    worker = make(FILLS_TEN_SLOTS)
+    relay = make(CALLS_ITS_ARGUMENT, function("relay", "address", "bool"))
+    assert relay.relay(worker, gas=60_000) is False
+    assert relay.relay.call(worker) is relay.relay(worker) is True
+
+
+def test_without_automine_transactions_have_enough_gas_and_share_a_block(
+    project_chain, make
+):
+    relay = make(CALLS_ITS_ARGUMENT, function("relay", "address", "bool"))
+    workers = [make(FILLS_TEN_SLOTS) for _ in range(3)]
+    project_chain.request("evm_setAutomine", False)
+    senders = (None, POOR, None)
+    receipts = [
+        relay.relay.transact(worker, sender=sender)
+        for worker, sender in zip(workers, senders, strict=True)
+    ]
+    with pytest.raises(DevChainError, match="not in a block"):
+        receipts[0].gas_used  # noqa: B018
+    project_chain.mine()
+    assert [receipt.return_value for receipt in receipts] == [True] * 3
+    assert len({receipt.block_number for receipt in receipts}) == 1
+
+
+@on_both_executors
+@pytest.mark.parametrize("wei", [0, 5, 10**18])
+def test_any_address_sends_without_a_change_of_its_balance(project_chain, make, wei):
+    chain = project_chain
+    box = make(returning("3331"), function("held", "", "uint256", "payable"))
+    for sender in (POOR, make(STOP)):
+        chain.set_balance(sender, wei)
+        base_fee = chain.request("eth_baseFee")
+        assert box.held(sender=sender) == chain.balance(sender) == wei
+        assert chain.last_receipt.fee == 0
+        assert chain.request("eth_baseFee") == base_fee
+        with pytest.raises(DevChainError, match="insufficient funds") as caught:
+            box.held(sender=sender, value=wei + 1)
+        assert not isinstance(caught.value, Reverted)
+        with pytest.raises(DevChainError, match="intrinsic gas"):
+            box.held(sender=sender, gas=1)
+        assert chain.request("eth_baseFee") == base_fee
+        assert box.held(sender=sender, value=wei) == chain.balance(sender) == 0
+
+
+@with_settings({"base_fee": 50 * 10**9})
+def test_clients_that_sign_can_send_after_a_free_transaction(project_chain, make):
+    box = make(STOP, function("go"))
+    box.go(sender=POOR)
+    me = project_chain.accounts[1]
+    filled = box.w3.functions.go().build_transaction({"from": me.address, "nonce": 0})
+    project_chain.w3.eth.send_raw_transaction(
+        me.sign_transaction(filled).raw_transaction
+    )
+
+
+def test_the_receipt_has_the_gas_and_the_fee(project_chain, make):
+    box, me = make(STOP, function("go")), project_chain.accounts[1]
+    assert project_chain.last_receipt.raw["contractAddress"] == box
+    before = project_chain.balance(me)
+    receipt = box.go.transact(sender=me)
+    assert receipt is project_chain.last_receipt
+    assert 21_000 < receipt.gas_used < 22_000
+    assert before - project_chain.balance(me) == receipt.fee > 0
+    project_chain.set_balance(me, 0)
+    assert box.go.transact(sender=me).fee == 0
+
+
+def test_views_see_the_time_that_was_set(project_chain, make):
+    chain = project_chain
+    now = function("now", "", "uint256", "view")
+    clock = make(returning("42"), now, function("stamp", "", "uint256"))
+    before = clock.now()
+    assert before == chain.w3.eth.get_block("latest")["timestamp"]
+    with chain.isolated():
+        chain.increase_time(86_400)
+        assert clock.now() >= before + 86_400
+    assert clock.now() == before
+    chain.request("evm_setNextBlockTimestamp", then := before + 10**6)
+    assert clock.now() == clock.stamp.call() == clock.stamp() == clock.now() == then
+
+
+def test_a_dry_run_is_in_the_block_that_the_transaction_will_be_in(make):
+    box = make(returning("43"), function("height", "", "uint256"))
+    assert box.height.call() == box.height()
+
+
+@on_both_executors
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("fe", "invalid opcode"),
+        (BURNS_ALL_GAS, "out of gas"),
+        ("5f56", "invalid jump destination"),
+        ("01", "stack underflow"),
+        ("5f5ffd", ""),
+    ],
+)
+def test_reverts_covers_every_way_to_fail(project_chain, make, code, reason):
+    stop = make(code, function("go"))
+    go = stop.w3.functions.go()
+    attempts = [
+        stop.go,
+        stop.go.call,
+        lambda: stop.go(gas=99_000),
+        go.transact,
+        go.call,
+    ]
+    for attempt in (*attempts, lambda: go.transact({"gas": 99_000})):
+        for expected in (None, reason):
+            with project_chain.reverts(expected):
+                attempt()
+        with pytest.raises(AssertionError), project_chain.reverts("another reason"):
+            attempt()
+
+
+def test_a_panic_is_expected_by_its_code(project_chain, make):
+    box = make(REVERT_WITH_CALLDATA, function("Panic", "uint256"))
+    for expected in [(0x11,), ("Panic", 0x11), ("arithmetic underflow or overflow",)]:
+        with project_chain.reverts(*expected):
+            box.Panic(0x11)
+    for wrong in (0x12, 0, ""):
+        unexpected = pytest.raises(AssertionError, match="panic 0x11")
+        with unexpected, project_chain.reverts(wrong):
+            box.Panic(0x11)
+    with pytest.raises(ArgumentError), project_chain.reverts(ValueError):
+        box.Panic(0x11)
+
+
+def test_the_error_of_a_contract_that_no_test_deployed_is_decoded(
+    project_chain, make, tmp_path
+):
+    kinds = "address who, bytes2 code"
+    box = make(REVERT_WITH_CALLDATA, function("Denied", kinds))
+    with pytest.raises(Reverted, match="unknown error 0x"):
+        box.Denied(box, b"no")
+    write_artifact(tmp_path, "Child", [item("error", "Denied", kinds)], STOP)
+    with project_chain.reverts("Denied", box, "0x6e6f") as caught:
+        box.Denied(box, b"no")
+    assert caught.value.arguments.who == box
+    for wrong in [(POOR, b"no"), (box,), (1, 2)]:
+        with pytest.raises(AssertionError), project_chain.reverts("Denied", *wrong):
+            box.Denied(box, b"no")
+
+
+def test_a_call_to_an_address_without_code_is_an_error(project_chain, make):
+    abi = [function("go"), function("get", "", "uint8", "view"), item("event", "Seen")]
+    with project_chain.isolated():
+        gone = make(STOP, *abi)
+        with pytest.raises(DevChainError, match="returned no data"):
+            gone.get()
+    for attempt in (gone.go, gone.go.call, gone.get, lambda: gone.events.Seen):
+        with pytest.raises(DevChainError, match="no code"), project_chain.reverts():
+            attempt()
+
+
+def test_deploy_obeys_a_gas_limit(project_chain, tmp_path):
+    write_artifact(tmp_path, "Plain", [], "00" * 500)
+    with project_chain.reverts("out of gas"):
+        project_chain.deploy("Plain", gas=100_000)
+    assert project_chain.last_receipt.gas_used == 100_000
+
+
+@with_settings({"hardfork": "prague"}, {"hardfork": "prague", "executor": "pyevm"})
+def test_what_a_later_fork_has_is_reported_with_the_flag(project_chain, make):
+    bits = make(returning("60011e"), function("zeros", "", "uint256"))
+    for attempt in (bits.zeros, bits.zeros.call, lambda: bits.zeros(gas=99_000)):
+        with pytest.raises(Reverted, match=r"CLZ.*--hardfork osaka"):
+            attempt()
+        with pytest.raises(AssertionError, match="CLZ"), project_chain.reverts():
+            attempt()
+    passkey = make(CALLS_P256, function("verify", "", "bool"))
+    for attempt in (passkey.verify, passkey.verify.call):
+        with pytest.warns(HardforkWarning, match=r"P256.*--hardfork osaka") as warned:
+            attempt()
+        assert [warning.filename for warning in warned] == [__file__]
