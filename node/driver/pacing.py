@@ -25,7 +25,8 @@ LINGER_MS = 40
 """Time from the start of one block to the start of the next under a steady flow."""
 RATE_WINDOW_MS = 200
 """The rate of transactions is measured over the blocks of this time."""
-LINGER_THRESHOLDS = 1.5, 2.5
+LINGER_FROM = 1.5
+LINGER_FULLY_FROM = 2.5
 """Transactions per LINGER_MS at which lingering begins, and at which it is complete.
 One client that sends again as soon as its last one is final waits about 20 ms."""
 WAITING_PER_MS = 2
@@ -55,9 +56,9 @@ def hold_ms(waiting: int, included: int) -> int:
 def linger_ms(recent: int) -> int:
     """Return the time between block starts, given the number of transactions that
     became final in the last RATE_WINDOW_MS."""
-    few, enough = LINGER_THRESHOLDS
     expected = recent * LINGER_MS / RATE_WINDOW_MS
-    return round(LINGER_MS * max(0.0, min(1.0, (expected - few) / (enough - few))))
+    share = (expected - LINGER_FROM) / (LINGER_FULLY_FROM - LINGER_FROM)
+    return round(LINGER_MS * max(0.0, min(1.0, share)))
 
 
 class Pacing:
