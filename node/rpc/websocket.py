@@ -21,6 +21,7 @@ from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, METHOD_NOT_FOUND, RpcError
 from chandlery.node.rpc.formats import admitted_json, header_json, hex_data
 from chandlery.node.rpc.gate import RequestGate, UnreadResponses
+from chandlery.node.rpc.methods.receipts import matching_receipts, parse_receipt_filter
 from chandlery.node.rpc.params import Params, shown
 
 Socket: TypeAlias = "web.WebSocketResponse[Literal[False]]"
@@ -131,7 +132,7 @@ MAX_HELD_BYTES = 4_000_000
 
 class Subscriptions:
     """eth_subscribe on a WebSocket connection: new heads, logs, pending transactions,
-    syncing.
+    receipts, syncing.
 
     Notifications use the connection's bounded queue: a client that is too slow is
     disconnected and can catch up by requesting blocks.
@@ -145,6 +146,7 @@ class Subscriptions:
         self._logs: dict[str, Watched] = {}
         self._pending: dict[str, bool] = {}
         """Whether whole transactions are wanted, or their hashes."""
+        self._receipts: dict[str, frozenset[Hash32]] = {}
         self._syncing: dict[str, Any] = {}
         """What each was told last."""
         self._held: dict[str, list[bytes]] = {}
@@ -180,6 +182,8 @@ class Subscriptions:
             self._logs[name] = self._room_for(watched)
         elif kind == "newPendingTransactions":
             self._pending[name] = params.flag(1)
+        elif kind == "transactionReceipts":
+            self._receipts[name] = parse_receipt_filter(params.object(1, optional=True))
         elif kind == "syncing":
             self._syncing[name] = self._sync_state()
         else:
@@ -194,7 +198,7 @@ class Subscriptions:
         return watched
 
     def _all(self) -> tuple[dict[str, Any], ...]:
-        return self._heads, self._logs, self._pending, self._syncing
+        return self._heads, self._logs, self._pending, self._receipts, self._syncing
 
     async def unsubscribe(self, raw: Any) -> bool:
         name = Params(raw, 1).required(0)
@@ -213,6 +217,11 @@ class Subscriptions:
             for name in self._heads:
                 self._notify(name, result)
         self._tell_logs(head, are_removed=False)
+        for name, wanted in self._receipts.items():
+            if not self._stops:  # the queue has overflowed
+                return
+            if receipts := matching_receipts(self._chain, head, wanted):
+                self._notify(name, receipts)
         if self._syncing:
             self._tell_sync_state()
 

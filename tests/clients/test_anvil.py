@@ -32,7 +32,7 @@ def anvil_process() -> Iterator[str]:
     binary = foundry("anvil")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    command = [str(binary), "--port", str(port), "--hardfork", "prague", "--silent"]
+    command = [str(binary), "--port", str(port), "--hardfork", "osaka", "--silent"]
     process = subprocess.Popen(command)
     url = f"http://127.0.0.1:{port}"
 

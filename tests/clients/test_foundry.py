@@ -125,19 +125,24 @@ def test_cast_says_why_a_call_reverts(url: str, shop: str) -> None:
     assert "not_authorized" in said
 
 
-def test_forge_creates_and_runs_a_script(url: str, tmp_path: Path) -> None:
+def configure_forge(folder: Path) -> None:
+    """Make a folder a Foundry project that compiles without a download."""
     node, packages = javascript("foundry")
-    solc = tmp_path / "solc"
+    solc = folder / "solc"
     solc.write_text(f'#!/bin/sh\nNODE_PATH={packages} exec {node} {SOLC} "$@"\n')
     solc.chmod(0o755)
+    profile = f'[profile.default]\nsolc = "{solc}"\noffline = true\n'
+    (folder / "foundry.toml").write_text(profile)
+
+
+def test_forge_creates_and_runs_a_script(url: str, tmp_path: Path) -> None:
+    configure_forge(tmp_path)
     for folder, name, text in (
         ("src", "Counter.sol", COUNTER),
         ("script", "Deploy.s.sol", SCRIPT),
     ):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / name).write_text(text)
-    profile = f'[profile.default]\nsolc = "{solc}"\noffline = true\n'
-    (tmp_path / "foundry.toml").write_text(profile)
     sending = ("--rpc-url", url, "--private-key", KEYS[0], "--broadcast")
     made = run(
         *("forge", "create", "src/Counter.sol:Counter", *sending),

@@ -1,8 +1,10 @@
 """ape, titanoboa, ethers, viem and Hardhat on our chains: see kit/README.md."""
 
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,23 +33,41 @@ foundry:
 """
 
 
-def test_its_flows_hold_on_the_dev_chain(tmp_path: Path) -> None:
+def run_ape(folder: Path, url: str) -> None:
+    """Run the flows; ape starts the `anvil` in the folder if nothing listens at the
+    URL."""
     ape = python("ape").with_name("ape")
-    (tmp_path / "tests").mkdir()
-    shutil.copy(FLOWS, tmp_path / "tests" / "test_flows.py")
-    with dev_process("--compat", "anvil") as url:
-        (tmp_path / "ape-config.yaml").write_text(CONFIG.format(url=url))
-        ended = subprocess.run(
-            [ape, "test", "-q"],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=TIMEOUT_S,
-            cwd=tmp_path,
-            env={**os.environ, "HOME": str(tmp_path)},
-        )
+    (folder / "tests").mkdir()
+    shutil.copy(FLOWS, folder / "tests" / "test_flows.py")
+    (folder / "ape-config.yaml").write_text(CONFIG.format(url=url))
+    path = os.pathsep.join((str(folder), os.environ["PATH"]))
+    ended = subprocess.run(
+        [ape, "test", "-q"],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=TIMEOUT_S,
+        cwd=folder,
+        env={**os.environ, "HOME": str(folder), "PATH": path},
+    )
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "4 passed" in ended.stdout
+
+
+@pytest.mark.needs("ape")
+def test_its_flows_hold_on_the_dev_chain(tmp_path: Path) -> None:
+    with dev_process("--compat", "anvil") as url:
+        run_ape(tmp_path, url)
+
+
+@pytest.mark.needs("ape")
+def test_ape_starts_the_dev_chain_in_place_of_anvil(tmp_path: Path) -> None:
+    command = shlex.join(
+        [sys.executable, "-m", "chandlery", "dev", "--compat", "anvil"]
+    )
+    (tmp_path / "anvil").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    (tmp_path / "anvil").chmod(0o755)
+    run_ape(tmp_path, "auto")
 
 
 # titanoboa's NetworkEnv: deploys Vyper source, calls, reads storage, goes back.

@@ -2,7 +2,11 @@
 geth."""
 
 from collections.abc import Mapping
-from typing import Any
+from operator import itemgetter
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+import orjson
 
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32
@@ -13,6 +17,11 @@ from chandlery.node.rpc.params import parse_hash
 
 MAX_HASHES = 200
 """Maximum number of transactions that one subscription names, as in geth."""
+
+Encoded: TypeAlias = dict[Hash32, tuple[int, orjson.Fragment]]
+"""Transaction hash -> its position in the block and its receipt."""
+_NEWEST: WeakKeyDictionary[Chain, tuple[Hash32, Encoded]] = WeakKeyDictionary()
+"""The receipts of each chain's newest block, encoded once for all subscribers."""
 
 
 def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
@@ -25,14 +34,24 @@ def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
 
 def matching_receipts(
     chain: Chain, head: BlockAndReceipts, wanted: frozenset[Hash32]
-) -> list[dict[str, Any]]:
-    """The receipts of a block that a subscription asked for."""
+) -> list[orjson.Fragment]:
+    """The receipts of a block that a subscription asked for, in the block's order."""
+    digest, receipts = _NEWEST.get(chain, (None, {}))
+    if digest != head.block.digest:
+        receipts = _encoded(chain, head)
+        _NEWEST[chain] = head.block.digest, receipts
+    found = (
+        [receipts[at] for at in wanted if at in receipts]
+        if wanted
+        else receipts.values()
+    )
+    return [receipt for _, receipt in sorted(found, key=itemgetter(0))]
+
+
+def _encoded(chain: Chain, head: BlockAndReceipts) -> Encoded:
     block, header = head.block, head.header
-    hashes = block.transaction_hashes()
-    if not hashes or (wanted and wanted.isdisjoint(hashes)):
-        return []
     blob_fee = chain.blob_base_fee(header.excess_blob_gas, header.number)
     senders = chain.senders(block.transactions)
     receipts = receipts_json(block, head.receipts, senders, blob_fee)
-    pairs = zip(hashes, receipts, strict=True)
-    return [receipt for at, receipt in pairs if not wanted or at in wanted]
+    fragments = (orjson.Fragment(orjson.dumps(receipt)) for receipt in receipts)
+    return dict(zip(block.transaction_hashes(), enumerate(fragments), strict=True))

@@ -390,7 +390,9 @@ class TracingMethods:
         last = await self._bound(request.get("toBlock"), "latest")
         if first > last:
             raise invalid_params("invalid block range: fromBlock is above toBlock")
-        heights = heights_to_search(self._chain, first, last)
+        heights = heights_to_search(
+            self._chain, first, min(last, self._chain.head.number)
+        )
         if len(heights) > MAX_FILTERED_BLOCKS:
             raise _too_much(f"more than {MAX_FILTERED_BLOCKS} blocks")
         found: list[dict[str, Any]] = []
@@ -409,8 +411,10 @@ class TracingMethods:
     async def _bound(self, value: Any, default: str) -> int:
         block_id = parse_block_id(default if value is None else value, "block")
         height = await self._chain.read(lambda: self._chain.height_of(block_id))
-        if height is None:
-            raise invalid_params("block range extends beyond current head block")
+        if height is None and block_id.digest is not None:
+            raise server_error("unknown block")
+        if height is None:  # it is yet to come
+            return block_id.number or self._chain.head.number + 1
         return height
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
@@ -544,9 +548,9 @@ def page_of(request: Mapping[str, Any]) -> slice:
 
 
 def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
-    """Whether a row has one of the senders and, or with the mode "union" or, one of the
-    recipients. A list that is empty or missing is no condition. Raises RpcError."""
-    mode = request.get("mode") or "intersection"
+    """A test of whether a row has one of the senders or one of the recipients, or with
+    the mode "intersection" both. An empty list is no condition. Raises RpcError."""
+    mode = request.get("mode") or "union"  # as in anvil
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
     lists = [_addresses(request, name) for name in ("fromAddress", "toAddress")]

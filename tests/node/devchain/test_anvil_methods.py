@@ -1,6 +1,7 @@
 """Methods and behaviour that users of anvil rely on."""
 
 import asyncio
+import json
 
 import pytest
 from aiohttp import web
@@ -8,6 +9,7 @@ from eth_account import Account
 
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.rpc.websocket import Subscriptions
 from tests.node.devchain.asking import Asked, dev_chain
 
 AT, OTHER = "0x" + "77" * 20, "0x" + "78" * 20
@@ -29,8 +31,9 @@ async def test_trace_filter_selects_by_block_and_address():
         assert await calls() == every
         assert await calls(fromBlock="0x2") == every[2:]
         assert await calls(toAddress=[OTHER]) == every[1:]
-        assert await calls(fromAddress=[me, AT], toAddress=[OTHER]) == every[1:2]
-        assert await calls(fromAddress=[me], toAddress=[OTHER], mode="union") == every
+        both = {"fromAddress": [me, AT], "toAddress": [OTHER]}
+        assert await calls(**both) == await calls(toBlock="0x99") == every
+        assert await calls(**both, mode="intersection") == every[1:2]
         assert await calls(after=1, count=1) == every[1:2]
         for wrong in ({"fromBlock": "0x2", "toBlock": "0x1"}, {"toAddress": AT}):
             with pytest.raises(Asked, match="invalid"):
@@ -104,3 +107,17 @@ async def test_a_fork_waits_when_the_first_response_is_a_rate_limit(door, body, 
     async with dev_chain(fork=settings) as ask:
         assert await ask.height() == 0
     assert not limited
+
+
+async def test_subscribers_get_the_receipts_of_each_block():
+    async with dev_chain(automine=False) as ask:
+        told = []
+        subscriptions = Subscriptions(ask.node.chain, told.append, 10)
+        sent = [await ask("eth_sendTransaction", {"to": AT}) for _ in range(2)]
+        for hashes in (None, sent[1:], ["0x" + "00" * 32]):
+            wanted = {"transactionHashes": hashes}
+            await subscriptions.subscribe(["transactionReceipts", wanted])
+        await ask("anvil_mine", 2)
+        receipts = [await ask("eth_getTransactionReceipt", each) for each in sent]
+        results = [json.loads(message)["params"]["result"] for message in told]
+        assert results == [receipts, receipts[1:]]
