@@ -6,8 +6,8 @@ Errors of the command line are reported before anything is started.
 import asyncio
 import errno
 import socket
-from urllib.parse import parse_qs, urlsplit
 
+from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
 from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.settings import Fields, Form
@@ -52,32 +52,32 @@ class SettingsFields(Fields):
 
 
 def check_dsn(dsn: str) -> None:
-    """UsageError unless the DSN names a server; the error never repeats the DSN."""
+    """UsageError unless the shop can use the URL; the error never repeats it."""
     try:
-        parts = urlsplit(dsn)
-        leads = "," in parts.netloc or (parts.hostname is not None and parts.port != 0)
-        leads = leads or socket_of(dsn) is not None
-    except ValueError:
-        leads = False
-    # An unescaped / in a password ends the host part early, leaving the @ after it.
-    cut = leads and "@" in dsn and "@" not in parts.netloc
-    if not dsn.startswith(("postgresql://", "postgres://")) or not leads or cut:
+        Dsn.parse(dsn)
+    except InvalidDsn as error:
         raise UsageError(
-            "--database-dsn is a superuser's URL, such as "
-            "postgresql://postgres:PASSWORD@HOST:5432/postgres or, by its socket, "
-            "postgresql:///postgres?host=/var/run/postgresql; / ? # and @ in a "
-            "password are written %2F %3F %23 %40"
-        )
+            f"--database-dsn: {error}. It takes a superuser's URL, such as "
+            "postgresql://postgres:PASSWORD@HOST:5432/postgres"
+        ) from None
+
+
+def shop_names(name: str | None, dsn: str | None) -> ShopNames:
+    """The names that `--database-name` chooses; UsageError if it cannot be used."""
+    if name is None:
+        return DEFAULT_NAMES
+    if dsn is None:
+        raise UsageError("--database-name needs --database-dsn")
+    try:
+        return ShopNames(name)
+    except InvalidDsn as error:
+        raise UsageError(f"--database-name: {error}") from None
 
 
 def socket_of(dsn: str) -> str | None:
-    """The folder of a server's Unix socket, where a DSN names one instead of a host, as
-    libpq reads it."""
-    parts = urlsplit(dsn)
-    hosts = parse_qs(parts.query).get("host", [])
-    if parts.hostname is None and len(hosts) == 1 and hosts[0].startswith("/"):
-        return hosts[0]
-    return None
+    """The folder of the server's Unix socket, if the URL names one."""
+    host, _ = Dsn.parse(dsn).servers[0]
+    return host if host.startswith("/") else None
 
 
 EDGE_HEALTH = "/edge-health"

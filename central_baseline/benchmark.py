@@ -36,6 +36,7 @@ import aiohttp
 import uvloop
 
 from chandlery.central_baseline.config import Layout
+from chandlery.central_baseline.dsn import Dsn, ShopNames
 from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.servers.binaries import POSTGRES, find_beside
 from chandlery.common.processes.control import ask
@@ -164,8 +165,13 @@ class RungClient:
         self._control = Path(known["control"])
         place = urlsplit(str(known["endpoints"][0]["url"]))
         self.host, self.port = str(place.hostname), place.port or 80
-        places = urlsplit(self._admin["dsn"]).netloc.rpartition("@")[2]
-        self.dsn = f"postgresql://shop@{places}/shop?target_session_attrs=read-write"
+        auditor = Dsn.parse(self._admin["dsn"])
+        role = ShopNames(auditor.options["dbname"]).web
+        self.dsn = auditor.replacing(
+            user=role, password="", target_session_attrs="read-write"
+        ).url
+        # Like the shop, pgbench keeps no prepared statements behind a pooler.
+        self.query_mode = "extended" if self._admin.get("pooled") else "prepared"
         self.password = layout.secrets().shop
         self.accounts: list[tuple[int, str]] = []  # number and token
         self.candles: list[Candle] = []
@@ -392,7 +398,7 @@ def _pgbench(rung: RungClient, duration_s: float) -> float:
             script = Path(folder) / f"candle{number}.sql"
             script.write_text(_script(rung, candle))
             argv += ["-f", str(script)]
-        argv += ["-n", "-M", "prepared", "-c", str(SHOPPERS), "-j", "2"]
+        argv += ["-n", "-M", rung.query_mode, "-c", str(SHOPPERS), "-j", "2"]
         argv += ["-T", str(int(duration_s)), "-d", rung.dsn]
         done = subprocess.run(
             argv,

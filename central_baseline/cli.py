@@ -26,11 +26,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
     up.add_argument(
         "rung",
         metavar="RUNG",
-        help="single, database, vertical, horizontal, replicated, cached or cdn",
+        help="single, database, vertical, horizontal, replicated, cached, cdn, "
+        "redundant or multi-region",
     )
     add_place(up)
     up.add_argument("--servers", type=int, help="app servers (horizontal and up)")
     up.add_argument("--replicas", type=int, help="standbys (replicated and up)")
+    up.add_argument("--balancers", type=int, help="load balancers, 1 or 2")
     up.add_argument(
         "--dcs",
         default="raft",
@@ -49,6 +51,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="a superuser's, of a PostgreSQL that exists: none is started then "
         "(database, vertical, horizontal)",
     )
+    _add_database_name(up)
     up.add_argument(
         "--detection-s",
         type=float,
@@ -91,6 +94,14 @@ def _configure_manifests(verbs: Verbs) -> None:
     )
     manifests.add_argument("--servers", type=int, help="app servers")
     manifests.add_argument("--replicas", type=int, help="standbys")
+    manifests.add_argument("--balancers", type=int, help="load balancers, 1 or 2")
+    manifests.add_argument(
+        "--dcs",
+        default="raft",
+        choices=("raft", "etcd3"),
+        help="etcd3 (recommended) adds three etcd members that store the leader lease; "
+        "raft is Patroni's built-in store, which is deprecated upstream",
+    )
     manifests.add_argument(
         "--etcd",
         metavar="HOST:PORT",
@@ -103,12 +114,14 @@ def _configure_manifests(verbs: Verbs) -> None:
         metavar="DSN",
         help="a superuser's, of a PostgreSQL that exists: none is described then",
     )
+    _add_database_name(manifests)
     manifests.add_argument(
         "--address",
         metavar="REGION=IP",
         action="append",
         default=[],
-        help="public address of a region's edge, and of the origin (rung cdn)",
+        help="public address of a region's entrance, and on cdn of the origin "
+        "(cdn, multi-region)",
     )
     manifests.add_argument("--domain", help="the name that name servers answer for")
     manifests.set_defaults(run=run_manifests)
@@ -163,6 +176,15 @@ def _configure_upkeep(verbs: Verbs) -> None:
         help="fail when pgbench is more than so many times faster (default 2)",
     )
     bench.set_defaults(run=run_bench)
+
+
+def _add_database_name(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--database-name",
+        metavar="NAME",
+        help="with --database-dsn: create the database NAME and the roles NAME and "
+        "NAME_auditor (default: the database shop, the roles shop and auditor)",
+    )
 
 
 def add_place(parser: argparse.ArgumentParser) -> None:
@@ -236,6 +258,8 @@ def run_up(arguments: argparse.Namespace) -> int:
         autoscale=arguments.autoscale,
         database_dsn=arguments.database_dsn,
         detection_s=arguments.detection_s,
+        database_name=arguments.database_name,
+        balancers=arguments.balancers,
     )
     settings.check()
     detection_for(rung_named(settings.rung), settings.detection_s)
@@ -293,6 +317,7 @@ def _where(arguments: argparse.Namespace) -> str:
 
 def run_manifests(arguments: argparse.Namespace) -> int:
     """Write the manifests and print the next steps."""
+    from chandlery.central_baseline.addresses import shop_names
     from chandlery.central_baseline.dns import shop_name
     from chandlery.central_baseline.manifests.blueprint import (
         NAME,
@@ -308,10 +333,13 @@ def run_manifests(arguments: argparse.Namespace) -> int:
             arguments.servers,
             arguments.replicas,
             arguments.database_dsn,
+            arguments.balancers,
         ),
+        includes_etcd=arguments.dcs == "etcd3" and not arguments.etcd,
         etcd_hosts=etcd_hosts(arguments.etcd),
         addresses=region_addresses(arguments.address),
         domain=shop_name(arguments.domain or NAME),
+        names=shop_names(arguments.database_name, arguments.database_dsn),
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
     for path in write_manifests(options, arguments.format, arguments.out or Path(name)):

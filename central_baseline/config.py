@@ -12,7 +12,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from chandlery.central_baseline.addresses import check_dsn, claim_port
+from chandlery.central_baseline.addresses import check_dsn, claim_port, shop_names
+from chandlery.central_baseline.dsn import ShopNames
 from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
 from chandlery.central_baseline.rungs import RUNGS, rung_named
 from chandlery.common.documents import Unreadable, read_json, write_json
@@ -38,11 +39,18 @@ class Settings:
     # A superuser's DSN of an existing PostgreSQL.
     database_dsn: str | None = field(default=None, repr=False)
     detection_s: float | None = None  # failure detection timeout; None: the defaults
+    database_name: str | None = None  # of the shop on an existing PostgreSQL
+    balancers: int | None = None
+
+    @property
+    def names(self) -> ShopNames:
+        """The names of the shop's database and roles."""
+        return shop_names(self.database_name, self.database_dsn)
 
     def check(self) -> None:
         """UsageError for a number out of range, or an option that this rung would
         ignore."""
-        rung = rung_named(self.rung)
+        rung = rung_named(self.rung).with_balancers(self.balancers)
         fewest = self.servers if self.servers is not None else rung.servers
         replicas = (2, MAX_REPLICAS) if rung.replicas else (0, 0)
         for flag, asked, (low, high) in (
@@ -63,6 +71,7 @@ class Settings:
             raise UsageError(f"--dcs: {rung.name} has no database nodes with a lease")
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
+        shop_names(self.database_name, self.database_dsn)
 
     def save(self, path: Path) -> None:
         document = {**asdict(self), "folder": str(self.folder)}

@@ -127,7 +127,10 @@ Members = Mapping[str, bool]
 # What a role's dead components mean: if all are dead, and if others are left.
 _SENTENCES = {
     "server": ("nothing is served until {dead} is back", ""),
-    "balancer": ("nothing{kept} is served until {dead} is back", ""),
+    "balancer": (
+        "nothing{kept} is served until {dead} is back",
+        "without {dead}, clients use the other balancer's address",
+    ),
     "web": (
         "nothing is served until one of {dead} is back",
         "{dead} missing: the other app servers serve everything",
@@ -192,7 +195,7 @@ WHOLE_TIMEOUT_S = 90.0
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.2
 # In this order, dependencies first.
-ROLLING = ("database", "cache", "web", "edge", "dns")
+ROLLING = ("database", "cache", "web", "balancer", "edge", "dns")
 
 
 def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
@@ -414,8 +417,9 @@ def _check(layout: Layout) -> None:
         raise CentralError(f"nothing runs in {layout.folder}: 'central up' starts it")
     if (read_if_there(layout.settings) or {}).get("database_dsn"):
         raise UsageError(
-            f"the rung in {layout.folder} uses a PostgreSQL of your own: start the "
-            "other one with the same --database-dsn, and nothing has to be copied"
+            f"the rung in {layout.folder} uses a PostgreSQL of your own: stop it, and "
+            "start the other one with the same --database-dsn and --database-name; "
+            "nothing has to be copied"
         )
 
 

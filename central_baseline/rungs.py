@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import did_you_mean
 
+MAX_BALANCERS = 2
+
 
 @dataclass(frozen=True)
 class ServerSize:
@@ -45,6 +47,46 @@ class Rung:
     replicas: int = 0  # besides the primary; from 1 on, Patroni elects it
     cached: bool = False
     regions: tuple[str, ...] = ()  # regions with edges, found by DNS
+    balancers: int = 1  # of a balanced rung; each has an address of its own
+    # Regions that each have a balancer and app servers, found by DNS.
+    web_regions: tuple[str, ...] = ()
+
+    @property
+    def dns_regions(self) -> tuple[str, ...]:
+        """The regions whose entrances the name servers answer with."""
+        return self.regions or self.web_regions
+
+    @property
+    def balancer_names(self) -> tuple[str, ...]:
+        """The components that balance; none below `horizontal`."""
+        others = (f"balancer{number}" for number in range(2, self.balancers + 1))
+        return ("balancer", *others) if self.balanced else ()
+
+    def is_remote(self, app: str, balancer: str) -> bool:
+        """True if an app server is in another region than a balancer. App servers are
+        assigned to the regions in turn."""
+        if not self.web_regions:
+            return False
+        region = self.web_regions[self.balancer_names.index(balancer)]
+        return self.region_of(app) != region
+
+    def region_of(self, app: str) -> str | None:
+        """The region of an app server; None if the rung has one site."""
+        regions, number = self.web_regions, int(app.removeprefix("app"))
+        return regions[(number - 1) % len(regions)] if regions else None
+
+    def with_balancers(self, count: int | None) -> "Rung":
+        """The rung with the number that `--balancers` chooses; UsageError if it cannot
+        have that many."""
+        if count is None or (self.balanced and count == self.balancers):
+            return self
+        if not self.balanced or self.regions or self.web_regions:
+            raise UsageError(
+                "--balancers is for horizontal, replicated, redundant and cached"
+            )
+        if not 1 <= count <= MAX_BALANCERS:
+            raise UsageError(f"--balancers must be 1 or {MAX_BALANCERS}, not {count}")
+        return replace(self, balancers=count)
 
 
 def _all_cores() -> int:
@@ -72,6 +114,20 @@ REPLICATED = replace(
     lesson="a primary and two standbys under Patroni; the database loses its single "
     "point of failure, the balancer keeps its",
     replicas=2,
+)
+REDUNDANT = replace(
+    REPLICATED,
+    name="redundant",
+    lesson="two balancers in front of the replicated shop; clients move to the other "
+    "address, so no single point of failure is left",
+    balancers=2,
+)
+MULTI_REGION = replace(
+    REDUNDANT,
+    name="multi-region",
+    lesson="a balancer, app servers and a database node in each of two regions, a "
+    "third node elsewhere, and DNS failover; the shop survives a region outage",
+    web_regions=("eu", "us"),
 )
 CACHED = replace(
     REPLICATED,
@@ -120,6 +176,8 @@ RUNGS = {
         REPLICATED,
         CACHED,
         CDN,
+        REDUNDANT,
+        MULTI_REGION,
     )
 }
 

@@ -63,8 +63,14 @@ PYPI = {
 CONDA = {
     "judges": ("kubernetes-server=1.34.3", "etcd=3.4.16", "docker-compose=5.5.1"),
     "firefox": ("firefox=157.0", "geckodriver=0.37.1"),
+    "postgres14": ("postgresql=14.23",),
 }
 """Of conda-forge."""
+UNPACKED = {
+    "prometheus": ("prometheus",),
+    "pgbouncer": ("pgbouncer", "libc-ares2", "libevent-2.1-7"),
+}
+"""Debian's packages that would start a service if they were installed."""
 SYSTEM_PATH = os.pathsep.join((os.environ["PATH"], "/usr/sbin"))
 NODE_VERSION = 22
 """Hardhat 3 runs on no older Node.js."""
@@ -84,6 +90,10 @@ def require(*names: str) -> None:
             firefox()
         elif name in ("anvil", "cast", "forge"):
             foundry(name)
+        elif name == "pgbouncer":
+            pgbouncer()
+        elif name == "postgres14":
+            postgres14()
         elif name in NPM:
             javascript(name)
         elif name in PYPI:
@@ -131,6 +141,21 @@ def judge(name: str) -> Path:
     places = (FOLDER / "judges/bin", FOLDER / "prometheus/usr/bin", SYSTEM_PATH)
     found = shutil.which(name, path=os.pathsep.join(map(str, places)))
     return Path(found) if found else lacking(name)
+
+
+def pgbouncer() -> tuple[Path, dict[str, str]]:
+    """PgBouncer and the environment that it needs, or the test is skipped."""
+    folder = FOLDER / "pgbouncer/usr"
+    if not (folder / "sbin/pgbouncer").exists():
+        lacking("PgBouncer")
+    libraries = os.pathsep.join(map(str, folder.glob("lib/*-linux-gnu")))
+    return folder / "sbin/pgbouncer", {"LD_LIBRARY_PATH": libraries}
+
+
+def postgres14() -> Path:
+    """The folder with the oldest supported PostgreSQL, or the test is skipped."""
+    folder = FOLDER / "postgres14/bin"
+    return folder if (folder / "postgres").exists() else lacking("PostgreSQL 14")
 
 
 def firefox() -> tuple[str, str]:
@@ -188,7 +213,8 @@ def _fault_of(step: Callable[[], None]) -> str:
 def _all_of_debian() -> None:
     """One after the other: apt-get locks its lists."""
     _debian()
-    _promtool()
+    for name in UNPACKED:
+        _unpack(name)
 
 
 def _debian() -> None:
@@ -210,15 +236,14 @@ def _debian() -> None:
     _run(*install)
 
 
-def _promtool() -> None:
-    """From Debian's package, without the server that this would start."""
-    if not (FOLDER / "prometheus/usr/bin/promtool").exists():
+def _unpack(name: str) -> None:
+    if not (FOLDER / name).exists():
         script = (
-            'cd "$0" && { apt-get download prometheus || '
-            "{ apt-get update && apt-get download prometheus; }; } && "
-            "dpkg -x prometheus_*.deb prometheus && rm prometheus_*.deb"
+            'cd "$0" && { apt-get download "$@" || '
+            '{ apt-get update && apt-get download "$@"; }; } && '
+            'for package; do dpkg -x "$package"_*.deb "$1" && rm "$package"_*.deb; done'
         )
-        _run("sh", "-c", script, str(FOLDER))
+        _run("sh", "-c", script, str(FOLDER), *UNPACKED[name])
 
 
 def _from_npm(name: str) -> None:

@@ -92,6 +92,7 @@ SHOP_ROOMS = {
 }
 CENTRAL_ROOMS = {
     "errors": 0,
+    "dsn": 0,
     "addresses": 1,
     "rungs": 1,
     "supervisor": 1,

@@ -6,6 +6,7 @@ Only endpoints are public; everything else is bound to private addresses.
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.metadata import version
 
 from chandlery.central_baseline.addresses import claim_port
@@ -13,8 +14,7 @@ from chandlery.central_baseline.composition.databases import (
     DatabasePart,
     elected_cluster,
     existing_database,
-    look_at,
-    make_ready,
+    install_shop,
     one_database,
 )
 from chandlery.central_baseline.composition.detection import detection_for
@@ -25,8 +25,10 @@ from chandlery.central_baseline.composition.web_tier import (
     ScalingRule,
     WebTier,
     balanced_tier,
+    balancer_hosts,
     edge_hosts,
     edge_part,
+    regional_dns,
 )
 from chandlery.central_baseline.config import Layout, Secrets, Settings
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
@@ -53,7 +55,7 @@ PeriodicTask = Callable[[Fleet], Awaitable[None]]
 def compose(settings: Settings, layout: Layout) -> Plan:
     """The plan of one `up`; nothing is started."""
     settings.check()
-    rung = rung_named(settings.rung)
+    rung = rung_named(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets()
     port = claim_port(settings.port)
     software = _software(settings, rung)
@@ -62,7 +64,7 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         software["failure detection"] = said
     if settings.database_dsn is not None:
         check_has_one_database(rung)
-        database = existing_database(settings.database_dsn, secrets)
+        database = existing_database(settings.database_dsn, secrets, settings.names)
     elif rung.replicas:
         database = elected_cluster(rung, layout, secrets, settings, detection)
     else:
@@ -72,18 +74,20 @@ def compose(settings: Settings, layout: Layout) -> Plan:
     cache = _cache(layout) if rung.cached else None
     socket = str(cache.socket) if cache is not None else None
     tier = WebTier(rung, layout, secrets, database, web_cores, socket, detection)
-    if rung.regions:
-        hosts = (LOOPBACK, *edge_hosts(rung.regions).values())
-        tier.origins = tuple(f"http://{host}:{port}" for host in hosts)
+    tier.origins = _origins(rung, port)
     shape = _shape(settings, rung, tier, port)
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
-    endpoints = [Endpoint(f"http://{LOOPBACK}:{port}", shape.entrance)]
+    hosts = balancer_hosts(rung) or {shape.entrance: LOOPBACK}
+    endpoints = [Endpoint(f"http://{at}:{port}", name) for name, at in hosts.items()]
     edges = EdgePart()
     if rung.regions:
         edges = edge_part(layout, rung.regions, port, detection)
         shape.start_groups.append([edges.edges, edges.name_servers])
-    return Plan(
+    elif rung.web_regions:
+        edges = regional_dns(layout, rung, port, detection)
+        shape.start_groups.append([edges.name_servers])
+    plan = Plan(
         rung=rung.name,
         start_groups=shape.start_groups,
         endpoints=endpoints + edges.endpoints,
@@ -92,16 +96,23 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         software=software,
         scalers=shape.scalers,
         background=shape.background,
-        before=lambda: _make_ready(settings, secrets, software),
         is_serving=tier.is_serving,
         admin={
             "token": secrets.admin_token,
             "urls": tier.admin_urls,
             "dsn": database.audit_dsn,
             **({"agents": database.agents} if database.agents else {}),
-            **({"dns": edges.addresses} if rung.regions else {}),
+            **({"dns": edges.addresses} if edges.addresses else {}),
         },
     )
+    plan.before = partial(_install, plan, settings, secrets)
+    return plan
+
+
+def _origins(rung: Rung, port: int) -> tuple[str, ...]:
+    """The addresses among which the storefront fails over; none if there is one."""
+    hosts = (*balancer_hosts(rung).values(), *edge_hosts(rung.regions).values())
+    return tuple(f"http://{host}:{port}" for host in hosts if len(hosts) > 1)
 
 
 @dataclass
@@ -126,9 +137,13 @@ def _shape(settings: Settings, rung: Rung, tier: WebTier, port: int) -> _Shape:
         return _Shape([[database.components], [[app]]], "app1", links, {})
     count = settings.servers if settings.servers is not None else rung.servers
     balanced = balanced_tier(tier, count, port)
-    links = [Link("balancer", name, at) for name, at in balanced.members.items()]
+    links = [
+        Link(balancer.name, name, at)
+        for balancer in balanced.balancers
+        for name, at in balanced.members.items()
+    ]
     return _Shape(
-        [[database.components], [balanced.apps, [balanced.balancer]]],
+        [[database.components], [balanced.apps, balanced.balancers]],
         "balancer",
         links + _database_links(balanced.apps, database),
         {"web": balanced.scaler},
@@ -158,18 +173,25 @@ def _database_links(apps: list[Component], database: DatabasePart) -> list[Link]
     ]
 
 
-async def _make_ready(
-    settings: Settings, secrets: Secrets, software: dict[str, str]
-) -> None:
-    """Set up an existing database; its version is only known afterwards."""
+async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
+    """Install the shop on an existing server, and add to the plan what the shop's own
+    connection reports there."""
     if settings.database_dsn is None:
         return
     try:
-        software["postgresql"] = await look_at(settings.database_dsn)
-        await make_ready(settings.database_dsn, secrets)
+        installed = await install_shop(settings.database_dsn, secrets, settings.names)
     except STATEMENT_FAILURES as error:
-        said = shown_error(error)
-        raise StartError(f"the existing database cannot be used: {said}") from None
+        reason = shown_error(error)
+        raise StartError(f"the existing database cannot be used: {reason}") from None
+    server = installed.server
+    values = (f"{name} = {value}" for name, value in server.settings.items() if value)
+    plan.durability += f", with {', '.join(values)}"
+    plan.software = {
+        **plan.software,
+        "postgresql": server.version,
+        "database": "an existing server, whose CPU time is not measured",
+    }
+    plan.admin = {**plan.admin, "pooled": server.is_pooled}
 
 
 def _software(settings: Settings, rung: Rung) -> dict[str, str]:

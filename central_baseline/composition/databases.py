@@ -2,10 +2,8 @@
 server that exists already.
 
 The web tier sees each as a `DatabasePart`: where to write, where to read, and which
-proxy each app server needs. An existing server is checked and set up, but not started,
-stopped or measured: missing roles, database and schema are created, existing data is
-kept, and one that is too old, or whose settings could lose acknowledged orders, is
-refused.
+proxy each app server needs. On an existing server the shop is installed
+(db/installation.py); the server is not started, stopped or measured.
 """
 
 import asyncio
@@ -13,17 +11,23 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from urllib.parse import urlsplit, urlunsplit
 
 import asyncpg
 
-from chandlery.central_baseline.addresses import check_dsn, socket_of
+from chandlery.central_baseline.addresses import check_dsn
 from chandlery.central_baseline.composition.detection import Detection
 from chandlery.central_baseline.config import Layout, Passwords, Secrets, Settings
+from chandlery.central_baseline.db.database import connected
+from chandlery.central_baseline.db.installation import (
+    DURABLE,
+    Installation,
+    inspect_server,
+    install,
+)
 from chandlery.central_baseline.db.migrations import migrate
-from chandlery.central_baseline.errors import RefusedError, StartError, UsageError
+from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
+from chandlery.central_baseline.errors import StartError, UsageError
 from chandlery.central_baseline.rungs import Rung
-from chandlery.central_baseline.servers.binaries import POSTGRES
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.central_baseline.servers.patroni import (
     Cluster,
@@ -217,80 +221,71 @@ def _dsn(
 
 PATIENCE_S = 300.0
 POLL_S = 0.5
-DURABLE = ("fsync", "full_page_writes", "synchronous_commit")
-EXISTING = (
-    "acknowledged means committed by the PostgreSQL at {place}, fsync, "
-    "full_page_writes and synchronous_commit on"
+EXISTING = "acknowledged means committed by the existing PostgreSQL at {place}"
+_NOT_READY = (
+    OSError,
+    TimeoutError,
+    asyncpg.ConnectionDoesNotExistError,
+    asyncpg.ConnectionFailureError,
+    asyncpg.CannotConnectNowError,
+    asyncpg.ReadOnlySQLTransactionError,
+    asyncpg.TargetServerAttributeNotMatched,
 )
 
 
-def existing_database(dsn: str, secrets: Secrets) -> DatabasePart:
-    """The database behind a superuser's DSN; UsageError if the DSN is invalid."""
-    check_dsn(dsn)
-    place = urlsplit(dsn).netloc.rpartition("@")[2] or socket_of(dsn) or ""
-    access = Access(_dsn_of(dsn, "shop", secrets.shop))
+def existing_database(
+    dsn: str, secrets: Secrets, names: ShopNames = DEFAULT_NAMES
+) -> DatabasePart:
+    """The shop's database on the server of a superuser's URL; UsageError if the URL is
+    invalid."""
+    server = _server_of(dsn)
+    access = Access(names.login(server, names.web, secrets.shop).url)
     return DatabasePart(
         servers=[],
         components=[],
-        addresses={"database": place},
-        audit_dsn=_dsn_of(dsn, "auditor", secrets.auditor),
-        durability=EXISTING.format(place=place),
+        addresses={"database": server.address},
+        audit_dsn=names.login(server, names.auditor, secrets.auditor).url,
+        durability=EXISTING.format(place=server.address),
         access=lambda app: access,
     )
 
 
-def _dsn_of(dsn: str, role: str, password: str) -> str:
-    parts = urlsplit(dsn)
-    place = parts.netloc.rpartition("@")[2]
-    mine = parts._replace(netloc=f"{role}:{password}@{place}", path=f"/{DATABASE}")
-    return urlunsplit(mine)
+def _server_of(dsn: str) -> Dsn:
+    check_dsn(dsn)
+    try:
+        return Dsn.parse(dsn).with_environment()
+    except InvalidDsn as error:
+        raise UsageError(f"the PG environment variables: {error}") from None
 
 
 async def look_at(dsn: str) -> str:
-    """The server's version; RefusedError if the shop cannot rely on it."""
-    connection = await asyncpg.connect(dsn)
-    try:
-        number = int(await connection.fetchval("SHOW server_version_num"))
-        unsafe = [
-            name
-            for name in DURABLE
-            if await connection.fetchval(f"SHOW {name}") == "off"
-        ]
-    finally:
-        await connection.close()
-    version = f"{number // 10000}.{number % 10000}"
-    if number // 10000 < POSTGRES.minimum[0]:
-        raise RefusedError(
-            f"the PostgreSQL is version {version}, the ladder needs "
-            f"{POSTGRES.minimum[0]} or newer"
-        )
-    if unsafe:
-        raise RefusedError(
-            f"the PostgreSQL has {' and '.join(unsafe)} off: it would lose orders that "
-            "it acknowledged; switch it on"
-        )
-    return version
+    """The server's version; RefusedError if the shop cannot rely on this connection."""
+    async with connected(_server_of(dsn)) as connection:
+        return (await inspect_server(connection, DURABLE)).version
+
+
+async def install_shop(
+    dsn: str, passwords: Passwords, names: ShopNames = DEFAULT_NAMES
+) -> Installation:
+    """Install the shop on the server of a superuser's URL; see `installation`."""
+    by_role = {names.web: passwords.shop, names.auditor: passwords.auditor}
+    return await install(_server_of(dsn), names, by_role)
 
 
 async def make_ready(
-    dsn: str, passwords: Passwords, patience_s: float = PATIENCE_S
+    dsn: str,
+    passwords: Passwords,
+    patience_s: float = PATIENCE_S,
+    names: ShopNames = DEFAULT_NAMES,
 ) -> int:
-    """Returns the number of migrations applied; StartError if no server answered."""
+    """Wait for a primary and install the shop; returns the number of migrations
+    applied. StartError if no server accepted writes in time."""
     deadline = time.monotonic() + patience_s
     while True:
         try:
-            await create_database(dsn, passwords)
-            break
-        except (
-            OSError,
-            TimeoutError,
-            asyncpg.PostgresConnectionError,
-            asyncpg.CannotConnectNowError,
-            asyncpg.ReadOnlySQLTransactionError,
-            asyncpg.TargetServerAttributeNotMatched,
-        ) as error:
+            return (await install_shop(dsn, passwords, names)).migrations
+        except _NOT_READY as error:
             if time.monotonic() > deadline:
-                said = shown_error(error)
-                raise StartError(f"no database took writes: {said}") from None
+                reason = shown_error(error)
+                raise StartError(f"no database took writes: {reason}") from None
         await asyncio.sleep(POLL_S)
-    return await migrate(urlunsplit(urlsplit(dsn)._replace(path=f"/{DATABASE}")))

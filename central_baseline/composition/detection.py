@@ -42,7 +42,7 @@ class Detection:
             found.append(f"lease {self.lease_s} s, standbys {self.silence_s:g} s")
         if rung.balanced:
             found.append(f"balancer {_twice(self.balancer.patience_ms / 1000)}")
-        if rung.regions:
+        if rung.dns_regions:
             found.append(f"name servers {_twice(self.look_patience_s)}")
         return ", ".join(found)
 

@@ -14,8 +14,9 @@ load per server / target), no change within a tolerance, scale out at once (at m
 doubling), scale in only to the highest number wanted within a stabilization window. The
 load comes from HAProxy: requests in progress and queued, averaged over a window.
 
-All addresses are on loopback: an edge has 127.0.1.N, a region's customers use
-127.N.0.0/16. There is no latency between regions unless links are delayed.
+All addresses are on loopback: an edge has 127.0.1.N, a second balancer 127.0.2.1, a
+region's customers use 127.N.0.0/16. There is no latency between regions unless links
+are delayed.
 
 Source: kubernetes.io, "Horizontal Pod Autoscaling", algorithm details.
 """
@@ -32,10 +33,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from chandlery.central_baseline.addresses import http_status
+from chandlery.central_baseline.addresses import claim_port, http_status
 from chandlery.central_baseline.composition.databases import DatabasePart
 from chandlery.central_baseline.composition.detection import SHIPPED, Detection
 from chandlery.central_baseline.config import MAX_SERVERS, Layout, Secrets
@@ -45,6 +46,7 @@ from chandlery.central_baseline.rungs import Rung
 from chandlery.central_baseline.servers.caches import EdgePlace, EdgeServer
 from chandlery.central_baseline.servers.haproxy import (
     BACKEND,
+    BalancerDown,
     BalancerPlace,
     BalancerServer,
     Runtime,
@@ -236,15 +238,51 @@ class WebTier:
 
 
 APP = re.compile(r"app(\d+)")
+T = TypeVar("T")
 
 MakeServer = Callable[[str, int], Component]
+
+
+class Balancers:
+    """The runtime APIs of a rung's balancers, used as one.
+
+    A balancer that is down is skipped: it reads the current members when it starts.
+    """
+
+    def __init__(self, runtimes: Sequence[Runtime]) -> None:
+        self._runtimes = runtimes
+
+    async def stats(self) -> list[dict[str, str]]:
+        """The rows of all balancers that answer."""
+        return [row for rows in await self._each(Runtime.stats) for row in rows]
+
+    async def add_server(self, name: str, address: str) -> None:
+        await self._each(lambda runtime: runtime.add_server(name, address))
+
+    async def until_in_rotation(self, name: str) -> None:
+        await self._each(lambda runtime: runtime.until_in_rotation(name))
+
+    async def remove_server(self, name: str) -> None:
+        await self._each(lambda runtime: runtime.remove_server(name))
+
+    async def _each(self, call: Callable[[Runtime], Awaitable[T]]) -> list[T]:
+        """The results of those that answer; BalancerDown if none does."""
+        results = await asyncio.gather(
+            *map(call, self._runtimes), return_exceptions=True
+        )
+        found = [each for each in results if not isinstance(each, BaseException)]
+        for each in results:
+            is_skipped = found and isinstance(each, BalancerDown)
+            if isinstance(each, BaseException) and not is_skipped:
+                raise each
+        return found
 
 
 class WebScaler:
     """Scales the role `web`; one change at a time."""
 
     def __init__(
-        self, members: dict[str, str], balancer: Runtime, make: MakeServer
+        self, members: dict[str, str], balancer: Runtime | Balancers, make: MakeServer
     ) -> None:
         """`members` is the balancer's configuration after a restart."""
         self._members = members
@@ -343,10 +381,10 @@ def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
     """(servers in rotation, requests in progress or queued) from `show stat`."""
     rows = [row for row in stats if row["pxname"] == BACKEND]
     servers = [row for row in rows if row["svname"] != "BACKEND"]
-    up = [row for row in servers if row["status"].startswith("UP")]
-    total = next(row for row in rows if row["svname"] == "BACKEND")
+    up = {row["svname"] for row in servers if row["status"].startswith("UP")}
+    queued = sum(int(row["qcur"] or 0) for row in rows if row["svname"] == "BACKEND")
     under_way = sum(int(row["scur"] or 0) for row in servers)
-    return len(up), under_way + int(total["qcur"] or 0)
+    return len(up), under_way + queued
 
 
 class Autoscaler:
@@ -354,7 +392,11 @@ class Autoscaler:
     line."""
 
     def __init__(
-        self, rule: ScalingRule, balancer: Runtime, scaler: Scaler, bill: Path
+        self,
+        rule: ScalingRule,
+        balancer: Runtime | Balancers,
+        scaler: Scaler,
+        bill: Path,
     ) -> None:
         self._decider = Decider(rule)
         self._balancer = balancer
@@ -390,34 +432,54 @@ class Autoscaler:
 
 @dataclass
 class BalancedTier:
-    """App servers and the balancer in front of them."""
+    """App servers and the balancers in front of them."""
 
     apps: list[Component]
-    balancer: Component
+    balancers: list[Component]
     members: dict[str, str]
     scaler: WebScaler
-    runtime: Runtime
+    runtime: Balancers
+
+    @property
+    def balancer(self) -> Component:
+        """The first balancer."""
+        return self.balancers[0]
+
+
+def balancer_hosts(rung: Rung) -> dict[str, str]:
+    """The address of each balancer. They share a port number, as the addresses of one
+    DNS name must."""
+    return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
 
 
 def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
-    """`count` app servers behind HAProxy on the public port."""
-    folder = tier.layout.run / "lb"
-    folder.mkdir(exist_ok=True)
-    log, checks = tier.layout.log("balancer"), tier.detection.balancer
-    place = BalancerPlace(LOOPBACK, public_port, folder, log, checks)
+    """`count` app servers behind the rung's balancers on the public port."""
     members: dict[str, str] = {}
-    haproxy = BalancerServer(place, members)
-    tier.join = haproxy.runtime.until_in_rotation
+    haproxies = {}
+    for name, host in balancer_hosts(tier.rung).items():
+        folder = tier.layout.run / name.replace("balancer", "lb")
+        folder.mkdir(exist_ok=True)
+        place = BalancerPlace(
+            host,
+            claim_port(public_port, host),
+            folder,
+            tier.layout.log(name),
+            tier.detection.balancer,
+            partial(tier.rung.is_remote, balancer=name),
+        )
+        haproxies[name] = BalancerServer(place, members)
+    runtime = Balancers([haproxy.runtime for haproxy in haproxies.values()])
+    tier.join = runtime.until_in_rotation
     apps = []
     for number, port in enumerate(free_ports(count), start=1):
         apps.append(tier.component(f"app{number}", port))
         members[f"app{number}"] = f"{LOOPBACK}:{port}"
     return BalancedTier(
         apps,
-        Component("balancer", "balancer", [haproxy]),
+        [Component(name, "balancer", [each]) for name, each in haproxies.items()],
         members,
-        WebScaler(members, haproxy.runtime, tier.component),
-        haproxy.runtime,
+        WebScaler(members, runtime, tier.component),
+        runtime,
     )
 
 
@@ -460,7 +522,7 @@ def edge_part(
     The edges use the origin's port number, so that the name can resolve to any of them.
     """
     part = EdgePart()
-    edges = []
+    edges = {}
     told = os.environ.get(UPSTREAMS_SETTING, "")
     ways = dict(way.split("=", 1) for way in told.split(",") if "=" in way)
     for region, host in edge_hosts(regions).items():
@@ -474,10 +536,42 @@ def edge_part(
             folder,
             layout.log(name),
         )
-        edges.append(Edge(region, host, origin_port))
+        edges[name] = Edge(region, host, origin_port)
         part.edges.append(Component(name, "edge", [EdgeServer(place)]))
         part.endpoints.append(Endpoint(f"http://{host}:{origin_port}", name))
         part.links.append(Link(name, "balancer", f"{LOOPBACK}:{origin_port}"))
+    _add_name_servers(part, layout, edges, detection)
+    return part
+
+
+def regional_dns(
+    layout: Layout, rung: Rung, port: int, detection: Detection = SHIPPED
+) -> EdgePart:
+    """Name servers that answer with the balancer of the nearest healthy region."""
+    hosts = balancer_hosts(rung)
+    entrances = {
+        name: Edge(region, hosts[name], port)
+        for name, region in zip(hosts, rung.web_regions, strict=True)
+    }
+    part = EdgePart()
+    _add_name_servers(part, layout, entrances, detection)
+    part.addresses["balancers"] = hosts
+    return part
+
+
+def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """`DISTANCES` among these regions only."""
+    return {
+        region: tuple(near for near in DISTANCES[region] if near in regions)
+        for region in regions
+    }
+
+
+def _add_name_servers(
+    part: EdgePart, layout: Layout, edges: Mapping[str, Edge], detection: Detection
+) -> None:
+    """`edges` are the entrances that they check and answer with, by component."""
+    regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}
     ports = free_ports(NAME_SERVERS)
     for number, port in enumerate(ports, start=1):
@@ -485,9 +579,9 @@ def edge_part(
             NAME,
             LOOPBACK,
             port,
-            tuple(edges),
+            tuple(edges.values()),
             networks,
-            {region: DISTANCES[region] for region in regions},
+            nearest_first(regions),
             regions[0],
             LOOPBACK,
             detection.look_every_s,
@@ -497,15 +591,14 @@ def edge_part(
         server = NameServer(settings, _file(layout, name), layout.log(name))
         part.name_servers.append(Component(name, "dns", [server]))
         part.links += [
-            Link(name, f"edge-{edge.region}", f"{edge.host}:{edge.port}")
-            for edge in edges
+            Link(name, target, f"{edge.host}:{edge.port}")
+            for target, edge in edges.items()
         ]
     part.addresses = {
         "name": NAME,
         "name_servers": [f"{LOOPBACK}:{port}" for port in ports],
         "networks": networks,
     }
-    return part
 
 
 def _file(layout: Layout, name: str) -> Path:

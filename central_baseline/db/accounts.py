@@ -28,6 +28,7 @@ from chandlery.central_baseline.db.database import (
     Readable,
     Row,
     one_at_a_time,
+    retried_on_conflict,
 )
 from chandlery.shop_contract.rules import Party, Reason, Rejected
 from chandlery.shop_contract.rules.orders import FINAL, Ownership, accept, offer
@@ -250,6 +251,7 @@ async def provision(
         return await _provision(database, names, roles, delivery)
 
 
+@retried_on_conflict
 async def _provision(
     database: Database,
     names: Sequence[str],
@@ -351,6 +353,7 @@ async def change_password(
     return token
 
 
+@retried_on_conflict
 async def close_account(database: Database, account_id: int) -> None:
     """Close the account for good; AccountInUse while somebody still needs it."""
     async with database.transaction() as connection:
@@ -413,6 +416,7 @@ WHERE id = $1 RETURNING id, name, roles
 """
 
 
+@retried_on_conflict
 async def offer_shop(
     database: Database, account: Account, to: str | None
 ) -> Rejected | None:
@@ -437,6 +441,7 @@ async def offer_shop(
     return None
 
 
+@retried_on_conflict
 async def accept_shop(
     database: Database, account: Account
 ) -> tuple[Account, int] | Rejected:

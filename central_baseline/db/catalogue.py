@@ -10,7 +10,12 @@ from functools import lru_cache
 
 import asyncpg
 
-from chandlery.central_baseline.db.database import Database, Readable, Row
+from chandlery.central_baseline.db.database import (
+    Database,
+    Readable,
+    Row,
+    retried_on_conflict,
+)
 from chandlery.shop_contract.rules import Catalogue, Design, Rejected, Sku
 from chandlery.shop_contract.rules.catalogue import (
     OptionKind,
@@ -28,6 +33,11 @@ SELECT catalogue_version, paused,
     (SELECT array_agg(ARRAY[shape, size, scent, price, stock]::text[]
         ORDER BY shape, size, scent) FROM skus) AS skus
 FROM shop_state
+"""
+NEWEST_ORDERS = 64
+_WITH_NEWEST_ORDERS = f"""
+SELECT *, ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDERS}) AS newest
+FROM ({_CATALOGUE}) AS catalogue
 """
 
 
@@ -62,6 +72,14 @@ async def read_catalogue(database: Readable) -> tuple[Catalogue, bool]:
     return catalogue_of(row), row["paused"]
 
 
+async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[int]]:
+    """As `read_catalogue`, with the numbers of the `NEWEST_ORDERS` orders in the same
+    snapshot, highest first. They show which purchases the stock already reflects."""
+    row = (await database.read(_WITH_NEWEST_ORDERS))[0]
+    return catalogue_of(row), row["paused"], row["newest"]
+
+
+@retried_on_conflict
 async def change_prices(
     database: Database, prices: Sequence[tuple[Design, int]]
 ) -> int | Rejected:
@@ -88,6 +106,7 @@ async def change_prices(
     return after.version
 
 
+@retried_on_conflict
 async def change_stock(
     database: Database,
     changes: Sequence[tuple[Design, int]],
@@ -122,6 +141,7 @@ async def change_stock(
     return skus
 
 
+@retried_on_conflict
 async def change_options(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
 ) -> int | Rejected:

@@ -30,6 +30,7 @@ statement or the server's end, not with the client's).
 """
 
 import asyncio
+import logging
 import math
 import socket
 import time
@@ -43,9 +44,15 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from functools import wraps
+from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import asyncpg
+
+from chandlery.central_baseline.dsn import Dsn
+from chandlery.common.showing import shown_error
+
+LOG = logging.getLogger("chandlery.database")
 
 
 class Closable(Protocol):
@@ -65,7 +72,7 @@ class Pool(Generic[C]):
     """A bounded pool of connections, most recently used first.
 
     asyncpg's own pool creates two tasks, a proxy and a reset per use, a third of the
-    web tier's CPU time per order. Here no session state is ever set, so a returned
+    web tier's CPU time per order. Here session state never changes, so a returned
     connection can be reused as it is. Waiting for a connection has a timeout, and slots
     are never leaked.
     """
@@ -229,6 +236,62 @@ KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 Row: TypeAlias = Any  # asyncpg.Record, which has no types
 T = TypeVar("T")
+P = ParamSpec("P")
+
+CONFLICT_ATTEMPTS = 5
+"""Maximum number of attempts at a transaction that conflicts with concurrent ones."""
+_CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
+
+
+def retried_on_conflict(
+    transact: Callable[P, Awaitable[T]],
+) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Repeat a transaction after a serialization failure or a deadlock. The server has
+    rolled it back in both cases."""
+
+    @wraps(transact)
+    async def retrying(*arguments: P.args, **named: P.kwargs) -> T:
+        for _ in range(CONFLICT_ATTEMPTS - 1):
+            try:
+                return await transact(*arguments, **named)
+            except Overloaded as outcome:
+                if not isinstance(outcome.__cause__, _CONFLICTS):
+                    raise
+        return await transact(*arguments, **named)
+
+    return retrying
+
+
+def session_settings() -> dict[str, str]:
+    """The settings that the shop's SQL relies on, whatever the server's defaults.
+
+    Its functions take a lock and then read what the previous holder committed. At a
+    stricter isolation level they would read an older snapshot instead.
+    """
+    return {
+        "lock_timeout": f"{LOCK_TIMEOUT_MS}ms",
+        "default_transaction_isolation": "read committed",
+        "search_path": "public",
+    }
+
+
+@asynccontextmanager
+async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
+    """A connection for administration, which also works through a pooler."""
+    arguments = {"timeout": PATIENCE_S, **dsn.driver_arguments()}
+    connection = await asyncpg.connect(**arguments, statement_cache_size=0)
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+async def is_pooled(connection: asyncpg.Connection, first: str = "") -> bool:
+    """True behind a pooler such as PgBouncer, which announces a process id of its own.
+    The statements in `first` are run in the same round trip."""
+    query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
+    status: str = await connection.execute(first + query)
+    return status != "SELECT 1"
 
 
 class Database:
@@ -247,6 +310,8 @@ class Database:
         primary, which may lack recently acknowledged writes."""
         self._dsn = dsn
         self._wanted = "read-write" if is_primary else None
+        self._statement_cache = STATEMENT_CACHE
+        self._refusal = ""  # the last reason that was logged
         self._patience_s = patience_s
         self._name = name
         self._pool = Pool(self._connect, connections)
@@ -284,6 +349,7 @@ class Database:
         rows = await self.read(sql, *values)
         return rows[0] if rows else None
 
+    @retried_on_conflict
     async def write(self, sql: str, *values: Any) -> list[Row]:
         """Run one statement as a transaction; see the module's guarantees."""
         connection = await self._acquire()
@@ -376,6 +442,9 @@ class Database:
         except TimeoutError as error:
             raise Overloaded("every database connection is in use") from error
         except CONNECT_FAILURES as error:
+            if (refusal := shown_error(error)) != self._refusal:
+                self._refusal = refusal
+                LOG.warning("cannot connect to the database: %s", refusal)
             raise DatabaseUnavailable(str(error)) from error
 
     def _give_back(self, connection: asyncpg.Connection) -> str | None:
@@ -388,30 +457,43 @@ class Database:
         return warning
 
     async def _connect(self) -> asyncpg.Connection:
+        arguments = {"timeout": CONNECT_S, **Dsn.parse(self._dsn).driver_arguments()}
+        arguments["server_settings"]["application_name"] = self._name
+        statement_cache = self._statement_cache
         try:
             connection = await asyncpg.connect(
-                self._dsn,
-                timeout=CONNECT_S,
-                statement_cache_size=STATEMENT_CACHE,
+                **arguments,
+                statement_cache_size=statement_cache,
                 target_session_attrs=self._wanted,
-                server_settings={
-                    "application_name": self._name,
-                    "lock_timeout": str(LOCK_TIMEOUT_MS),
-                },
             )
+            has_pooler = await self._prepare(connection)
         except TimeoutError as error:
             raise ConnectionError("no connection in time") from error
+        if has_pooler and statement_cache:
+            # A pooler may run each transaction on another server connection, which
+            # does not have this client's prepared statements.
+            connection.terminate()
+            self._statement_cache = 0
+            return await self._connect()
+        self._refusal = ""
+        return connection
+
+    async def _prepare(self, connection: asyncpg.Connection) -> bool:
+        """Configure a new connection; returns whether it leads through a pooler."""
         connection.add_log_listener(self._on_notice)
-        _notice_silence(connection)
+        # Poolers reject these as startup parameters.
+        settings = "".join(f"SET {n} = '{v}'; " for n, v in session_settings().items())
         try:
+            _notice_silence(connection)
             # Amounts are integers, so decode them without Decimal.
             await connection.set_type_codec(
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
+            async with asyncio.timeout(CONNECT_S):
+                return await is_pooled(connection, settings)
         except BaseException:
             connection.terminate()
             raise
-        return connection
 
     def _on_notice(
         self, connection: asyncpg.Connection, notice: asyncpg.PostgresLogMessage

@@ -19,7 +19,9 @@ from chandlery.central_baseline.db.database import (
     DatabaseUnavailable,
     Overloaded,
     Readable,
+    connected,
 )
+from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, ShopNames
 from chandlery.central_baseline.errors import RefusedError
 from chandlery.shop_contract.rules import Catalogue, default_catalogue
 
@@ -35,17 +37,28 @@ CREATE TABLE IF NOT EXISTS schema_versions (
 )
 """
 # The web tier may read and write rows but not change tables. The auditor may only read.
+# Every object is named, because the database may also contain tables of the user's.
 _GRANTS = """
-GRANT USAGE ON SCHEMA public TO shop, auditor;
-GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA public TO shop;
-GRANT DELETE ON sessions TO shop;
-GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO shop;
-REVOKE INSERT, UPDATE ON schema_versions FROM shop;
-GRANT SELECT ON ALL TABLES IN SCHEMA public TO auditor;
-REVOKE SELECT ON sessions FROM auditor;
-REVOKE SELECT ON accounts FROM auditor;
-GRANT SELECT (id, name, roles, delivery, profile_version, owed) ON accounts TO auditor;
+GRANT USAGE ON SCHEMA public TO "{web}", "{auditor}";
+GRANT SELECT, INSERT, UPDATE
+    ON shop_state, options, skus, accounts, sessions, orders, events, withdrawals
+    TO "{web}";
+GRANT DELETE ON sessions TO "{web}";
+GRANT SELECT ON schema_versions TO "{web}";
+GRANT USAGE
+    ON SEQUENCE accounts_id_seq, orders_id_seq, events_id_seq, withdrawals_id_seq
+    TO "{web}";
+GRANT SELECT ON shop_state, options, skus, orders, events, withdrawals, schema_versions
+    TO "{auditor}";
+GRANT SELECT (id, name, roles, delivery, profile_version, owed) ON accounts
+    TO "{auditor}";
 """
+# PostgreSQL 18 introduced the cast from bytea to bigint. Older servers get an
+# equivalent expression; the file cannot change, because its digest is recorded.
+_BYTEA_CAST = "substr(buyer_reference, 1, 8)::bigint"
+_PORTABLE_CAST = (
+    "('x' || encode(substr(buyer_reference, 1, 8), 'hex'))::bit(64)::bigint"
+)
 
 
 @dataclass(frozen=True)
@@ -60,6 +73,12 @@ class Migration:
     def sha256(self) -> str:
         return hashlib.sha256(self.sql.encode()).hexdigest()
 
+    def sql_for(self, major_version: int) -> str:
+        """The statements for a server of this version."""
+        if major_version >= 18:
+            return self.sql
+        return self.sql.replace(_BYTEA_CAST, _PORTABLE_CAST)
+
 
 def known_migrations() -> list[Migration]:
     """The files in schema/, in order; their numbers have no gaps."""
@@ -71,33 +90,52 @@ def known_migrations() -> list[Migration]:
     return sorted(found, key=lambda migration: migration.version)
 
 
-async def migrate(dsn: str, catalogue: Catalogue | None = None) -> int:
+async def migrate(
+    dsn: str, catalogue: Catalogue | None = None, names: ShopNames = DEFAULT_NAMES
+) -> int:
     """Apply missing migrations as the schema's owner; returns their number.
 
     A new shop starts with `catalogue` (the default one for None).
     """
-    connection = await asyncpg.connect(dsn)
-    try:
-        async with connection.transaction():
-            await connection.execute("SELECT pg_advisory_xact_lock($1)", ADVISORY_LOCK)
-            await connection.execute(_RECORDS)
-            applied = await connection.fetch("SELECT * FROM schema_versions")
-            missing = plan(known_migrations(), applied)
-            for migration in missing:
-                await connection.execute(migration.sql)
-                await connection.execute(
-                    "INSERT INTO schema_versions (version, name, sha256) "
-                    "VALUES ($1, $2, $3)",
-                    migration.version,
-                    migration.name,
-                    migration.sha256,
-                )
-            if missing:
-                await connection.execute(_GRANTS)
-            await _open_shop(connection, catalogue or default_catalogue())
-    finally:
-        await connection.close()
+    async with (
+        connected(Dsn.parse(dsn)) as connection,
+        connection.transaction(isolation="read_committed"),
+    ):
+        await connection.execute("SET LOCAL search_path = public")
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", ADVISORY_LOCK)
+        await connection.execute(_RECORDS)
+        applied = await connection.fetch("SELECT * FROM schema_versions")
+        missing = plan(known_migrations(), applied)
+        major_version = connection.get_server_version().major
+        for migration in missing:
+            await connection.execute(migration.sql_for(major_version))
+            await connection.execute(
+                "INSERT INTO schema_versions (version, name, sha256) "
+                "VALUES ($1, $2, $3)",
+                migration.version,
+                migration.name,
+                migration.sha256,
+            )
+        await connection.execute(_GRANTS.format(web=names.web, auditor=names.auditor))
+        await _open_shop(connection, catalogue or default_catalogue())
     return len(missing)
+
+
+async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
+    """True if this program, in any release, created the database's tables and gave
+    access to those of the shop's roles that exist."""
+    try:
+        return bool(
+            await connection.fetchval(
+                "SELECT EXISTS (SELECT FROM public.schema_versions WHERE sha256 = $1) "
+                "AND NOT EXISTS (SELECT FROM pg_roles WHERE rolname IN ($2, $3) "
+                "AND NOT has_table_privilege(oid, 'public.schema_versions', 'SELECT'))",
+                known_migrations()[0].sha256,
+                *names.roles,
+            )
+        )
+    except (asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError):
+        return False
 
 
 # What is said before there is a shop.

@@ -16,17 +16,25 @@ import re
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 from signal import SIGINT, SIGTERM, SIGUSR1, Signals
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from chandlery.central_baseline.addresses import EDGE_HEALTH, check_dsn
-from chandlery.central_baseline.composition.databases import ONE_COPY, TWO_COPIES
-from chandlery.central_baseline.composition.web_tier import NAME_SERVERS
+from chandlery.central_baseline.composition.databases import (
+    EXISTING,
+    ONE_COPY,
+    TWO_COPIES,
+)
+from chandlery.central_baseline.composition.web_tier import NAME_SERVERS, nearest_first
 from chandlery.central_baseline.config import MAX_REPLICAS, MAX_SERVERS, Secrets
 from chandlery.central_baseline.dns import Edge, ZoneSettings, settings_document
+from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, ShopNames
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import (
+    HORIZONTAL,
     DatabaseSize,
     Rung,
     check_has_one_database,
@@ -204,6 +212,8 @@ class ManifestOptions:
     # service's cannot. Fixed names are resolved by the system, which knows the
     # cluster's search domains; HAProxy's own resolver does not.
     names_move: bool = True
+    names: ShopNames = DEFAULT_NAMES  # of the shop on an existing PostgreSQL
+    includes_etcd: bool = False  # the manifests have an etcd cluster of their own
 
 
 def options_for(
@@ -211,9 +221,10 @@ def options_for(
     servers: int | None = None,
     replicas: int | None = None,
     database_dsn: str | None = None,
+    balancers: int | None = None,
 ) -> ManifestOptions:
     """Options with the rung's defaults; UsageError for impossible ones."""
-    rung = rung_named(name)
+    rung = rung_named(name).with_balancers(balancers)
     servers = rung.servers if servers is None else servers
     replicas = rung.replicas if replicas is None else replicas
     if not 1 <= servers <= MAX_SERVERS or (servers > 1 and not rung.balanced):
@@ -234,8 +245,9 @@ def check_used(options: ManifestOptions) -> None:
     rung = options.rung
     for flag, given, used_by, what in (
         ("--etcd", options.etcd_hosts, rung.replicas, "standbys that hold a lease"),
-        ("--address", options.addresses, rung.regions, "edges in regions"),
-        ("--domain", options.domain != NAME, rung.regions, "name servers"),
+        ("--dcs", options.includes_etcd, rung.replicas, "standbys that hold a lease"),
+        ("--address", options.addresses, rung.dns_regions, "entrances in regions"),
+        ("--domain", options.domain != NAME, rung.dns_regions, "name servers"),
     ):
         if given and not used_by:
             raise UsageError(f"{flag} is unused: {rung.name} has no {what}")
@@ -324,12 +336,21 @@ def proxy_container(nodes: list[NodePlace], names_move: bool) -> Container:
     )
 
 
-def balancer_unit(members: list[str], names_move: bool) -> Unit:
-    """The balancer, the only public unit."""
-    place = BalancerPlace(ANYWHERE, WEB, Path(SCRATCH), Path("/dev/stdout"))
-    text = balancer_config(
-        place, {name: f"{name}:{WEB}" for name in members}, names_move
+def balancer_unit(
+    members: list[str],
+    names_move: bool,
+    name: str = "balancer",
+    rung: Rung = HORIZONTAL,
+) -> Unit:
+    """One of a rung's balancers, which customers connect to."""
+    place = BalancerPlace(
+        ANYWHERE,
+        WEB,
+        Path(SCRATCH),
+        Path("/dev/stdout"),
+        is_backup=partial(rung.is_remote, balancer=name),
     )
+    text = balancer_config(place, {app: f"{app}:{WEB}" for app in members}, names_move)
     haproxy = Container(
         "haproxy",
         ("haproxy", "-db", "-f", f"{FILES}/haproxy.cfg"),
@@ -337,9 +358,7 @@ def balancer_unit(members: list[str], names_move: bool) -> Unit:
         (File("haproxy.cfg", text),),
         stop_signal=BalancerServer.stop_signal,
     )
-    return Unit(
-        "balancer", "balancer", (haproxy,), (Port("http", WEB, public=PUBLIC_WEB),)
-    )
+    return Unit(name, "balancer", (haproxy,), (Port("http", WEB, public=PUBLIC_WEB),))
 
 
 def database_container(
@@ -406,6 +425,31 @@ def node_places(count: int) -> list[NodePlace]:
     ]
 
 
+ETCD_CLIENTS, ETCD_PEERS = 2379, 2380
+ETCD_MEMBERS = ("etcd1", "etcd2", "etcd3")
+THIRD_REGION = "ap"  # holds the tie-breaking members of a rung with two regions
+
+
+def etcd_unit(name: str) -> Unit:
+    """A member of the etcd cluster that stores Patroni's leader lease."""
+    peers = ",".join(f"{peer}=http://{peer}:{ETCD_PEERS}" for peer in ETCD_MEMBERS)
+    command = (
+        "etcd",
+        f"--name={name}",
+        f"--data-dir={STATE}/etcd",
+        f"--listen-client-urls=http://{ANYWHERE}:{ETCD_CLIENTS}",
+        f"--advertise-client-urls=http://{name}:{ETCD_CLIENTS}",
+        f"--listen-peer-urls=http://{ANYWHERE}:{ETCD_PEERS}",
+        f"--initial-advertise-peer-urls=http://{name}:{ETCD_PEERS}",
+        f"--initial-cluster={peers}",
+        # Patroni writes every second; without compaction etcd would reach its quota.
+        "--auto-compaction-retention=1h",
+    )
+    probe = Probe("http", ETCD_CLIENTS, "/health")
+    ports = (Port("clients", ETCD_CLIENTS), Port("peers", ETCD_PEERS))
+    return Unit(name, "etcd", (Container("etcd", command, probe, keeps=True),), ports)
+
+
 def cache_unit(password: str) -> Unit:
     """Valkey, protected by a password on the private network."""
     text = f"""\
@@ -455,19 +499,16 @@ def edge_unit(region: str, address: str) -> Unit:
 
 def name_server_unit(number: int, options: ManifestOptions) -> Unit:
     """One of the two name servers."""
-    rung, addresses = options.rung, options.addresses
+    regions, addresses = options.rung.dns_regions, options.addresses
     settings = ZoneSettings(
         options.domain,
         ANYWHERE,
         DNS,
-        tuple(
-            Edge(region, addresses[region], options.edge_port)
-            for region in rung.regions
-        ),
+        tuple(Edge(region, addresses[region], options.edge_port) for region in regions),
         {},
-        {region: _nearest_first(rung, region) for region in rung.regions},
-        rung.regions[0],
-        addresses[ORIGIN],
+        nearest_first(regions),
+        regions[0],
+        addresses.get(ORIGIN, addresses[regions[0]]),
     )
     text = json.dumps(settings_document(settings), indent=2)
     dns = Container(
@@ -483,20 +524,14 @@ def name_server_unit(number: int, options: ManifestOptions) -> Unit:
     return Unit(f"dns{number}", "dns", (dns,), ports)
 
 
-def _nearest_first(rung: Rung, region: str) -> tuple[str, ...]:
-    from chandlery.central_baseline.composition.web_tier import DISTANCES
-
-    return tuple(near for near in DISTANCES[region] if near in rung.regions)
-
-
 ADDRESSES = "172.28.7."  # the compose network, where edges need fixed addresses
 FIRST_EDGE, ORIGIN_ADDRESS = 11, f"{ADDRESSES}10"
 
 
 def compose_addresses(options: ManifestOptions) -> dict[str, str]:
     """Fixed addresses of the edges and the origin in a compose network."""
-    found = {ORIGIN: ORIGIN_ADDRESS}
-    for number, region in enumerate(options.rung.regions, start=FIRST_EDGE):
+    found = {ORIGIN: ORIGIN_ADDRESS} if options.rung.regions else {}
+    for number, region in enumerate(options.rung.dns_regions, start=FIRST_EDGE):
         found[region] = f"{ADDRESSES}{number}"
     return found
 
@@ -527,21 +562,37 @@ class _Builder:
         if self._rung.cached:
             self._units.append(cache_unit(self._secrets.cache))
             self._allow(self._named("web"), ["cache"], CACHE)
-        if self._rung.balanced:
-            apps = self._named("web")
-            balancer = balancer_unit(apps, self._options.names_move)
-            address = self._options.addresses.get(ORIGIN)
-            self._units.append(replace(balancer, address=address))
-            self._allow(["balancer"], apps, WEB)
+        self._add_balancers()
         self._add_edges()
+        if self._rung.web_regions:
+            self._spread_over_regions()
         rung = self._rung
         outside = self._outside()
         return Blueprint(rung.name, rung.lesson, self._units, self._allowed, outside)
 
+    def _add_balancers(self) -> None:
+        rung, options, apps = self._rung, self._options, self._named("web")
+        for number, name in enumerate(rung.balancer_names):
+            unit = balancer_unit(apps, options.names_move, name, rung)
+            site = rung.web_regions[number] if rung.web_regions else ORIGIN
+            self._units.append(replace(unit, address=options.addresses.get(site)))
+            self._allow([name], apps, WEB)
+
+    def _spread_over_regions(self) -> None:
+        """Assign each role's units to the regions in turn. Roles that need a quorum
+        also use a third region, so that no region holds a majority."""
+        regions = self._rung.web_regions
+        found: dict[str, str] = {}
+        for role in ("balancer", "web", "dns", "database", "etcd"):
+            third = (THIRD_REGION,) if role in ("database", "etcd") else ()
+            found |= zip(self._named(role), cycle((*regions, *third)))
+        self._units = [replace(u, region=found.get(u.name)) for u in self._units]
+
     def _outside(self) -> dict[str, tuple[int, ...]]:
         if self._options.database_dsn is not None:
-            port = urlsplit(self._options.database_dsn).port or POSTGRES
-            return {name: (port,) for name in (*self._named("web"), "setup")}
+            servers = Dsn.parse(self._options.database_dsn).servers
+            used = tuple(sorted({port for _, port in servers}))
+            return dict.fromkeys((*self._named("web"), "setup"), used)
         ports = tuple(
             sorted({int(host.rpartition(":")[2]) for host in self._options.etcd_hosts})
         )
@@ -566,6 +617,11 @@ class _Builder:
             names = self._named("database")
             among = (POSTGRES, AGENT) if cluster.etcd_hosts else (POSTGRES, AGENT, RAFT)
             self._allow(names, names, *among)
+            if self._options.includes_etcd:
+                members = list(ETCD_MEMBERS)
+                self._units += map(etcd_unit, members)
+                self._allow(members, members, ETCD_PEERS)
+                self._allow(names, members, ETCD_CLIENTS)
         elif not self._rung.together and self._options.database_dsn is None:
             cores = 1.0 if self._rung.pinned else None
             postgres = database_container(size, self._database_settings(), cores)
@@ -608,10 +664,10 @@ class _Builder:
             self._units.append(edge_unit(region, self._options.addresses[region]))
         edges = self._named("edge")
         self._allow(edges, ["balancer"] if edges else [], WEB)
-        if rung.regions:
+        if rung.dns_regions:
             for number in range(1, NAME_SERVERS + 1):
                 self._units.append(name_server_unit(number, self._options))
-            self._allow(self._named("dns"), edges, WEB)
+            self._allow(self._named("dns"), edges or self._named("balancer"), WEB)
 
     def _web_containers(self, app: str, cores: float | None) -> tuple[Container, ...]:
         workers = self._rung.web.workers
@@ -622,7 +678,6 @@ class _Builder:
 
     def _web_settings(self, app: str, number: int, workers: int) -> WebSettings:
         rung, secrets = self._rung, self._secrets
-        copies = TWO_COPIES.format(n=self._options.replicas)
         cache = f"valkey://:{secrets.cache}@cache:{CACHE}" if rung.cached else None
         return WebSettings(
             name=app,
@@ -631,7 +686,7 @@ class _Builder:
             admin_host=ANYWHERE,
             admin_port=ADMIN + number,
             admin_token=secrets.rung.admin_token,
-            primary_dsn=self._dsn("shop", secrets.rung.shop, self._primary_place()),
+            primary_dsn=self._primary_dsn(),
             connections=rung.web.connections,
             reading_connections=rung.web.reading_connections,
             drain_s=DRAIN_S if rung.balanced else 0.0,
@@ -644,27 +699,36 @@ class _Builder:
             page={
                 "world": "central",
                 "rung": rung.name,
-                "durability": copies if self._nodes else ONE_COPY,
+                "durability": self._durability(),
                 "delivery_key": self._delivery_key,
             },
         )
 
-    def _primary_place(self) -> str:
-        if self._nodes:
-            return f"{HERE}:{PRIMARY}"
+    def _durability(self) -> str:
         if self._options.database_dsn is not None:
-            return urlsplit(self._options.database_dsn).netloc.rpartition("@")[2]
-        return f"{HERE}:{POSTGRES}" if self._rung.together else f"database:{POSTGRES}"
+            return EXISTING.format(place=Dsn.parse(self._options.database_dsn).address)
+        return TWO_COPIES.format(n=self._options.replicas) if self._nodes else ONE_COPY
+
+    def _primary_dsn(self) -> str:
+        options, password = self._options, self._secrets.rung.shop
+        if options.database_dsn is not None:
+            server = Dsn.parse(options.database_dsn)
+            return options.names.login(server, options.names.web, password).url
+        if self._nodes:
+            return self._dsn("shop", password, f"{HERE}:{PRIMARY}")
+        host = HERE if self._rung.together else "database"
+        return self._dsn("shop", password, f"{host}:{POSTGRES}")
 
     def _dsn(self, role: str, password: str, place: str) -> str:
         return f"postgresql://{role}:{quote(password, safe='')}@{place}/{DATABASE}"
 
     def _cluster(self) -> Cluster:
+        own_etcd = tuple(f"{name}:{ETCD_CLIENTS}" for name in ETCD_MEMBERS)
         return Cluster(
             self._nodes,
             self._secrets.rung,
             self._rung.database,
-            self._options.etcd_hosts,
+            own_etcd if self._options.includes_etcd else self._options.etcd_hosts,
             self._secrets.raft,
             clients="all",
         )
@@ -695,6 +759,7 @@ class _Builder:
             dsn = f"postgresql://{login}@{','.join(places)}/postgres{rest}"
         settings = {
             "dsn": dsn,
+            "name": self._options.names.database,
             "passwords": self._passwords,
         }
         text = json.dumps(settings, indent=2)

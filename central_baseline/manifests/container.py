@@ -8,9 +8,9 @@ The first runs PostgreSQL, or creates the shop's database, whichever the FILE is
 - {"folder", "listen", "port", "size": {...}, "passwords": {...}}: initialises the data
   directory if there is none, writes the rung's configuration, then replaces itself by
   PostgreSQL, which thereby receives signals.
-- {"dsn": a superuser's, "passwords": {"superuser", "shop", "auditor"}}: waits for a
-  server that accepts writes (in a cluster, the primary), then creates missing roles,
-  database and schema; existing ones are kept. Also for existing PostgreSQL servers.
+- {"dsn": a superuser's, "name"?, "passwords": {"superuser", "shop", "auditor"}}: waits
+  for a server that accepts writes (in a cluster, the primary), then installs the shop
+  there as db/installation.py describes.
 
 The second is a health check, with exit code 0 if it succeeds: http HOST PORT PATH
 expects status 200, tcp HOST PORT a connection, dns HOST PORT NAME an answer. It is made
@@ -74,17 +74,23 @@ async def prepare(server: "PostgresServer") -> "Command":
 
 def create_database(known: dict[str, Any]) -> int:
     """Returns the exit code."""
-    import asyncpg
-
+    from chandlery.central_baseline.addresses import shop_names
     from chandlery.central_baseline.composition.databases import make_ready
     from chandlery.central_baseline.config import Passwords
+    from chandlery.central_baseline.db.database import STATEMENT_FAILURES
     from chandlery.central_baseline.errors import CentralError
+    from chandlery.common.showing import shown_error
 
+    dsn, passwords = known["dsn"], Passwords(**known["passwords"])
     try:
-        applied = asyncio.run(make_ready(known["dsn"], Passwords(**known["passwords"])))
-    except (CentralError, asyncpg.PostgresError) as error:
+        names = shop_names(known.get("name"), dsn)
+        applied = asyncio.run(make_ready(dsn, passwords, names=names))
+    except CentralError as error:
         print(f"setup: {error}", file=sys.stderr)
-        return getattr(error, "exit_code", 1)
+        return error.exit_code
+    except STATEMENT_FAILURES as error:
+        print(f"setup: {shown_error(error)}", file=sys.stderr)
+        return 1
     print(f"the shop's database is ready ({applied} migrations applied)")
     return 0
 

@@ -19,7 +19,6 @@ from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADDRESSES,
     FILES,
-    ORIGIN,
     SCRATCH,
     STATE,
     WEB,
@@ -44,6 +43,7 @@ NETWORKS = {
     "setup": ("data",),
     "database": ("data",),
     "cache": ("data",),
+    "etcd": ("lease",),
     "server": ("public", "data"),
     "web": ("web", "data"),
     "balancer": ("public", "web"),
@@ -69,6 +69,10 @@ TEMPLATES.globals |= {
     "STATE": STATE,
     "USER": USER,
 }
+# There is no wheel of etcd; its own image has it as one static program.
+ETCD_LAYER = (
+    "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
+)
 KEPT = "secrets.json"
 IGNORED = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\n"
 AFTER_REBOOT = """\
@@ -99,7 +103,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     secrets = _secrets(folder)
     blueprint = draw(options, secrets, public_delivery_key(folder))
     _write(folder / ".gitignore", IGNORED)
-    _write(folder / "Dockerfile", dockerfile())
+    _write(folder / "Dockerfile", dockerfile() + ETCD_LAYER * options.includes_etcd)
     if form == "compose":
         return [folder / "Dockerfile", _write_compose(blueprint, folder)]
     _write(folder / "kubernetes.yaml", fill_in("kubernetes", blueprint))
@@ -140,6 +144,8 @@ class ComposeNetworks:
         names = list(NETWORKS[unit.role])
         if unit.is_public and "public" not in names:
             names.insert(0, "public")
+        if unit.role == "database" and any(u.role == "etcd" for u in self._units):
+            names.append("lease")
         if unit.name in self._blueprint.outside:
             names.append("outside")
         has_balancer = any(other.role == "balancer" for other in self._units)
@@ -195,9 +201,9 @@ def _write_compose(blueprint: Blueprint, folder: Path) -> Path:
 
 
 def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
-    if not options.rung.regions:
+    if not options.rung.dns_regions:
         return options
-    needed = {ORIGIN, *options.rung.regions}
+    needed = set(compose_addresses(options))
     unknown = sorted(set(options.addresses) - needed)
     if unknown:
         raise UsageError(

@@ -5,6 +5,9 @@ A failed GET is retried on another server; a purchase never is, since it may hav
 executed. A draining server (404 on /health) gets no new requests. Servers are added and
 removed through the admin socket, so that no reload drops connections.
 
+The balancer sheds load. Requests beyond a server's limit wait in a bounded queue, where
+writes go first; beyond that queue they are refused with `Retry-After`, reads first.
+
 Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry; "timeout check": a
 check's connection has the smaller of "timeout connect" and "inter", only its answer has
 this timeout), management guide (add server, del server).
@@ -12,13 +15,14 @@ this timeout), management guide (add server, del server).
 
 import asyncio
 import contextlib
+import json
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
 
-from chandlery.central_baseline.addresses import http_status
+from chandlery.central_baseline.addresses import EDGE_HEALTH, http_status
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers.binaries import HAPROXY, InstalledServer
 from chandlery.central_baseline.servers.patroni import NodePlace
@@ -27,10 +31,20 @@ from chandlery.common.processes.children import Command
 
 BACKEND = "app"
 MAX_CONNECTIONS = 4000
+MAX_REQUESTS_PER_SERVER = 256
+"""Maximum number of requests that one balancer has in progress at one app server."""
+MAX_QUEUED_READS = 128
+"""Reads are refused while this many requests wait for an app server."""
+MAX_QUEUED = 512
+"""All requests are refused while this many wait."""
 ADMIN_TIMEOUT_S = 2.0
 POLL_S = 0.05
 DRAIN_TIMEOUT_S = 10.0
 JOIN_TIMEOUT_S = 15.0
+
+
+class BalancerDown(StartError):
+    """HAProxy does not answer on its admin socket."""
 
 
 @dataclass(frozen=True)
@@ -68,8 +82,23 @@ def server_options(checks: HealthChecks) -> str:
     """Options of an app server, where failed requests count as failed checks."""
     return (
         f"{checks.words} downinter 500ms rise 2 observe layer4 error-limit 3 "
-        "on-error mark-down on-marked-down shutdown-sessions"
+        "on-error mark-down on-marked-down shutdown-sessions "
+        f"maxconn {MAX_REQUESTS_PER_SERVER}"
     )
+
+
+def _refusal(reason: str, message: str) -> str:
+    """A 503 response in the web API's format, as arguments of an HAProxy directive."""
+    body = json.dumps({"error": {"reason": reason, "message": message}})
+    return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
+
+
+OVERLOADED = _refusal("overloaded", "too many requests; this one did nothing")
+UNAVAILABLE = _refusal("unavailable", "no app server answered in time; try again")
+
+
+def _never(_: str) -> bool:
+    return False
 
 
 # Names are resolved repeatedly, so that address changes are followed and missing
@@ -92,6 +121,8 @@ class BalancerPlace:
     folder: Path
     log: Path
     checks: HealthChecks = APP_CHECKS
+    # True for app servers in another region, used only while no local one is healthy.
+    is_backup: Callable[[str], bool] = _never
 
     @property
     def socket(self) -> Path:
@@ -113,7 +144,7 @@ class BalancerServer(InstalledServer):
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
         self._place = place
         self._members = members
-        self.runtime = Runtime(place.socket, place.checks)
+        self.runtime = Runtime(place.socket, place.checks, place.is_backup)
 
     def files(self) -> dict[str, str]:
         return {"haproxy.cfg": balancer_config(self._place, self._members)}
@@ -126,6 +157,16 @@ class BalancerServer(InstalledServer):
         return await http_status(self._place.host, self._place.port, "/health") == 200
 
 
+def _shedding_rules() -> str:
+    return f"""\
+    acl is_read method GET HEAD OPTIONS
+    acl is_read path /api/quote
+    http-request return {OVERLOADED} if is_read {{ queue ge {MAX_QUEUED_READS} }}
+    http-request return {OVERLOADED} if {{ queue ge {MAX_QUEUED} }}
+    http-request set-priority-class int(1) if is_read
+"""
+
+
 def balancer_config(
     place: BalancerPlace, members: Mapping[str, str], names_move: bool = False
 ) -> str:
@@ -133,7 +174,8 @@ def balancer_config(
     names can change."""
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
     servers = "".join(
-        f"    server {name} {address}\n" for name, address in members.items()
+        f"    server {name} {address}{' backup' if place.is_backup(name) else ''}\n"
+        for name, address in members.items()
     )
     return f"""\
 global
@@ -150,17 +192,22 @@ global
     timeout connect {place.checks.connect_ms}ms
     timeout client 75s
     timeout server 15s
-    timeout queue 2s
+    timeout queue 1s
     timeout http-request 10s
     timeout http-keep-alive 75s
     timeout check {place.checks.patience_ms}ms
+    http-error {UNAVAILABLE}
 
 frontend public
     bind {place.host}:{place.port}
+    monitor-uri {EDGE_HEALTH}
+    monitor fail if {{ nbsrv({BACKEND}) eq 0 }}
     default_backend {BACKEND}
 
 backend {BACKEND}
     balance leastconn
+    option allbackups
+{_shedding_rules()}\
     http-reuse safe
     retries 3
     retry-on conn-failure empty-response response-timeout
@@ -177,8 +224,14 @@ backend {BACKEND}
 class Runtime:
     """A client for a running HAProxy's admin socket."""
 
-    def __init__(self, socket: Path, checks: HealthChecks = APP_CHECKS) -> None:
-        """`checks` apply to servers that are added."""
+    def __init__(
+        self,
+        socket: Path,
+        checks: HealthChecks = APP_CHECKS,
+        is_backup: Callable[[str], bool] = _never,
+    ) -> None:
+        """`checks` and `is_backup` apply to servers that are added."""
+        self._is_backup = is_backup
         self._socket = socket
         self._checks = checks
 
@@ -193,20 +246,20 @@ class Runtime:
                 finally:
                     writer.close()
         except (OSError, TimeoutError) as error:
-            raise StartError(f"HAProxy does not answer at {self._socket}") from error
+            raise BalancerDown(f"HAProxy does not answer at {self._socket}") from error
 
     async def stats(self) -> list[dict[str, str]]:
         """HAProxy's statistics, one row per frontend, backend and server."""
         lines = (await self.ask("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
-            raise StartError(f"HAProxy hung up at {self._socket}")
+            raise BalancerDown(f"HAProxy hung up at {self._socket}")
         names = lines[0].split(",")
         return [dict(zip(names, line.split(","), strict=False)) for line in lines[1:]]
 
     async def add_server(self, name: str, address: str) -> None:
         """Add a server; it gets requests once its health check passes."""
         server = f"{BACKEND}/{name}"
-        options = server_options(self._checks)
+        options = server_options(self._checks) + " backup" * self._is_backup(name)
         said = await self.ask(f"add server {server} {address} {options}")
         if "registered" not in said:
             raise StartError(f"HAProxy refused {name}: {said.strip()}")

@@ -5,10 +5,6 @@ The configuration is outside the data directory, so that copies of the data do n
 contain it. All logins need a password (SCRAM), also on loopback.
 """
 
-import base64
-import hashlib
-import hmac
-import secrets
 import signal
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +13,7 @@ import asyncpg
 
 from chandlery.central_baseline.config import Passwords
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
+from chandlery.central_baseline.db.installation import SCRAM_ITERATIONS, scram_verifier
 from chandlery.central_baseline.db.migrations import migrate
 from chandlery.central_baseline.rungs import DatabaseSize
 from chandlery.central_baseline.servers.binaries import (
@@ -30,7 +27,6 @@ from chandlery.common.processes.component import RunJob
 SUPERUSER = "chandlery"
 DATABASE = "shop"
 ROLES = ("shop", "auditor")
-SCRAM_ITERATIONS = 1024
 PROBE_TIMEOUT_S = 2.0
 # How new, copied or crashed data directories are flushed: one call for the file system
 # instead of one per file (Linux reports its errors since 5.8).
@@ -186,21 +182,11 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
     }
 
 
-def scram_verifier(password: str) -> str:
-    """The stored form of a password (RFC 5803). Sent instead of the password, because
-    statements can appear in server logs."""
-    salt, rounds = secrets.token_bytes(16), SCRAM_ITERATIONS
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
-    client, server = (
-        hmac.digest(salted, name, "sha256") for name in (b"Client Key", b"Server Key")
-    )
-    stored = hashlib.sha256(client).digest()
-    told = [base64.b64encode(part).decode() for part in (salt, stored, server)]
-    return f"SCRAM-SHA-256${rounds}:{told[0]}${told[1]}:{told[2]}"
-
-
 async def create_database(dsn: str, passwords: Passwords) -> None:
-    """Create the shop's database and its two unprivileged roles, if missing."""
+    """Create the shop's database and roles on a server that the rung itself runs.
+
+    This resets the roles' passwords. For any other server use `db.installation`.
+    """
     connection = await asyncpg.connect(dsn)
     try:
         for role in ROLES:

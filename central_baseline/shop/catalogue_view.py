@@ -9,7 +9,8 @@ from before their own last write: for them the server waits for a node, up to `W
 
 With `shared`, one read serves all customers of a moment (`MOMENT_S`). Still, nobody is
 shown the catalogue from before their own last write, nor, without standbys, from before
-any write that this server has acknowledged.
+any write that this server has acknowledged. A purchase does not cause a new read for
+that: its quantity is subtracted from the encoded copy.
 
 Orders are never served this way, because writes without a majority may be rolled back.
 Nor does it hide the failure of a rung's only database.
@@ -28,15 +29,20 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from valkey.asyncio import Valkey
 from valkey.exceptions import ValkeyError
 
-from chandlery.central_baseline.db.catalogue import read_catalogue
+from chandlery.central_baseline.db.catalogue import (
+    NEWEST_ORDERS,
+    read_catalogue,
+    read_with_orders,
+)
 from chandlery.central_baseline.db.database import (
     LAST_RESORT_S,
     DatabaseUnavailable,
@@ -44,7 +50,7 @@ from chandlery.central_baseline.db.database import (
     Readable,
     ReadRouter,
 )
-from chandlery.shop_contract.rules import Catalogue
+from chandlery.shop_contract.rules import Catalogue, Design
 
 T = TypeVar("T")
 CACHE_PATIENCE_S = 0.1
@@ -74,6 +80,11 @@ class Cache:
         self._flights: dict[str, asyncio.Future[bytes]] = {}
         self.hits = 0
         self.misses = 0
+
+    @property
+    def is_used(self) -> bool:
+        """True if the rung has a cache server."""
+        return self._client is not None
 
     async def is_alive(self) -> bool:
         """True if the cache server answers."""
@@ -178,10 +189,17 @@ class SharedRead(Generic[T]):
         self._reading: asyncio.Task[T] | None = None
         self._reading_since = -math.inf
 
+    def peek(self, since: float) -> T | None:
+        """What `get` would return without waiting; None if it would have to read."""
+        return self._results[0] if self._is_fresh(since) else None
+
+    def _is_fresh(self, since: float) -> bool:
+        return self._read_at > max(since, time.monotonic() - self._length_s)
+
     async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
         """A result whose read began after `since` (by `time.monotonic()`)."""
         while True:
-            if self._read_at > max(since, time.monotonic() - self._length_s):
+            if self._is_fresh(since):
                 return self._results[0]
             if self._reading is None:
                 self._reading_since = time.monotonic()
@@ -213,6 +231,31 @@ WAIT_S = 8.0  # a demoted primary is back, read-only, in less
 RETRY_S = 0.2
 
 Draw = Callable[[Catalogue, bool], bytes]  # the second: whether the shop is paused
+TakeStock = Callable[[bytes, Design, int], bytes]  # edits the result of a `Draw`
+MAX_SALES = 1024
+"""Maximum number of recent sales that are kept for subtraction from a copy."""
+
+
+class Sale(NamedTuple):
+    """An order that this server has acknowledged."""
+
+    order_id: int
+    design: Design
+    quantity: int
+
+
+@dataclass
+class _Copy:
+    """The encoded catalogue of one database snapshot, less the later sales."""
+
+    document: bytes
+    sales: int  # how many of the server's sales `document` reflects
+    newest_orders: Sequence[int]  # in the snapshot, highest first
+
+    def may_hide(self, order_id: int) -> bool:
+        """True if the order is too old for `newest_orders` to say if it was seen."""
+        newest = self.newest_orders
+        return len(newest) == NEWEST_ORDERS and order_id < newest[-1]
 
 
 @dataclass(frozen=True)
@@ -227,7 +270,17 @@ class CatalogueAnswer:
 class CatalogueView:
     """The catalogue for one web server's customers."""
 
-    def __init__(self, reads: ReadRouter, cache: Cache, draw: Draw) -> None:
+    def __init__(
+        self,
+        reads: ReadRouter,
+        cache: Cache,
+        draw: Draw,
+        take_stock: TakeStock | None = None,
+    ) -> None:
+        """Without `take_stock`, each sale causes a new read."""
+        self._take_stock = take_stock
+        self._sales: deque[Sale] = deque(maxlen=MAX_SALES)
+        self._sales_count = 0
         self._reads = reads
         self._cache = cache
         self._draw = draw
@@ -235,8 +288,8 @@ class CatalogueView:
         self._copied_at = 0.0
         self._changed_at = -math.inf  # by a write through this server
         # Standbys may be older than the primary, so each has its own.
-        self._of_primary = SharedRead[bytes](MOMENT_S)
-        self._of_others = SharedRead[bytes](MOMENT_S)
+        self._of_primary = SharedRead[_Copy](MOMENT_S)
+        self._of_others = SharedRead[_Copy](MOMENT_S)
 
     async def show(
         self, reader: Readable, written_ago_s: float | None
@@ -254,15 +307,60 @@ class CatalogueView:
     ) -> CatalogueAnswer:
         """As `show`, but one read serves all customers of a moment."""
         wrote_at = _wrote_at(written_ago_s)
-        moment, since = self._of_others, self._changed_at
-        if reader is self._reads.primary:
-            moment, since = self._of_primary, max(since, wrote_at + CLOCK_S)
+        return await self._show(lambda: self._shared(reader, wrote_at), wrote_at)
 
-        async def fresh() -> bytes:
+    def current(self, reader: Readable) -> bytes | None:
+        """What `shared` shows a customer who has not written, if that needs no read."""
+        copy = self._moment_of(reader).peek(self._changed_at)
+        if copy is None or self._reads.is_dark:
+            return None
+        return self._after_sales(copy)
+
+    async def refreshed(self, reader: Readable, timeout_s: float) -> bytes | None:
+        """As `current`, after a read; None if that fails or takes longer."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                changed_at = self._changed_at
+                document = await self._shared(reader, -math.inf)
+        except (DatabaseUnavailable, Overloaded, TimeoutError):
+            return None
+        # Customers who began to wait after a change must see it.
+        return document if changed_at == self._changed_at else None
+
+    def _moment_of(self, reader: Readable) -> SharedRead[_Copy]:
+        return self._of_primary if reader is self._reads.primary else self._of_others
+
+    async def _shared(self, reader: Readable, wrote_at: float) -> bytes:
+        while True:
             self._refuse_in_the_dark()
-            return await moment.get(lambda: self._fresh(reader), since)
+            since = self._changed_at
+            if reader is self._reads.primary:
+                since = max(since, wrote_at + CLOCK_S)
+            copy = await self._moment_of(reader).get(lambda: self._take(reader), since)
+            if (document := self._after_sales(copy)) is not None:
+                return document
 
-        return await self._show(fresh, wrote_at)
+    async def _take(self, reader: Readable) -> _Copy:
+        sales = self._sales_count
+        if self._reads.has_replicas or self._cache.is_used:
+            return _Copy(await self._fresh(reader), sales, ())
+        found, paused, newest_orders = await read_with_orders(reader)
+        return _Copy(self._draw(found, paused), sales, newest_orders)
+
+    def _after_sales(self, copy: _Copy) -> bytes | None:
+        """Subtract the sales that were acknowledged since the copy's read began, unless
+        the read saw them. None if that cannot be decided: the copy is then outdated."""
+        while (behind := self._sales_count - copy.sales) and self._take_stock:
+            sale = self._sales[-behind] if behind <= len(self._sales) else None
+            if sale is None or copy.may_hide(sale.order_id):
+                self._changed_at = time.monotonic()
+                return None
+            if sale.order_id not in copy.newest_orders:
+                copy.document = self._take_stock(
+                    copy.document, sale.design, sale.quantity
+                )
+            copy.sales += 1
+        return copy.document
 
     async def _show(self, fresh: Fill, wrote_at: float) -> CatalogueAnswer:
         until = time.monotonic() + WAIT_S
@@ -279,9 +377,17 @@ class CatalogueView:
                     raise
             await asyncio.sleep(RETRY_S)
 
+    def sold(self, sale: Sale) -> None:
+        """As `stock_changed` for a new order, without causing a read."""
+        if self._reads.has_replicas or self._cache.is_used or not self._take_stock:
+            self.stock_changed()
+        else:
+            self._sales.append(sale)
+            self._sales_count += 1
+
     def stock_changed(self) -> None:
-        """A purchase has changed a stock. With standbys, only who bought sees it at
-        once: by `written_ago_s`."""
+        """A write has changed a stock. With standbys, only its author sees that
+        immediately, through `written_ago_s`."""
         if not self._reads.has_replicas:
             self._changed_at = time.monotonic()
 

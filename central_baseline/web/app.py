@@ -18,10 +18,11 @@ page adds its session's token.
 
 import asyncio
 import contextlib
+import gc
 import logging
 import signal
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any
 
 import orjson
@@ -37,7 +38,16 @@ from chandlery.central_baseline.db.migrations import is_behind
 from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView
 from chandlery.central_baseline.shop.selling import Seller
 from chandlery.central_baseline.web import openapi, operating
-from chandlery.central_baseline.web.messages import MAX_BATCH_BODY, draw_catalogue
+from chandlery.central_baseline.web.fast_path import (
+    KEEP_ALIVE_S,
+    FastPath,
+    ResponseCounter,
+)
+from chandlery.central_baseline.web.messages import (
+    MAX_BATCH_BODY,
+    draw_catalogue,
+    take_stock,
+)
 from chandlery.central_baseline.web.services import (
     SERVICES,
     WRITTEN,
@@ -50,7 +60,7 @@ from chandlery.central_baseline.web.sessions import Passwords, Sessions
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.pages import SECURITY, File, file_response, published_page
 
-KEEP_ALIVE_S = 75.0
+FOREVER_S = 365 * 86_400.0
 SHUTDOWN_S = 10.0
 BACKLOG = 1024
 SCHEMA_POLL_S = 0.5
@@ -97,7 +107,7 @@ def make_services(settings: WebSettings) -> Services:
         Sessions(primary, reads),
         Passwords(),
         cache,
-        CatalogueView(reads, cache, draw_catalogue),
+        CatalogueView(reads, cache, draw_catalogue, take_stock),
         AccessLog(sys.stderr.buffer),
     )
 
@@ -110,17 +120,12 @@ async def serve(settings: WebSettings) -> None:
     background = asyncio.gather(
         services.reads.watch(), services.catalogue.keep(), _follow_schema(services)
     )
-    runners = [
-        await _listen(public_app(services), settings.host, settings.port, settings),
-        await _listen(
-            admin_app(services), settings.admin_host, settings.admin_port, settings
-        ),
-    ]
-    drain_s = await _until_told(settings.drain_s, background)
-    services.draining = True
-    await asyncio.sleep(drain_s)
-    for runner in runners:
-        await runner.cleanup()
+    async with public_listener(services), admin_listener(services):
+        # Otherwise every full collection would scan all imported modules again.
+        gc.freeze()
+        drain_s = await _until_told(settings.drain_s, background)
+        services.draining = True
+        await asyncio.sleep(drain_s)
     background.cancel()
     await services.reads.close()
     await services.primary.close()
@@ -164,25 +169,48 @@ async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
     return await told.get()
 
 
-async def _listen(
-    app: web.Application, host: str, port: int, settings: WebSettings
-) -> web.AppRunner:
+@contextlib.asynccontextmanager
+async def public_listener(services: Services) -> AsyncIterator[None]:
+    """Serve customers; on exit, complete the requests in progress."""
+    settings = services.settings
     runner = web.AppRunner(
-        app,
+        public_app(services),
+        access_log_class=ResponseCounter,
+        keepalive_timeout=FOREVER_S,  # the fast path closes idle connections
+        shutdown_timeout=SHUTDOWN_S,
+    )
+    await runner.setup()
+    assert runner.server is not None, "setup() has created it"
+    listener = await asyncio.get_running_loop().create_server(
+        FastPath(services, runner.server),
+        settings.host,
+        settings.port,
+        backlog=BACKLOG,
+        reuse_port=settings.share_port or None,
+    )
+    try:
+        yield
+    finally:
+        listener.close()
+        await runner.cleanup()
+
+
+@contextlib.asynccontextmanager
+async def admin_listener(services: Services) -> AsyncIterator[None]:
+    """Serve the operator's routes."""
+    settings = services.settings
+    runner = web.AppRunner(
+        admin_app(services),
         access_log=None,
         keepalive_timeout=KEEP_ALIVE_S,
         shutdown_timeout=SHUTDOWN_S,
     )
     await runner.setup()
-    site = web.TCPSite(
-        runner,
-        host,
-        port,
-        backlog=BACKLOG,
-        reuse_port=settings.share_port or None,
-    )
-    await site.start()
-    return runner
+    try:
+        await web.TCPSite(runner, settings.admin_host, settings.admin_port).start()
+        yield
+    finally:
+        await runner.cleanup()
 
 
 def run(settings: WebSettings) -> None:

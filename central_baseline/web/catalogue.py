@@ -11,6 +11,7 @@ from aiohttp import web
 
 from chandlery.central_baseline.db import catalogue
 from chandlery.central_baseline.db.catalogue import IdempotencyKey
+from chandlery.central_baseline.db.database import NOBODY, Readable
 from chandlery.central_baseline.shop.catalogue_view import CatalogueAnswer
 from chandlery.central_baseline.web.accounts import owners_of
 from chandlery.central_baseline.web.messages import (
@@ -29,7 +30,7 @@ from chandlery.central_baseline.web.messages import (
     sku_document,
 )
 from chandlery.central_baseline.web.services import (
-    reader_of,
+    Services,
     services_of,
     written_ago_s,
 )
@@ -57,7 +58,7 @@ async def read_catalogue(request: web.Request) -> web.Response:
     """Options by name, and price and stock of every design; 304 if the client has
     them."""
     shown = await _shown(request)
-    headers = _headers_of(shown.document)
+    headers = headers_of(shown.document)
     known = request.if_none_match or ()
     if any(f'"{tag.value}"' == headers["ETag"] or tag.value == "*" for tag in known):
         return _with_age(web.Response(status=304, headers=headers), shown)
@@ -77,7 +78,8 @@ async def quote_design(request: web.Request) -> web.Response:
 
 
 @lru_cache(DOCUMENTS)
-def _headers_of(document: bytes) -> Mapping[str, str]:
+def headers_of(document: bytes) -> Mapping[str, str]:
+    """The response headers of an encoded catalogue."""
     etag = hashlib.blake2b(document, digest_size=12).hexdigest()
     return MappingProxyType(
         {
@@ -93,13 +95,17 @@ def _catalogue_in(document: bytes) -> Catalogue:
     return catalogue_from(orjson.loads(document))
 
 
-async def _shown(request: web.Request) -> CatalogueAnswer:
-    """The catalogue. With a cache it is read from the primary (except during an
+def reader_for(services: Services, written_ago_s: float | None = None) -> Readable:
+    """The database for the catalogue. With a cache it is the primary (except during an
     election), so that the cache's staleness does not add to a replica's."""
-    services = services_of(request)
-    cached = services.settings.cache_address is not None
-    reader = services.reads.newest() if cached else reader_of(request)
-    return await services.catalogue.shared(reader, written_ago_s(request))
+    if services.cache.is_used:
+        return services.reads.newest()
+    return services.reads.reader(NOBODY, written_ago_s)
+
+
+async def _shown(request: web.Request) -> CatalogueAnswer:
+    services, ago_s = services_of(request), written_ago_s(request)
+    return await services.catalogue.shared(reader_for(services, ago_s), ago_s)
 
 
 def _with_age(response: web.Response, shown: CatalogueAnswer) -> web.Response:

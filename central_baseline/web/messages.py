@@ -391,6 +391,18 @@ def draw_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
     return orjson.dumps(_catalogue_document(catalogue, paused))
 
 
+def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
+    """The output of `draw_catalogue` with less stock of one design. The stock stops at
+    zero, because the document may be older than a delivery of new stock."""
+    entry = document.find(orjson.dumps(design_document(design)))
+    if entry < 0:
+        return document
+    start = document.index(b'"stock":', entry) + len(b'"stock":')
+    end = document.index(b"}", start)
+    left = max(0, int(document[start:end]) - quantity)
+    return b"%b%d%b" % (document[:start], left, document[end:])
+
+
 def _catalogue_document(catalogue: Catalogue, paused: bool) -> dict[str, Any]:
     return {
         "version": catalogue.version,

@@ -8,6 +8,7 @@ from chandlery.central_baseline.db import orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import Readable
 from chandlery.central_baseline.db.orders import StoredOrder
+from chandlery.central_baseline.shop.catalogue_view import Sale
 from chandlery.central_baseline.shop.selling import StepWith, may_read
 from chandlery.central_baseline.web.messages import (
     AMOUNT,
@@ -80,13 +81,14 @@ async def place_order(request: web.Request) -> web.Response:
     request[DATABASE_MS] = round((time.perf_counter() - began) * 1000, 3)
     if isinstance(sold, Rejected):
         raise purchase_refusal(sold.reason)
-    services.catalogue.stock_changed()
+    order = sold.order
     services.metrics.count_orders(1, sold.replayed)
-    response = answer(order_document(sold.stored, sold.order))
+    response = answer(order_document(sold.stored, order), 200 if sold.replayed else 201)
     if sold.replayed:
+        services.catalogue.stock_changed()
         response.headers[REPLAYED] = "true"
     else:
-        response.set_status(201)
+        services.catalogue.sold(Sale(sold.stored.id, order.design, order.quantity))
         response.headers["Location"] = f"/api/orders/{sold.stored.id}"
     return response
 

@@ -1,13 +1,17 @@
 """What all requests to a web server share: its services, and the middleware.
 
 Every request gets an answer, also after an unexpected error (500; the traceback is only
-logged). Beyond `MAX_IN_FLIGHT` concurrent requests the next is refused at once, because
-a queue would only delay all of them. Each is counted and logged.
+logged). Load is shed by bounding the requests in progress: beyond the bound, the next
+is refused immediately with `Retry-After`, because a queue would only delay all of them.
+Reads have the lower bound, so they cannot take the room of orders.
+
+Every request is counted in the metrics. Writes and failures are logged; successful
+reads are not, as on a node of the chain.
 """
 
 import asyncio
 import logging
-import os
+import random
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -121,7 +125,7 @@ MAX_LINES = 500  # buffered
 
 
 class AccessLog:
-    """A log in a binary file opened for appending: one JSON line per request.
+    """A log in a binary file opened for appending: one JSON line per entry.
 
     Writing every line separately would cost as much as creating it. Lines are written
     within `FLUSH_S`, sooner under load, and all before an orderly shutdown; a killed
@@ -165,6 +169,10 @@ class Services:
     draining: bool = False
     is_behind: bool = False  # the database's schema is older than this program
     in_flight: int = 0
+    reads_in_flight: int = 0
+
+    def __post_init__(self) -> None:
+        self.metrics.in_flight.set_function(lambda: self.in_flight)
 
 
 SERVICES = web.AppKey("services", Services)
@@ -199,14 +207,16 @@ async def asked_by(request: web.Request) -> tuple[Services, Account]:
     return services, await services.sessions.account_of(request)
 
 
-MAX_IN_FLIGHT = 1000
+MAX_IN_FLIGHT = 512
+"""Maximum number of requests in progress in one process."""
+MAX_READS_IN_FLIGHT = 128
+"""Maximum number of reads among them."""
 CHALLENGE = 'Bearer realm="shop"'  # needed with every 401 (RFC 9110, 15.5.2)
 REQUEST_ID = "X-Request-Id"
 DATABASE_MS = web.RequestKey("database_ms", float)  # of a purchase: until on disk
 MAX_REQUEST_ID = 64
-PROBES = frozenset(
-    {"/health", "/live", "/ready"}
-)  # requested twice a second, not logged
+PROBES = frozenset({"/health", "/live", "/ready"})  # neither shed nor logged
+QUOTE = "/api/quote"  # a read, although its method is POST
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
@@ -219,9 +229,12 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
     services = services_of(request)
     began = time.perf_counter()
     request_id = _request_id(request)
+    is_read = request.method in SAFE_METHODS or request.path == QUOTE
     services.in_flight += 1
+    services.reads_in_flight += is_read
+    is_shed = _is_overloaded(services, is_read) and request.path not in PROBES
     try:
-        if services.in_flight > MAX_IN_FLIGHT:
+        if is_shed:
             raise Refusal(
                 503,
                 "overloaded",
@@ -250,12 +263,20 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
         response = _refused(Refusal(500, "internal_error", "our mistake; it is logged"))
     finally:
         services.in_flight -= 1
+        services.reads_in_flight -= is_read
     response.headers[REQUEST_ID] = request_id
     _note_write(services, request, response)
     if services.draining:
         response.force_close()
-    _account_for(services, request, response, time.perf_counter() - began)
+    is_routine = is_read and response.status < 400 and not services.settings.log_reads
+    seconds = time.perf_counter() - began
+    _account_for(services, request, response, seconds, not (is_routine or is_shed))
     return response
+
+
+def _is_overloaded(services: Services, is_read: bool) -> bool:
+    too_many_reads = is_read and services.reads_in_flight > MAX_READS_IN_FLIGHT
+    return too_many_reads or services.in_flight > MAX_IN_FLIGHT
 
 
 def _refused(refusal: Refusal) -> web.Response:
@@ -289,12 +310,12 @@ def _account_for(
     request: web.Request,
     response: web.StreamResponse,
     seconds: float,
+    is_logged: bool,
 ) -> None:
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else "unknown"
     services.metrics.count(request.method, route, response.status, seconds)
-    services.metrics.in_flight.set(services.in_flight)
-    if route not in PROBES:
+    if is_logged and route not in PROBES:
         line = {
             "at": time.time(),
             "server": services.settings.name,
@@ -314,4 +335,9 @@ def _request_id(request: web.Request) -> str:
     given = request.headers.get(REQUEST_ID, "")
     if 1 <= len(given) <= MAX_REQUEST_ID and given.replace("-", "").isalnum():
         return given
-    return os.urandom(8).hex()
+    return new_request_id()
+
+
+def new_request_id() -> str:
+    """An id for finding a request in the logs; it is not a secret."""
+    return f"{random.getrandbits(64):016x}"

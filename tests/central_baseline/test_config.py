@@ -25,6 +25,15 @@ from chandlery.common.ports import LOOPBACK
         ("database", {"autoscale": 3}, "has no balancer"),
         ("horizontal", {"dcs": "etcd3"}, "no database nodes"),
         ("database", {"database_dsn": "pg.example.org"}, "superuser's URL"),
+        ("database", {"database_name": "candles"}, "needs --database-dsn"),
+        (
+            "database",
+            {"database_dsn": "postgresql://a@b/c", "database_name": 'x"; DROP'},
+            "lower-case letters",
+        ),
+        ("single", {"balancers": 2}, "--balancers is for"),
+        ("cdn", {"balancers": 2}, "--balancers is for"),
+        ("replicated", {"balancers": 3}, "must be 1 or 2"),
     ],
 )
 def test_what_a_rung_has_no_use_for_is_refused(
@@ -42,6 +51,8 @@ def test_what_a_rung_has_no_use_for_is_refused(
         "postgres://admin:hunter2@pg1:5432,pg2:5432/postgres",
         "postgresql:///postgres?host=/var/run/postgresql",
         "postgresql://postgres@/postgres?host=/var/run/postgresql&port=5433",
+        "postgresql://admin:hunter2@/postgres",
+        "postgresql://admin:hunter2@/postgres?host=here",
     ],
 )
 def test_an_address_of_a_database_is_taken(dsn: str) -> None:
@@ -55,8 +66,9 @@ def test_an_address_of_a_database_is_taken(dsn: str) -> None:
         "postgresql://admin:hunter2@pg.example.org:54x/postgres",
         "mysql://admin:hunter2@pg.example.org/postgres",
         "host=pg.example.org password=hunter2",
-        "postgresql://admin:hunter2@/postgres",
-        "postgresql://admin:hunter2@/postgres?host=here",
+        "postgresql://admin:9/hunter2@pg.example.org/postgres",
+        "postgresql://admin:my@hunter2@pg.example.org/postgres",
+        "postgresql://admin@pg.example.org/postgres?hunter2",
     ],
 )
 def test_an_address_that_leads_nowhere_is_refused_without_its_password(

@@ -65,7 +65,7 @@ TEXTS = {
     *("central manifests --domain", "central up rung", "central manifests rung"),
     *("bench sustained --shop", "fault kill component", "central restart --component"),
     *("central switchover --to", "central down rung", "verify --shop"),
-    "central password name",
+    *("central password name", "central up --database-name"),
     *("trace hash", "trace --url", "arena --target", "gateway --node"),
     *("genesis agree lines", "genesis agree --fund", "genesis agree --time"),
     *("join genesis", "join --peer", "join --hash", "join --address"),
@@ -85,7 +85,11 @@ ALIKE = {
     "changes list url",
     *(f"fault {verb} component" for verb in ("pause", "resume", "restart")),
     *(f"central {verb} rung" for verb in ("status", "switchover", "restart", "bench")),
-    *("central password rung", "central copy rung"),
+    *(
+        "central password rung",
+        "central copy rung",
+        "central manifests --database-name",
+    ),
 }
 # Written as it was given: names of hosts, pages and places to write to. What a running
 # dev chain takes is tried with one in `test_processes`, accounts with a whole run.
@@ -181,6 +185,7 @@ LINES = {
     "simulate --keep": "simulate --seed 1 --keep {}",
     "central up --dir": "central up database --dir {}",
     "central up --database-dsn": "central up database --database-dsn {}",
+    "central up --database-name": "central up database --database-name {}",
     "central manifests --out": "central manifests database --out {}",
     "central manifests --database-dsn": "central manifests database --database-dsn {}",
     "central manifests --etcd": "central manifests replicated --etcd {}",

@@ -32,5 +32,6 @@ class Node(Database):
                 "paused": False,
                 "names": None,
                 "skus": None,
+                "newest": [],
             }
         ]

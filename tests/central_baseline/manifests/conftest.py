@@ -5,7 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.manifests.blueprint import options_for
+from chandlery.central_baseline.manifests.blueprint import (
+    compose_addresses,
+    options_for,
+)
 from chandlery.central_baseline.manifests.writing import write_manifests
 from chandlery.central_baseline.rungs import RUNGS
 
@@ -19,8 +22,11 @@ ADDRESSES = {
 
 def write(rung: str, form: str, folder: Path) -> Path:
     options = options_for(rung)
-    if options.rung.regions and form == "kubernetes":
-        options = replace(options, addresses=ADDRESSES)
+    if form == "kubernetes" and options.rung.dns_regions:
+        needed = {site: ADDRESSES[site] for site in compose_addresses(options)}
+        options = replace(options, addresses=needed)
+    # One rung is written with etcd, so that every check also covers its members.
+    options = replace(options, includes_etcd=rung == "multi-region")
     write_manifests(options, form, folder)
     return folder
 

@@ -10,6 +10,7 @@ import yaml
 
 from chandlery.central_baseline.composition.compose import compose
 from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.manifests.blueprint import ETCD_MEMBERS
 from tests.programs import judged
 
 Manifests = tuple[str, Path]
@@ -30,7 +31,8 @@ def components(rung: str, folder: Path) -> dict[str, str]:
     layout = Layout(folder)
     layout.claim(rung)
     plan = compose(Settings(rung, folder), layout)
-    return {c.name: c.role for stage in plan.stages for c in stage}
+    etcd = dict.fromkeys(ETCD_MEMBERS if rung == "multi-region" else (), "etcd")
+    return {c.name: c.role for stage in plan.stages for c in stage} | etcd
 
 
 def test_it_obeys_the_compose_specification(compose_folder: Manifests) -> None:
@@ -165,7 +167,7 @@ def test_only_who_needs_fixed_addresses_claims_a_range(
     compose_folder: Manifests,
 ) -> None:
     public = document(compose_folder[1])["networks"]["public"]
-    assert ("ipam" in public) == (compose_folder[0] == "cdn")
+    assert ("ipam" in public) == (compose_folder[0] in {"cdn", "multi-region"})
 
 
 def test_addresses_that_may_change_are_looked_up_again(
@@ -183,7 +185,7 @@ def test_databases_and_nothing_else_keep_a_volume(compose_folder: Manifests) -> 
     assert keeping == {
         n
         for n in found["services"]
-        if n in {"database", "server-postgres"} or n[:2] == "db"
+        if n in {"database", "server-postgres"} or n.startswith(("db", "etcd"))
     }
     named = {v["source"] for n in keeping for v in found["services"][n]["volumes"]}
     assert named == set(found["volumes"])

@@ -284,9 +284,9 @@ def test_pods_are_restricted_probed_and_bounded(kubernetes_folder: Manifests) ->
 
 def test_databases_keep_their_disk_and_stay_apart(kubernetes_folder: Manifests) -> None:
     for name, found in workloads(kubernetes_folder[1]).items():
-        keeps = name in {"database", "server"} or name.startswith("db")
+        keeps = name in {"database", "server"} or name.startswith(("db", "etcd"))
         assert (found["kind"] == "StatefulSet") == keeps
-        if name.startswith("db"):
+        if name.startswith(("db", "etcd")):
             apart = found["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
             assert "requiredDuringSchedulingIgnoredDuringExecution" in apart
 

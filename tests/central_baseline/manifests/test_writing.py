@@ -1,5 +1,6 @@
 """Writing again keeps the passwords; the impossible is refused with a sentence."""
 
+import json
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -7,8 +8,14 @@ from pathlib import Path
 import pytest
 import yaml
 
+from chandlery.central_baseline.dsn import ShopNames
 from chandlery.central_baseline.errors import RefusedError, UsageError
-from chandlery.central_baseline.manifests.blueprint import etcd_hosts, options_for
+from chandlery.central_baseline.manifests.blueprint import (
+    ManifestSecrets,
+    draw,
+    etcd_hosts,
+    options_for,
+)
 from chandlery.central_baseline.manifests.image import USER, dockerfile
 from chandlery.central_baseline.manifests.writing import write_manifests
 
@@ -142,6 +149,7 @@ def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them()
     linked = (path for path in (root / "src/chandlery").iterdir() if path.is_symlink())
     packages = {"docs", "src", *(path.resolve().name for path in linked)}
     files = {"LICENSE", "*.md", "pyproject.toml", "requirements.lock", "version.py"}
+    files.add("hatch_build.py")
     lines = (root / ".dockerignore").read_text().splitlines()
     assert "*" in lines
     assert {line[1:] for line in lines if line[0] == "!"} == packages | files
@@ -150,3 +158,37 @@ def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them()
 def test_who_runs_in_the_image_has_a_name() -> None:
     """Without one initdb refuses to begin."""
     assert f"useradd --uid {USER} " in dockerfile()
+
+
+def test_app_servers_keep_the_options_and_the_name_of_an_existing_database(
+    tmp_path: Path,
+) -> None:
+    dsn = "postgresql://admin:word@pg1:5433,pg2:5434/postgres?sslmode=require"
+    options = options_for("database", database_dsn=dsn)
+    write_manifests(replace(options, names=ShopNames("wax")), "compose", tmp_path)
+    found = texts(tmp_path)
+    web = json.loads(found["secrets/app1/web1-web1.json"])["primary_dsn"]
+    assert web.startswith("postgresql://wax:")
+    assert web.endswith("@pg1:5433,pg2:5434/wax?sslmode=require")
+    assert json.loads(found["secrets/setup/setup-setup.json"])["name"] == "wax"
+
+
+def test_no_region_holds_a_majority_or_all_of_a_role(tmp_path: Path) -> None:
+    addresses = {"eu": "203.0.113.1", "us": "203.0.113.2"}
+    options = replace(
+        options_for("multi-region"), addresses=addresses, includes_etcd=True
+    )
+    units = draw(options, ManifestSecrets.fresh(), "0x00").units
+    for role in ("balancer", "web", "dns", "database", "etcd"):
+        regions = [unit.region for unit in units if unit.role == role]
+        assert len(set(regions)) == len(regions) > 1, role
+    write_manifests(options, "compose", tmp_path)
+    found = texts(tmp_path)
+    assert (
+        "server app2 app2:8080 backup" in found["config/balancer/haproxy-haproxy.cfg"]
+    )
+    assert "app1:8080 backup" in found["config/balancer2/haproxy-haproxy.cfg"]
+    patroni = json.loads(found["secrets/db1/patroni-patroni.json"])
+    assert patroni["etcd3"]["hosts"] == ["etcd1:2379", "etcd2:2379", "etcd3:2379"]
+    assert "raft" not in patroni
+    assert "/usr/local/bin/etcd" in found["Dockerfile"]

@@ -1,14 +1,17 @@
 """HAProxy itself accepts what is written for it; what it tells is waited for."""
 
 import asyncio
+import re
 import socket
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, asynccontextmanager, closing, nullcontext, suppress
 from pathlib import Path
 
 import pytest
+from aiohttp import ClientSession
 
+from chandlery.central_baseline.addresses import EDGE_HEALTH
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find
@@ -22,7 +25,7 @@ from chandlery.central_baseline.servers.haproxy import (
 )
 from chandlery.central_baseline.servers.patroni import NodePlace
 from chandlery.common.ports import free_ports
-from tests.central_baseline.waiting import DEADLINE_S
+from tests.central_baseline.waiting import DEADLINE_S, until
 
 
 @pytest.mark.parametrize("name", ["plain", "my own shop", 'Ann\'s "#1" $shop'])
@@ -64,54 +67,133 @@ def check(text: str, folder: Path) -> None:
     assert checked.returncode == 0, checked.stderr
 
 
-class Slow:
-    """An app server that takes `delay_s` to say that it is there."""
+class AppServer:
+    """Holds back its responses while `is_open` is clear. Health checks pass meanwhile,
+    unless `holds_checks`."""
 
-    delay_s = 0.0
+    def __init__(self) -> None:
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+        self.holds_checks = False
+        self.checks = 0
+        self.methods: list[str] = []
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        await asyncio.sleep(self.delay_s)
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-        writer.close()
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            method, path, _ = (await reader.readuntil(b"\r\n\r\n")).split(b" ", 2)
+            if path == b"/health":
+                self.checks += 1
+            else:
+                self.methods.append(method.decode())
+            if path != b"/health" or self.holds_checks:
+                await self.is_open.wait()
+            writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
 
 
-async def test_a_slow_server_stays_and_a_silent_one_goes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(haproxy, "ADMIN_TIMEOUT_S", DEADLINE_S)
+async def row_of(runtime: Runtime, name: str, column: str) -> str:
+    rows = await runtime.stats()
+    return next(row[column] for row in rows if row["svname"] == name)
+
+
+async def until_row(runtime: Runtime, name: str, column: str, value: str) -> None:
+    async with asyncio.timeout(DEADLINE_S):
+        while await row_of(runtime, name, column) != value:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+@asynccontextmanager
+async def balancer(
+    folder: Path, app: AppServer, check_timeout_ms: int
+) -> AsyncIterator[tuple[str, Runtime]]:
+    """A real HAProxy in front of `app`, whose queue never times out."""
     port, behind = free_ports(2)
-    place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log")
-    file = tmp_path / "haproxy.cfg"
-    file.write_text(balancer_config(place, {"app1": f"127.0.0.1:{behind}"}))
-    slow, runtime = Slow(), Runtime(place.socket)
-
-    async def state() -> str:
-        rows = await runtime.stats()
-        return next(row["status"] for row in rows if row["svname"] == "app1")
-
-    async with await asyncio.start_server(slow.serve, "127.0.0.1", behind):
+    checks = HealthChecks(patience_ms=check_timeout_ms)
+    place = BalancerPlace("127.0.0.1", port, folder, folder / "log", checks)
+    text = balancer_config(place, {"app1": f"127.0.0.1:{behind}"})
+    file = folder / "haproxy.cfg"
+    file.write_text(re.sub(r"timeout (queue|server) \w+", r"timeout \1 1h", text))
+    async with await asyncio.start_server(app.serve, "127.0.0.1", behind):
         process = await asyncio.create_subprocess_exec(find(HAPROXY), "-db", "-f", file)
         try:
-            while not place.socket.exists():  # noqa: ASYNC110 - no event tells
-                await asyncio.sleep(0.01)
-            # Until it has passed a check, a single late answer removes it.
-            status = ""
-            while status != "UP":
-                await asyncio.sleep(0.1)
-                status = await state()
-            slow.delay_s = 0.8
-            for _ in range(8):  # three answers' time
-                await asyncio.sleep(0.5)
-                assert (await state()).startswith("UP")
-            slow.delay_s = 4.0  # longer than the balancer waits
-            while await state() != "DOWN":  # noqa: ASYNC110 - no event tells
-                await asyncio.sleep(0.1)
+            await until(place.socket.exists)
+            runtime = Runtime(place.socket)
+            await until_row(runtime, "app1", "status", "UP")
+            yield f"http://127.0.0.1:{port}", runtime
         finally:
+            app.is_open.set()
             process.kill()
             await process.wait()
+
+
+@pytest.fixture
+def patient_admin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(haproxy, "ADMIN_TIMEOUT_S", DEADLINE_S)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_admin")
+async def test_a_server_that_is_slower_than_the_check_interval_stays(
+    tmp_path: Path,
+) -> None:
+    app = AppServer()
+    async with balancer(tmp_path, app, 3_600_000) as (_, runtime):
+        app.holds_checks = True
+        for _ in range(3):
+            app.is_open.clear()
+            await until(lambda before=app.checks: app.checks > before)
+            await asyncio.sleep(0.8)  # the response is this late, at least
+            app.is_open.set()
+            await asyncio.sleep(0)
+        assert await row_of(runtime, "app1", "chkdown") == "0"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_admin")
+async def test_a_silent_server_goes_and_clients_learn_when_to_retry(
+    tmp_path: Path,
+) -> None:
+    app = AppServer()
+    async with balancer(tmp_path, app, 500) as (url, runtime), ClientSession() as http:
+        app.holds_checks = True
+        app.is_open.clear()
+        await until_row(runtime, "app1", "status", "DOWN")
+        async with http.get(f"{url}/api/catalogue") as reply:
+            assert (reply.status, reply.headers["Retry-After"]) == (503, "1")
+            assert (await reply.json())["error"]["reason"] == "unavailable"
+        async with http.get(url + EDGE_HEALTH) as reply:
+            assert reply.status == 503
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_admin")
+async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "MAX_REQUESTS_PER_SERVER", 1)
+    monkeypatch.setattr(haproxy, "MAX_QUEUED_READS", 1)
+    monkeypatch.setattr(haproxy, "MAX_QUEUED", 2)
+    app = AppServer()
+    async with (
+        balancer(tmp_path, app, 3_600_000) as (url, runtime),
+        ClientSession() as http,
+    ):
+
+        async def ask(method: str) -> tuple[int, str | None]:
+            async with http.request(method, f"{url}/api/orders") as reply:
+                return reply.status, reply.headers.get("Retry-After")
+
+        app.is_open.clear()
+        admitted = [asyncio.create_task(ask("PUT"))]
+        await until(lambda: app.methods == ["PUT"])
+        for queued, method in enumerate(("GET", "POST"), start=1):
+            admitted.append(asyncio.create_task(ask(method)))
+            await until_row(runtime, "BACKEND", "qcur", str(queued))
+            assert await ask(method) == (503, "1")
+        app.is_open.set()
+        assert await asyncio.gather(*admitted) == [(200, None)] * 3
+    assert app.methods == ["PUT", "POST", "GET"]
 
 
 async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) -> None:

@@ -1,21 +1,24 @@
 """The catalogue while no primary answers: who shows it, how old, and to whom not."""
 
 import asyncio
+import json
 import time
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.central_baseline.db import database
+from chandlery.central_baseline.db.catalogue import NEWEST_ORDERS
 from chandlery.central_baseline.db.database import DatabaseUnavailable, ReadRouter
 from chandlery.central_baseline.shop import catalogue_view
-from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView
+from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView, Sale
 from chandlery.central_baseline.web.app import make_services, public_app
-from chandlery.central_baseline.web.messages import draw_catalogue
+from chandlery.central_baseline.web.messages import draw_catalogue, take_stock
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.shop_contract.rules import Catalogue
+from chandlery.shop_contract.rules import Catalogue, Design
 from tests.central_baseline.client import no_database
 from tests.central_baseline.db.nodes import Node
+from tests.central_baseline.waiting import until
 
 
 def version_of(catalogue: Catalogue, paused: bool) -> bytes:
@@ -215,3 +218,62 @@ async def test_the_age_is_told_to_who_asks_over_http(cluster: Cluster) -> None:
             assert (reply.status, int(reply.headers["Age"]) >= 1) == (200, True)
             assert (await reply.json())["version"] == 1
     services.passwords.close()
+
+
+class Shelf(Node):
+    """A database with one design, whose reads return a snapshot from their start."""
+
+    def __init__(self) -> None:
+        super().__init__(100, standby=False)
+        self.orders: list[int] = []
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
+        self.view = CatalogueView(
+            ReadRouter(self), Cache(None), draw_catalogue, take_stock
+        )
+
+    async def read(self, sql: str, *values: object) -> list[object]:
+        skus = [["0", "0", "0", "5", str(1000 - len(self.orders))]]
+        newest = sorted(self.orders, reverse=True)[:NEWEST_ORDERS]
+        [row] = await super().read(sql)
+        await self.may_answer.wait()
+        return [{**row, "skus": skus, "newest": newest}]
+
+    def acknowledge(self, order_id: int) -> None:
+        self.view.sold(Sale(order_id, Design(0, 0, 0), 1))
+
+    async def stock(self) -> int:
+        shown = await self.view.shared(self, None)
+        return json.loads(shown.document)["skus"][0]["stock"]
+
+
+async def test_purchases_are_shown_immediately_without_a_query() -> None:
+    shelf = Shelf()
+    assert await shelf.stock() == 1000
+    for order_id in range(1, 200):
+        shelf.orders.append(order_id)
+        shelf.acknowledge(order_id)
+        assert await shelf.stock() == 1000 - order_id
+    assert shelf.asked == 1
+
+
+async def test_a_purchase_that_overlaps_a_read_is_subtracted_exactly_once() -> None:
+    shelf = Shelf()
+    shelf.orders.append(2)  # committed before the read, acknowledged after it
+    shelf.may_answer.clear()
+    reading = asyncio.create_task(shelf.stock())
+    await until(lambda: shelf.asked == 1)
+    shelf.orders.append(1)  # a lower number, but committed after the snapshot
+    shelf.acknowledge(1)
+    shelf.may_answer.set()
+    assert await reading == 998
+    shelf.acknowledge(2)
+    assert (await shelf.stock(), shelf.asked) == (998, 1)
+
+
+async def test_a_purchase_that_a_copy_may_contain_causes_a_new_read() -> None:
+    shelf = Shelf()
+    shelf.orders += range(1, 101)
+    assert await shelf.stock() == 900
+    shelf.acknowledge(1)
+    assert (await shelf.stock(), shelf.asked) == (900, 2)

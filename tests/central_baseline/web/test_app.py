@@ -14,6 +14,7 @@ from chandlery.central_baseline.db.database import (
     Overloaded,
 )
 from chandlery.central_baseline.web import messages
+from chandlery.central_baseline.web import services as module
 from chandlery.central_baseline.web.app import _until_told, make_services, public_app
 from chandlery.central_baseline.web.messages import (
     CERTAIN_NO,
@@ -23,6 +24,7 @@ from chandlery.central_baseline.web.messages import (
     purchase_refusal,
 )
 from chandlery.central_baseline.web.services import MAX_LINES, AccessLog
+from chandlery.central_baseline.web.sessions import not_signed_in
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.shop_contract.conformance import load_vectors
 from chandlery.shop_contract.rules import Reason
@@ -158,3 +160,38 @@ def test_no_trouble_with_a_database_says_what_was_placed(
     refusal = outcome_refusal(outcome("trouble"))
     assert refusal.placed is None
     assert "placed" not in str(refusal.document)
+
+
+# Load shedding
+
+
+async def test_reads_are_shed_before_orders_and_probes_never(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "MAX_READS_IN_FLIGHT", 2)
+    monkeypatch.setattr(module, "MAX_IN_FLIGHT", 3)
+    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    released = asyncio.Event()
+
+    async def account_of(request: object) -> None:
+        await released.wait()
+        raise not_signed_in("the request was admitted")
+
+    services.sessions.account_of = account_of
+    async with TestClient(TestServer(public_app(services))) as client:
+
+        async def ask(method: str, path: str = "/api/orders") -> tuple[int, str | None]:
+            async with client.request(method, path) as reply:
+                return reply.status, reply.headers.get("Retry-After")
+
+        admitted = [asyncio.create_task(ask("GET")) for _ in range(2)]
+        await until(lambda: services.in_flight == 2)
+        assert await ask("GET") == await ask("POST", "/api/quote") == (503, "1")
+        admitted.append(asyncio.create_task(ask("POST")))
+        await until(lambda: services.in_flight == 3)
+        assert await ask("POST") == (503, "1")
+        assert await ask("GET", "/health") == (200, None)
+        released.set()
+        assert await asyncio.gather(*admitted) == [(401, None)] * 3
+        assert await ask("GET") == (401, None)
+    services.passwords.close()

@@ -1,0 +1,255 @@
+"""Installs the shop on a PostgreSQL server that others may use too.
+
+    installed = await install(Dsn.parse(url), ShopNames("candles"), passwords)
+
+A shop consists of one database and two login roles. Each carries a comment that marks
+it as this program's. All three names are checked before anything is created, and an
+object without the mark is never changed. Earlier releases left no mark: their database
+is recognized by its first migration, and its roles are used as they are.
+
+The name identifies the shop. A new folder with the same name therefore continues a
+stopped shop, and gives its roles new passwords. That is refused while the shop runs.
+"""
+
+import base64
+import hashlib
+import hmac
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import asyncpg
+
+from chandlery.central_baseline.db.database import (
+    STATEMENT_FAILURES,
+    connected,
+    is_pooled,
+    session_settings,
+)
+from chandlery.central_baseline.db.migrations import has_shop, migrate
+from chandlery.central_baseline.dsn import Dsn, ShopNames
+from chandlery.central_baseline.errors import RefusedError, StartError
+from chandlery.common.showing import shown_error
+
+OLDEST_VERSION = 14
+"""The schema needs SQL-standard function bodies, which PostgreSQL 14 introduced."""
+DURABLE = ("fsync", "full_page_writes", "synchronous_commit")
+SCRAM_ITERATIONS = 1024
+
+_ANOTHER_NAME = "choose another name with --database-name"
+_ROLES = """
+SELECT rolname, shobj_description(oid, 'pg_authid') FROM pg_roles WHERE rolname = $1
+"""
+_DATABASES = """
+SELECT datname, shobj_description(oid, 'pg_database') FROM pg_database
+WHERE datname = $1
+"""
+_PRIVILEGES = """
+SELECT rolsuper OR rolcreaterole AS "CREATEROLE", rolsuper OR rolcreatedb AS "CREATEDB"
+FROM pg_roles WHERE rolname = current_user
+"""
+
+
+@dataclass(frozen=True)
+class ServerFacts:
+    """What one connection reports about its server and session."""
+
+    version: str
+    settings: Mapping[str, str]  # those that decide durability
+    is_pooled: bool
+
+
+@dataclass(frozen=True)
+class Installation:
+    """The number of migrations applied, and the server as the web role sees it."""
+
+    migrations: int
+    server: ServerFacts
+
+
+async def install(
+    admin: Dsn, names: ShopNames, passwords: Mapping[str, str]
+) -> Installation:
+    """Create or update the shop; `passwords` has those of `names.roles`.
+
+    Raises RefusedError if that would touch somebody else's objects or the server is
+    unsuitable, and StartError if the web role cannot log in.
+    """
+    if "target_session_attrs" not in admin.options:
+        admin = admin.replacing(target_session_attrs="read-write")
+    async with connected(admin) as connection:
+        # A role or database may override synchronous_commit, so it is checked below.
+        await inspect_server(connection, required=("fsync", "full_page_writes"))
+        await _Installer(connection, admin, names, passwords).run()
+    applied = await migrate(admin.replacing(dbname=names.database).url, names=names)
+    web = names.login(admin, names.web, passwords[names.web])
+    try:
+        async with connected(web) as connection:
+            return Installation(applied, await inspect_server(connection))
+    except STATEMENT_FAILURES as error:
+        raise StartError(
+            f"the server refuses the shop's role {names.web}: {shown_error(error)}. "
+            "The server and any connection pooler must admit this role to the "
+            f"database {names.database}. Its password is in secrets.json, under the "
+            "key 'shop'"
+        ) from None
+
+
+async def inspect_server(
+    connection: asyncpg.Connection, required: tuple[str, ...] = DURABLE
+) -> ServerFacts:
+    """Raises RefusedError if the server is too old or a required setting is off."""
+    number = int(await connection.fetchval("SHOW server_version_num"))
+    version = f"{number // 10000}.{number % 10000}"
+    if number // 10000 < OLDEST_VERSION:
+        raise RefusedError(
+            f"the PostgreSQL is version {version}; the shop needs SQL-standard "
+            f"function bodies, which version {OLDEST_VERSION} introduced"
+        )
+    settings = {
+        name: await connection.fetchval(f"SHOW {name}")
+        for name in (*DURABLE, "synchronous_standby_names")
+    }
+    if unsafe := [name for name in required if settings[name] == "off"]:
+        raise RefusedError(
+            f"the shop's connections have {' and '.join(unsafe)} off, so a crash could "
+            "lose acknowledged orders; switch it on"
+        )
+    return ServerFacts(version, settings, await is_pooled(connection))
+
+
+class _Installer:
+    """Creates the database and the roles of one shop, unless the names are taken."""
+
+    def __init__(
+        self,
+        connection: asyncpg.Connection,
+        admin: Dsn,
+        names: ShopNames,
+        passwords: Mapping[str, str],
+    ) -> None:
+        self._connection = connection
+        self._admin = admin
+        self._names = names
+        self._passwords = passwords
+        self._mark = f"Created by chandlery for the shop {names.database}"
+
+    async def run(self) -> None:
+        names = self._names
+        database = await self._comments(_DATABASES, names.database)
+        roles = await self._comments(_ROLES, *names.roles)
+        await self._refuse_foreign(database, roles)
+        missing = [role for role in names.roles if role not in roles]
+        await self._require({"CREATEROLE": bool(missing), "CREATEDB": not database})
+        marked = [role for role in roles if roles[role] == self._mark]
+        if names.web in roles and not (database and await self._can_log_in()):
+            await self._renew_passwords(marked)
+        async with self._connection.transaction():
+            for role in missing:
+                await self._set_password("CREATE", role)
+                await self._put_mark("ROLE", role)
+        if not database:
+            # template1 may contain the user's own objects, or have another encoding.
+            await self._connection.execute(
+                f'CREATE DATABASE "{names.database}" TEMPLATE template0 '
+                "ENCODING 'UTF8' LC_COLLATE 'C' LC_CTYPE 'C'"
+            )
+            await self._put_mark("DATABASE", names.database)
+        if names.web in missing or (names.web in marked and not database):
+            await self._store_session_settings()
+
+    async def _comments(self, query: str, *names: str) -> dict[str, str | None]:
+        """The comment of each object that exists."""
+        rows = [await self._connection.fetchrow(query, name) for name in names]
+        return {row[0]: row[1] for row in rows if row is not None}
+
+    async def _refuse_foreign(
+        self, database: Mapping[str, str | None], roles: Mapping[str, str | None]
+    ) -> None:
+        foreign = [
+            f"a {kind} named {name}"
+            for kind, comments in (("database", database), ("role", roles))
+            for name, comment in comments.items()
+            if comment != self._mark
+        ]
+        # Earlier releases left no mark, and a restored dump may have lost it.
+        if foreign and not (database and await self._holds_a_shop()):
+            raise RefusedError(
+                f"the server already has {' and '.join(foreign)}, which the shop did "
+                f"not create; nothing was changed: {_ANOTHER_NAME}"
+            )
+
+    async def _holds_a_shop(self) -> bool:
+        """True if the database has the shop's tables, and its roles use them."""
+        try:
+            async with connected(
+                self._admin.replacing(dbname=self._names.database)
+            ) as connection:
+                return await has_shop(connection, self._names)
+        except asyncpg.InsufficientPrivilegeError:
+            return False
+
+    async def _require(self, needed: Mapping[str, bool]) -> None:
+        held = await self._connection.fetchrow(_PRIVILEGES)
+        if lacking := [name for name in needed if needed[name] and not held[name]]:
+            raise RefusedError(
+                f"the user of --database-dsn lacks {' and '.join(lacking)}, which is "
+                "needed to create the shop's own database and roles"
+            )
+
+    async def _can_log_in(self) -> bool:
+        web = self._names.web
+        try:
+            async with connected(
+                self._names.login(self._admin, web, self._passwords[web])
+            ):
+                return True
+        except STATEMENT_FAILURES:
+            return False  # `install` reports the reason if new passwords do not help
+
+    async def _renew_passwords(self, marked: list[str]) -> None:
+        """Take over a stopped shop. Roles without the mark keep their passwords."""
+        names = self._names
+        if await self._connection.fetchval(
+            "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web
+        ):
+            raise RefusedError(
+                f"the shop {names.database} on this server is in use with other "
+                "passwords; nothing was changed. To continue it here, stop it first. "
+                f"For a second shop, {_ANOTHER_NAME}"
+            )
+        for role in marked:
+            await self._set_password("ALTER", role)
+
+    async def _set_password(self, verb: str, role: str) -> None:
+        verifier = scram_verifier(self._passwords[role])
+        await self._connection.execute(
+            f"{verb} ROLE \"{role}\" LOGIN PASSWORD '{verifier}'"
+        )
+
+    async def _put_mark(self, kind: str, name: str) -> None:
+        await self._connection.execute(
+            f"COMMENT ON {kind} \"{name}\" IS '{self._mark}'"
+        )
+
+    async def _store_session_settings(self) -> None:
+        """A pooler in transaction mode does not keep what a client sets itself."""
+        names = self._names
+        for name, value in session_settings().items():
+            await self._connection.execute(
+                f'ALTER ROLE "{names.web}" IN DATABASE "{names.database}" '
+                f"SET {name} = '{value}'"
+            )
+
+
+def scram_verifier(password: str) -> str:
+    """The stored form of a password (RFC 5803). Sent instead of the password, because
+    statements can appear in server logs."""
+    salt, rounds = secrets.token_bytes(16), SCRAM_ITERATIONS
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
+    client, server = (
+        hmac.digest(salted, name, "sha256") for name in (b"Client Key", b"Server Key")
+    )
+    stored = hashlib.sha256(client).digest()
+    parts = [base64.b64encode(part).decode() for part in (salt, stored, server)]
+    return f"SCRAM-SHA-256${rounds}:{parts[0]}${parts[1]}:{parts[2]}"

@@ -1,0 +1,280 @@
+"""PostgreSQL connection URLs, read as libpq (and therefore psql) reads them.
+
+    admin = Dsn.parse("postgresql://postgres@db.example/postgres?connect_timeout=5")
+    shop = admin.replacing(user="shop", password="secret", dbname="shop")
+    await asyncpg.connect(**shop.driver_arguments())
+
+asyncpg has its own parser, which differs: it sends libpq's client options to the server
+as settings, and prefers the URL's path and authority to its query. A security
+requirement that asyncpg cannot enforce is refused by name, never dropped. No error
+repeats a value from the URL.
+
+Source: PostgreSQL manual, "Connection Strings" and "The Connection Service File";
+conninfo_uri_parse_options in libpq's fe-connect.c.
+"""
+
+import configparser
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, unquote, urlencode
+
+DEFAULT_PORT = 5432
+
+_URL = re.compile(
+    r"postgres(?:ql)?://(?:(?P<user>[^@/:]*)(?::(?P<password>[^@/]*))?@)?"
+    r"(?P<servers>[^/?]*)(?:/(?P<dbname>[^?]*))?(?:\?(?P<query>.*))?"
+)
+_SERVER = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
+_ESCAPES = "/ and @ in a password are written %2F and %40"
+_ADDRESS_AND_LOGIN = {"host", "hostaddr", "port", "user", "password", "dbname"}
+# Options that asyncpg reads from a URL with libpq's meaning.
+_DRIVER_OPTIONS = {
+    *("passfile", "sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl"),
+    *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
+    *("ssl_min_protocol_version", "ssl_max_protocol_version"),
+}
+# Client options that the shop chooses itself, or that asyncpg has no use for.
+_TUNING = {
+    *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
+    *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
+    *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
+    *("load_balance_hosts", "min_protocol_version", "max_protocol_version"),
+}
+# Options that asyncpg lacks, each with the values that demand nothing of it.
+_UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
+    "channel_binding": ("disable", "prefer"),
+    "gssencmode": ("disable", "prefer"),
+    "sslcertmode": ("disable", "allow"),
+    "replication": ("0", "false", "off", "no"),
+    **dict.fromkeys(("require_auth", "requirepeer", "sslcrldir"), ()),
+    **dict.fromkeys(("scram_client_key", "scram_server_key", "oauth_issuer"), ()),
+    **dict.fromkeys(("oauth_client_id", "oauth_client_secret", "oauth_scope"), ()),
+}
+# asyncpg reads the other variables, such as PGPASSWORD and PGSSLMODE, itself.
+_VARIABLES = {
+    "host": "PGHOST",
+    "hostaddr": "PGHOSTADDR",
+    "port": "PGPORT",
+    "options": "PGOPTIONS",
+}
+
+
+class InvalidDsn(ValueError):
+    """A URL or name is malformed, or demands a feature that the driver lacks."""
+
+
+@dataclass(frozen=True, repr=False)
+class Dsn:
+    """Connection options by libpq's keywords. Other keywords are server settings."""
+
+    options: Mapping[str, str]
+
+    @classmethod
+    def parse(cls, url: str) -> "Dsn":
+        """Read a URL and the service that it names. Raises InvalidDsn."""
+        parts = _URL.fullmatch(url.strip())
+        if parts is None:
+            raise InvalidDsn("it does not begin with postgresql://")
+        if "@" in (parts["dbname"] or ""):
+            raise InvalidDsn(_ESCAPES)
+        options = _servers_in(parts["servers"])
+        for name in ("user", "password", "dbname"):
+            options[name] = unquote(parts[name] or "")
+        options |= _options_in(parts["query"] or "")
+        options = {name: value for name, value in options.items() if value}
+        service = options.pop("service", None)
+        found = cls({**_service(service), **options} if service else options)
+        found._validate()
+        return found
+
+    def with_environment(self) -> "Dsn":
+        """Add the defaults of PGSERVICE, PGHOST and PGPORT. Raises InvalidDsn."""
+        service = os.environ.get("PGSERVICE")
+        defaults = {
+            name: value
+            for name, variable in _VARIABLES.items()
+            if (value := os.environ.get(variable))
+        }
+        found = Dsn(
+            defaults | (_service(service) if service else {}) | {**self.options}
+        )
+        found._validate()
+        return found
+
+    def replacing(self, **changes: str) -> "Dsn":
+        """The same server with other options; an empty value removes an option."""
+        merged = {**self.options, **changes}
+        return Dsn({name: value for name, value in merged.items() if value})
+
+    @property
+    def servers(self) -> list[tuple[str, int]]:
+        """Hosts or socket folders with their ports; "" is the default socket."""
+        return self._servers(self.options.get("hostaddr") or self._option("host"))
+
+    @property
+    def address(self) -> str:
+        """The servers for display, without any secret."""
+        return ",".join(
+            f"{_bracketed(host) or 'localhost'}:{port}" for host, port in self.servers
+        )
+
+    @property
+    def url(self) -> str:
+        """The options as a URL again, including the password."""
+        rest = {name: quote(value, safe="") for name, value in self.options.items()}
+        login = rest.pop("user", "")
+        if "password" in rest:
+            login += f":{rest.pop('password')}"
+        servers = ""
+        if "host" in rest:
+            servers = ",".join(
+                f"{_bracketed(quote(host, safe=':'))}:{port}"
+                for host, port in self._servers(self._option("host"))
+            )
+            rest = {name: rest[name] for name in rest if name not in ("host", "port")}
+        path = f"{login}{'@' if login else ''}{servers}/{rest.pop('dbname', '')}"
+        query = "&".join(f"{name}={value}" for name, value in rest.items())
+        return f"postgresql://{path}{'?' if query else ''}{query}"
+
+    def driver_arguments(self) -> dict[str, Any]:
+        """Keyword arguments of `asyncpg.connect`."""
+        options = self.options
+        passed = {name: options[name] for name in _DRIVER_OPTIONS & options.keys()}
+        if passed.get("sslrootcert") == "system":
+            passed["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
+            passed.setdefault("sslmode", "verify-full")
+        known = {*_ADDRESS_AND_LOGIN, *_DRIVER_OPTIONS, *_TUNING, *_UNSUPPORTED}
+        hosts, ports = zip(*self.servers, strict=True)
+        arguments = {
+            "dsn": f"postgresql://?{urlencode(passed)}",
+            "host": [host or "localhost" for host in hosts] if any(hosts) else None,
+            "port": list(ports),
+            "user": options.get("user"),
+            "password": options.get("password"),
+            "database": options.get("dbname"),
+            "server_settings": {n: v for n, v in options.items() if n not in known},
+        }
+        if (timeout_s := int(options.get("connect_timeout", "0"))) > 0:
+            return {**arguments, "timeout": timeout_s}
+        return arguments
+
+    def _option(self, name: str) -> str:
+        return self.options.get(name, "")
+
+    def _servers(self, host_list: str) -> list[tuple[str, int]]:
+        hosts = host_list.split(",")
+        ports = [int(port or DEFAULT_PORT) for port in self._option("port").split(",")]
+        if len(ports) == 1:
+            ports *= len(hosts)
+        return list(zip(hosts, ports, strict=False))
+
+    def _validate(self) -> None:
+        ports = self._option("port").split(",")
+        if not all(_is_port(port) for port in ports if port):
+            raise InvalidDsn(f"a port is not a number from 1 to 65535; {_ESCAPES}")
+        if len(ports) not in (1, len(self.servers)):
+            raise InvalidDsn("the numbers of hosts and ports differ")
+        if not re.fullmatch(r"(-?[0-9]{1,9})?", self._option("connect_timeout")):
+            raise InvalidDsn("connect_timeout is not a whole number of seconds")
+        for name, harmless in _UNSUPPORTED.items():
+            if name in self.options and self.options[name] not in harmless:
+                raise InvalidDsn(
+                    f"the shop's driver, asyncpg, does not support {name}; remove it "
+                    "(sslmode=verify-full authenticates the server)"
+                )
+        if self._option("sslmode") == "verify-full" and "hostaddr" in self.options:
+            raise InvalidDsn(
+                "the shop's driver, asyncpg, does not support hostaddr together with "
+                "sslmode=verify-full; name the host only"
+            )
+
+
+@dataclass(frozen=True)
+class ShopNames:
+    """The names of a shop's database and roles, all derived from the first."""
+
+    database: str = "shop"
+
+    def __post_init__(self) -> None:
+        # PostgreSQL truncates names to 63 bytes, and reserves the prefix pg_ for roles.
+        is_plain = re.fullmatch(r"(?!pg_)[a-z_][a-z0-9_-]{0,54}", self.database)
+        if not is_plain or self.database in ("auditor", "public", "none"):
+            raise InvalidDsn(
+                "use up to 55 lower-case letters, digits, _ and -, beginning with a "
+                "letter; auditor, public, none and the prefix pg_ are reserved"
+            )
+
+    @property
+    def web(self) -> str:
+        """The role of the web tier, which reads and writes rows."""
+        return self.database
+
+    @property
+    def auditor(self) -> str:
+        """The role that may only read the books."""
+        return "auditor" if self.database == "shop" else f"{self.database}_auditor"
+
+    @property
+    def roles(self) -> tuple[str, str]:
+        return self.web, self.auditor
+
+    def login(self, server: Dsn, role: str, password: str) -> Dsn:
+        """How one of the roles connects to the shop's database on this server."""
+        return server.replacing(user=role, password=password, dbname=self.database)
+
+
+DEFAULT_NAMES = ShopNames()
+
+
+def _is_port(text: str) -> bool:
+    return bool(re.fullmatch(r"[0-9]{1,5}", text)) and 1 <= int(text) <= 65_535
+
+
+def _bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+def _servers_in(authority: str) -> dict[str, str]:
+    hosts, ports = [], []
+    for entry in authority.split(","):
+        server = _SERVER.fullmatch(entry)
+        if server is None:
+            raise InvalidDsn(f"a host is malformed; {_ESCAPES}")
+        hosts.append(unquote(server[1] or server[2]))
+        ports.append(unquote(server[3] or ""))
+    return {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
+
+
+def _options_in(query: str) -> dict[str, str]:
+    """Unlike in a web address, + does not stand for a space."""
+    options = {}
+    for pair in filter(None, query.split("&")):
+        name, separator, value = map(unquote, pair.partition("="))
+        if not separator:
+            raise InvalidDsn(f"an option is not written as NAME=VALUE; {_ESCAPES}")
+        if (name, value) in (("ssl", "true"), ("requiressl", "1")):
+            options["sslmode"] = "require"
+        elif name != "requiressl":
+            options["dbname" if name == "database" else name] = value
+    return options
+
+
+def _service(name: str) -> dict[str, str]:
+    """The options of a service, from the user's service file or else the system's."""
+    paths = [Path(os.environ.get("PGSERVICEFILE") or Path.home() / ".pg_service.conf")]
+    if folder := os.environ.get("PGSYSCONFDIR"):
+        paths.append(Path(folder) / "pg_service.conf")
+    for path in paths:
+        services = configparser.ConfigParser(interpolation=None, strict=False)
+        try:
+            services.read(path, encoding="utf-8-sig")
+        except (configparser.Error, UnicodeError):
+            raise InvalidDsn(f"{path} is not a valid service file") from None
+        if services.has_section(name):
+            return dict(services[name])
+    raise InvalidDsn(f"its service is not defined in {paths[0]}")

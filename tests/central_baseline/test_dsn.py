@@ -1,0 +1,71 @@
+"""Connection URLs mean to the shop what they mean to libpq."""
+
+from pathlib import Path
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from chandlery.central_baseline.dsn import Dsn, InvalidDsn, ShopNames
+
+URLS = [
+    "postgresql://",
+    "postgres://ann@db.example",
+    "postgresql://ann:p%40ss%2Fw@db.example:5433/books",
+    "postgresql://ann:with?and#and:in+it@db.example/books",
+    "postgresql://ann@[2001:db8::1]:5433/books",
+    "postgresql://one:5433,two:5434/books?target_session_attrs=read-write",
+    "postgresql://%2Fsome%2Ffolder:5433/books",
+    "postgresql:///books?host=/some/folder&port=5433&user=ann&password=a+b",
+    "postgresql://ann@one/books?host=two&dbname=other&user=bob",
+    "postgresql://one/books?options=-c%20search_path%3Dmine&connect_timeout=3",
+    "postgresql://one/books?ssl=true&channel_binding=prefer&keepalives_idle=5",
+    "postgresql:///books?hostaddr=192.0.2.1&port=5433",
+]
+
+
+@pytest.mark.parametrize("url", URLS)
+def test_a_url_is_read_as_libpq_reads_it(url: str) -> None:
+    assert Dsn.parse(url).options == conninfo_to_dict(url)
+
+
+@pytest.mark.parametrize("url", URLS)
+def test_a_role_reaches_the_same_server_with_nothing_of_the_admins_login(
+    url: str,
+) -> None:
+    admin = Dsn.parse(url)
+    written = ShopNames("wax").login(admin, "wax", "se/cr@et").url
+    found = conninfo_to_dict(written)
+    login = {"user": "wax", "password": "se/cr@et", "dbname": "wax"}
+    assert {name: found[name] for name in login} == login
+    assert Dsn.parse(written).servers == admin.servers
+    assert found.get("sslmode") == admin.options.get("sslmode")
+
+
+def test_client_options_are_not_sent_to_the_server() -> None:
+    query = "connect_timeout=3&keepalives=1&gssencmode=disable&sslmode=require"
+    url = f"postgresql://one/books?{query}&options=-cjit%3Doff"
+    arguments = Dsn.parse(url).driver_arguments()
+    assert arguments["server_settings"] == {"options": "-cjit=off"}
+    assert (arguments["timeout"], arguments["dsn"][-15:]) == (3, "sslmode=require")
+
+
+@pytest.mark.parametrize(
+    "option", ["channel_binding=require", "gssencmode=require", "require_auth=md5"]
+)
+def test_a_requirement_that_the_driver_cannot_enforce_is_refused(option: str) -> None:
+    with pytest.raises(InvalidDsn, match=option.partition("=")[0]):
+        Dsn.parse(f"postgresql://one/books?{option}")
+
+
+def test_the_url_overrides_its_service_which_overrides_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "services"
+    file.write_text("[books]\nhost=db.example\nuser=ann\npassword=100%\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(file))
+    monkeypatch.setenv("PGHOST", "other.example")
+    monkeypatch.setenv("PGPORT", "5433")
+    found = Dsn.parse("postgresql://bob@?service=books").with_environment()
+    assert found.url == "postgresql://bob:100%25@db.example:5433/"
+    with pytest.raises(InvalidDsn, match="not defined"):
+        Dsn.parse("postgresql://?service=other")

@@ -1,0 +1,130 @@
+"""The rung `redundant` on a real etcd: it sells on without a balancer, an etcd member
+or its primary."""
+
+import asyncio
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from chandlery.central_baseline import daemon
+from chandlery.central_baseline.composition.databases import ETCD_SETTING
+from chandlery.central_baseline.config import Settings
+from chandlery.central_baseline.manifests.blueprint import (
+    ANYWHERE,
+    ETCD_CLIENTS,
+    ETCD_MEMBERS,
+    ETCD_PEERS,
+    STATE,
+    etcd_unit,
+)
+from chandlery.central_baseline.manifests.container import works
+from chandlery.central_baseline.operations import rung_status
+from chandlery.central_baseline.servers.haproxy import Runtime
+from chandlery.common.ports import LOOPBACK, free_ports
+from tests.central_baseline.client import Client, UpRung, client_of
+from tests.central_baseline.conftest import UP_TIMEOUT_S
+from tests.central_baseline.load import Shoppers, assert_books_match
+from tests.central_baseline.test_replicated import (
+    primary,
+    until_healthy,
+    until_primary_is_not,
+)
+from tests.central_baseline.users_server import wait_for
+from tests.programs import judge
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("etcd")]
+Etcd = dict[int, subprocess.Popen]  # members by their port for clients
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
+    """Three members, started by the manifests' commands with local addresses."""
+    pytest.importorskip("etcd", reason="Patroni's client for etcd is not installed")
+    program, folder = judge("etcd"), tmp_path_factory.mktemp("etcd")
+    ports = iter(free_ports(6))
+    local = {
+        f"{name}:{port}": next(ports)
+        for name in ETCD_MEMBERS
+        for port in (ETCD_CLIENTS, ETCD_PEERS)
+    }
+    members: Etcd = {}
+    with ExitStack() as stack, (folder / "log").open("ab") as log:
+        for name in ETCD_MEMBERS:
+            text = " ".join(etcd_unit(name).containers[0].command[1:])
+            text = text.replace(ANYWHERE, name).replace(STATE, name)
+            for address, port in local.items():
+                text = text.replace(address, f"{LOOPBACK}:{port}")
+            process = subprocess.Popen(
+                [program, *text.split()], cwd=folder, stdout=log, stderr=log
+            )
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+            members[local[f"{name}:{ETCD_CLIENTS}"]] = process
+        wait_for(
+            lambda: all(works("http", LOOPBACK, port, "/health") for port in members),
+            folder,
+        )
+        yield members
+
+
+@pytest.fixture(scope="module")
+def rung(etcd: Etcd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
+    folder = tmp_path_factory.mktemp("redundant")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(ETCD_SETTING, ",".join(f"{LOOPBACK}:{port}" for port in etcd))
+        daemon.up(Settings("redundant", folder, dcs="etcd3"), UP_TIMEOUT_S)
+    yield UpRung("redundant", folder)
+    daemon.down(folder)
+
+
+@pytest.fixture
+async def client(rung: UpRung) -> AsyncIterator[Client]:
+    async with client_of(rung) as found:
+        await until_healthy(found)
+        yield found
+
+
+@pytest.mark.parametrize("dead", [0, 1])
+async def test_either_balancer_may_die(client: Client, dead: int) -> None:
+    rung, endpoints = client.rung, client.rung.descriptor["endpoints"]
+    page = (await client.ask("GET", "/static/config.json")).body
+    assert page["entrances"] == [endpoint["url"] for endpoint in endpoints]
+    name, client.url = endpoints[dead]["component"], endpoints[dead]["url"]
+    async with Shoppers(client, await client.provision(6)) as shoppers:
+        await shoppers.until_acknowledged(20)
+        await rung.control("kill", component=name, restart_after_s=-1)
+        client.url = endpoints[1 - dead]["url"]  # where the storefront goes next
+        await shoppers.until_acknowledged(20)
+    status = await asyncio.to_thread(rung_status, rung.folder)
+    assert any("other balancer" in sentence for sentence in status["meaning"])
+    await assert_books_match(client, shoppers.history)
+    await rung.control("restart", component=name)
+
+
+async def test_app_servers_are_added_while_a_balancer_is_down(client: Client) -> None:
+    rung = client.rung
+    await rung.control("kill", component="balancer2", restart_after_s=-1)
+    await rung.control("scale", role="web", count=3)
+    await rung.control("restart", component="balancer2")
+    for folder in ("lb", "lb2"):
+        rows = await Runtime(rung.layout.run / folder / "ha.sock").stats()
+        assert "app3" in {row["svname"] for row in rows}
+
+
+async def test_a_standby_takes_over_through_etcd_with_one_member_down(
+    client: Client, etcd: Etcd
+) -> None:
+    rung = client.rung
+    assert not (rung.folder / "db1/raft").exists()
+    async with Shoppers(client, await client.provision(6)) as shoppers:
+        await shoppers.until_acknowledged(20)
+        next(iter(etcd.values())).kill()
+        await shoppers.until_acknowledged(20)
+        await until_healthy(client)
+        before = await primary(rung)
+        await rung.control("kill", component=before, restart_after_s=-1)
+        await until_primary_is_not(rung, before)
+        await shoppers.until_acknowledged(20)
+    await assert_books_match(client, shoppers.history)

@@ -1,0 +1,103 @@
+"""A PostgreSQL and a PgBouncer as a user might run them, without any shop."""
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from chandlery.central_baseline.manifests.container import works
+from chandlery.central_baseline.servers.binaries import server_account
+from chandlery.common.ports import LOOPBACK, free_ports
+from tests import programs
+from tests.central_baseline.waiting import DEADLINE_S, POLL_S
+
+ADMIN = "postgres:example"
+
+
+@dataclass(frozen=True)
+class UsersServer:
+    """A running server; `folder` has its data, socket and log."""
+
+    programs: Path
+    folder: Path
+    port: int
+
+    def url(self, login: str = ADMIN, database: str = "postgres") -> str:
+        return f"postgresql://{login}@{LOOPBACK}:{self.port}/{database}"
+
+    def sql(self, text: str, login: str = ADMIN, database: str = "postgres") -> str:
+        """The output of psql, or its error."""
+        argv = [self.programs / "psql", self.url(login, database), "-XAtc", text]
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)
+        return (done.stderr if done.returncode else done.stdout).strip()
+
+
+@contextmanager
+def running(
+    folder: Path, *argv: object, **environment: str
+) -> Iterator[subprocess.Popen]:
+    """Run a program that refuses to be root; its output goes to `log` in the folder."""
+    account = server_account(Path(str(argv[0])))
+    for path in (folder, *folder.iterdir()):
+        account.own(path)
+    with (folder / "log").open("ab") as log:
+        process = subprocess.Popen(
+            [*account.prefix, *map(str, argv)],
+            stdout=log,
+            stderr=log,
+            cwd=folder,
+            env={**os.environ, **environment},
+            user=account.user,
+            group=account.group,
+        )
+    try:
+        yield process
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.wait()
+
+
+def wait_for(is_ready, folder: Path) -> None:
+    deadline = time.monotonic() + 2 * DEADLINE_S
+    while not is_ready():
+        assert time.monotonic() < deadline, (folder / "log").read_text()
+        time.sleep(POLL_S)
+
+
+@contextmanager
+def postgres(bin_dir: Path, folder: Path) -> Iterator[UsersServer]:
+    """A new server whose superuser is `ADMIN`."""
+    (folder / "password").write_text("example")
+    options = ("-N", "-U", "postgres", "-A", "scram-sha-256", "--pwfile=password")
+    with running(folder, bin_dir / "initdb", "data", "--no-locale", *options) as init:
+        assert init.wait() == 0, (folder / "log").read_text()
+    server = UsersServer(bin_dir, folder, free_ports(1)[0])
+    address = ("-h", LOOPBACK, "-p", server.port, "-k", folder)
+    with running(folder, bin_dir / "postgres", "-D", "data", *address):
+        wait_for(lambda: server.sql("SELECT 1") == "1", folder)
+        yield server
+
+
+@contextmanager
+def pgbouncer(
+    folder: Path, server: UsersServer, *settings: str
+) -> Iterator[UsersServer]:
+    """A pooler in transaction mode, which alternates between server connections."""
+    pooled = UsersServer(server.programs, folder, free_ports(1)[0])
+    (folder / "users").write_text('"postgres" "example"\n')
+    lines = (
+        *("[databases]", f"* = host={LOOPBACK} port={server.port}", "[pgbouncer]"),
+        *(f"listen_addr = {LOOPBACK}", f"listen_port = {pooled.port}"),
+        *("unix_socket_dir =", "auth_type = scram-sha-256", "auth_file = users"),
+        *("pool_mode = transaction", "default_pool_size = 3"),
+        *("server_round_robin = 1", *settings),
+    )
+    (folder / "pgbouncer.ini").write_text("\n".join(lines))
+    program, environment = programs.pgbouncer()
+    with running(folder, program, "pgbouncer.ini", **environment):
+        wait_for(lambda: works("tcp", LOOPBACK, pooled.port), folder)
+        yield pooled
