@@ -61,6 +61,7 @@ from chandlery.bench.targets.remote import with_accounts
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     TargetSpec,
+    across_sites,
     components_of,
     is_started_here,
     parse_target,
@@ -95,8 +96,10 @@ def run(arguments: argparse.Namespace) -> int:
         going_on = resume(arguments.resume, terminal, crew)
         return measure_and_report(going_on, arguments.resume, arguments.json)
     path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
-    scenario = load_scenario(path, getattr(arguments, "sites", ""))
-    targets = tuple(arguments.target or scenario.targets)
+    sites = getattr(arguments, "sites", "")
+    scenario = load_scenario(path, sites)
+    usual = across_sites(scenario.targets) if sites else scenario.targets
+    targets = tuple(arguments.target or usual)
     specs = parse_targets(targets)
     check_faults(scenario, specs, path.name)
     if scenario.sites:

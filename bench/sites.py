@@ -25,6 +25,7 @@ SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
+BALANCER, DNS = "balancer", "dns"
 MOVES = "primary"  # a role that some database has, no component
 
 
@@ -168,6 +169,7 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
         if role != MOVES:
             of_role.setdefault(role, []).append(name)
     site_of: dict[str, int] = {}
+    is_regional = len(of_role.get(BALANCER, ())) > 1 and DNS in of_role
     for role, names in of_role.items():
         stands: Iterable[int] = cycle([centre])
         if role == DATABASE:
@@ -176,6 +178,8 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
             stands = cycle(nearest_to_all(sites, len(names)))
         elif role == EDGE:  # where there is no entrance yet
             stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
+        elif is_regional:  # the second region also has the first standby
+            stands = cycle([centre, elsewhere[0]])
         site_of |= dict(zip(names, stands, strict=False))
     wished = _wished(sites, roles)
     return Placement(site_of | wished, _why(sites, of_role, site_of | wished, wished))
@@ -220,6 +224,17 @@ def _why(
         return (
             f"The validators are spread over {where(validators)}, so that as few as "
             "can be fall with a place; customers ask the nearest."
+        )
+    balancers = of_role.get(BALANCER, ())
+    if len({site_of[name] for name in balancers}) > 1:
+        quorum = (
+            "so the shop survives the loss of any one site"
+            if len(sites) > 2
+            else "so orders stop without the second site: a quorum needs a third one"
+        )
+        return (
+            f"Load balancers and web servers are in {where(balancers)}, with DNS "
+            f"failover. The database nodes are in {where(of_role[DATABASE])}, {quorum}."
         )
     centre = sites[centre_of(sites)].name
     first, *copies = of_role.get(DATABASE, [""])

@@ -4,7 +4,9 @@ An order is placed and paid in one purchase under the session's own reference, w
 is also its idempotency key, so that a retry returns the first order. Acknowledged
 means what the rung's durability says. Accounts are provisioned before the load and
 stay signed in; password hashing is not part of any latency. On rungs with edges,
-customers belong to regions and find the nearest edge by DNS.
+customers belong to regions and find the nearest edge by DNS. With two balancers they
+move to the other address when one fails. A request that is shed is sent again after its
+`Retry-After`, as the chain's client does it.
 
 A remote rung may already hold orders: every trial creates new accounts, and the
 audit leaves out older orders.
@@ -12,17 +14,21 @@ audit leaves out older orders.
 
 import asyncio
 import ipaddress
+import random
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from chandlery.bench.clients.failover import Failover
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
 from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
+from chandlery.bench.clients.nodes import RETURNS_MAX
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.folder import Audit, OrderFact, Outcome, Witness
@@ -46,6 +52,7 @@ SIGNED_OUT = "not_signed_in"
 NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
 # The gateway got no answer from its backend: the request may have had an effect.
 GATEWAY_STATUSES = {502, 504}
+SHED = "overloaded"
 
 
 class SignedIn:
@@ -145,7 +152,11 @@ class Names:
 
     async def base_url(self, customer: int) -> str | None:
         """Where a customer's browser goes now; None if the name was never resolved."""
-        region = customer % len(self._sources)
+        address = await self.address(customer % len(self._sources))
+        return None if address is None else f"http://{address}:{self._port}"
+
+    async def address(self, region: int) -> str | None:
+        """The address that the name has now for a region's customers."""
         known = self._known[region]
         if known is None or time.monotonic() >= known.until_s:
             async with self._locks[region]:
@@ -153,7 +164,7 @@ class Names:
                 if known is None or time.monotonic() >= known.until_s:
                     known = await self._ask(region) or known
                     self._known[region] = known
-        return None if known is None else f"http://{known.address}:{self._port}"
+        return None if known is None else known.address
 
     async def _ask(self, region: int) -> _Known | None:
         source = self._sources[region]
@@ -222,6 +233,13 @@ class CentralAdapter:
         urls = [endpoint.url for endpoint in descriptor.endpoints]
         self._http = HttpClient(urls, client)
         self._entrances = urls if asks_first else []
+        roles = {part.name: part.role for part in descriptor.components}
+        self._balancers = {
+            endpoint.component: endpoint.url
+            for endpoint in descriptor.endpoints
+            if roles.get(endpoint.component) == "balancer"
+        }
+        self._failover = Failover()
         self._admin = _read_admin(folder)
         self._shoppers = SignedIn(self._provision)
         self._customers: dict[str, int] = {}
@@ -287,7 +305,12 @@ class CentralAdapter:
         """One attempt at one operation."""
         is_write = operation.step.operation in WRITES
         try:
-            reply = await self._request(operation)
+            for _ in range(RETURNS_MAX):
+                reply = await self._request(operation)
+                if reply.retry_after_s is None or reply.reason != SHED:
+                    break
+                # The jitter keeps clients from returning at the same moment.
+                await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
         except RequestFailed as broken:
             return broken.answer(is_write)
         if reply.status < 300 and reply.body is not None:
@@ -295,13 +318,32 @@ class CentralAdapter:
         return _refused(reply, is_write)
 
     async def _request(self, operation: Operation) -> Reply:
-        step = operation.step
+        if len(self._balancers) > 1:
+            urls = await self._balancers_for(operation.session.customer)
+            return await self._failover.request(
+                urls, partial(self._request_at, operation)
+            )
         at = ""
         if self._entrances:  # the nearest one; after a failure the next
             at = self._entrances[(operation.attempt - 1) % len(self._entrances)]
         elif self._names is not None:
             at = await self._names.base_url(operation.session.customer) or ""
-        if step.operation == "browse":
+        return await self._request_at(operation, at)
+
+    async def _balancers_for(self, customer: int) -> list[str]:
+        """The balancers' URLs in a customer's order of preference."""
+        names = list(self._balancers)
+        # With sites the nearest is listed first; otherwise customers are spread evenly.
+        first = names[0 if self._entrances else customer % len(names)]
+        if self._names is not None:
+            hosts: dict[str, str] = self._admin["dns"]["balancers"]
+            address = await self._names.address(list(hosts).index(first))
+            first = next((name for name in hosts if hosts[name] == address), first)
+        names.sort(key=lambda name: name != first)
+        return [self._balancers[name] for name in names]
+
+    async def _request_at(self, operation: Operation, at: str) -> Reply:
+        if operation.step.operation == "browse":
             return await self._http.request("GET", f"{at}/api/catalogue")
         me = self._shoppers.headers(operation.session.customer)
         reply = await self._request_as(me, at, operation)
@@ -437,7 +479,7 @@ def _refused(reply: Reply, is_write: bool) -> Answer:
     if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
         return Answer(outcome, retryable=True, error=reason)
-    # 503 without a reason comes from the balancer: it had no server to ask.
+    # Any other 503 comes from the balancer: it had no server to ask.
     again = reason in NOTHING_DONE or reply.status == 503
     # A success without a valid body is neither a success nor a failure: unknown.
     unclear = (reply.status >= 500 or reply.status < 300) and not again

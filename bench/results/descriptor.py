@@ -8,7 +8,7 @@ format is not misread.
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -36,6 +36,8 @@ PLAIN = {
     "replicated": "a replicated database",
     "cached": "a replicated database with a cache",
     "cdn": "edges in several regions",
+    "redundant": "a replicated database with two load balancers",
+    "multi-region": "a replicated database in two regions",
 }
 """Rungs in words, for people who do not know the bench."""
 
@@ -178,6 +180,10 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
         software=_software(fields),
     )
     fields.finish()
+    if world == "central" and not descriptor.component_with(("database",)):
+        # An existing PostgreSQL is not a component, so its links cannot be cut.
+        links = tuple(link for link in descriptor.links if link.target != "database")
+        descriptor = replace(descriptor, links=links)
     _validate_names(descriptor, where)
     return descriptor
 
@@ -251,6 +257,7 @@ ComponentRoles = Mapping[str, str]  # role by component; "primary" is its own
 _CLUSTER = {**dict.fromkeys(("db1", "db2", "db3"), "database"), PRIMARY: PRIMARY}
 _APPS = {"app1": "web", "app2": "web", "balancer": "balancer"}
 _CACHED = {**_CLUSTER, **_APPS, "cache": "cache"}
+_REDUNDANT = {**_CLUSTER, **_APPS, "balancer2": "balancer"}
 _EDGES = dict.fromkeys(("edge-eu", "edge-us", "edge-ap"), "edge")
 RUNG_COMPONENTS: dict[str, ComponentRoles] = {
     "single": {"server": "server"},
@@ -260,6 +267,8 @@ RUNG_COMPONENTS: dict[str, ComponentRoles] = {
     "replicated": {**_CLUSTER, **_APPS},
     "cached": _CACHED,
     "cdn": {**_CACHED, **_EDGES, "dns1": "dns", "dns2": "dns"},
+    "redundant": _REDUNDANT,
+    "multi-region": {**_REDUNDANT, "dns1": "dns", "dns2": "dns"},
 }
 ROLES = frozenset(
     {"validator"}

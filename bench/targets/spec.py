@@ -47,6 +47,8 @@ CENTRAL_RUNGS = (
     "replicated",
     "cached",
     "cdn",
+    "redundant",
+    "multi-region",
 )
 VALIDATORS = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
@@ -55,7 +57,10 @@ PROVEN = "proven"
 VALIDATORS_MAX = 64  # as `chandlery init` has it
 DETECTION = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # Rungs with health checks, and the shortest detection time that each supports.
-SHORTEST_DETECTION_S = {"horizontal": 1, "replicated": 20, "cached": 20, "cdn": 20}
+SHORTEST_DETECTION_S = {
+    "horizontal": 1,
+    **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
+}
 LONGEST_DETECTION_S = 600
 REMOTE = re.compile(r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central)=(.+)")
 ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")  # a URL without its http://
@@ -113,6 +118,13 @@ def parse_target(text: str) -> TargetSpec:
         f"there is no target {shown(text)}; there are: {', '.join(known)}, "
         f"chain=URL, chain=DESCRIPTOR and central=DESCRIPTOR{nearest(text, known)}"
     )
+
+
+def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
+    """Default targets for `--sites`: the redundant shop spreads over two regions, as
+    the validators spread over the sites."""
+    spread = (re.sub(r"^redundant(?=$|-detect-)", "multi-region", t) for t in texts)
+    return tuple(dict.fromkeys(spread))
 
 
 def is_started_here(text: str) -> bool:

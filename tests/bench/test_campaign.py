@@ -344,9 +344,9 @@ def test_after_two_trials_of_a_quick_run_there_is_something_to_compare() -> None
     kinds = {name: name.startswith("validators") for name in quick.targets}
     cells = cells_of(quick, quick.targets, 5)
     ordered = both_worlds_first(cells, kinds)
-    assert [c.target for c in ordered] == ["single", "validators-4", "replicated"]
+    assert [c.target for c in ordered] == ["single", "validators-4", "redundant"]
     assert sorted(map(str, ordered)) == sorted(map(str, cells))
-    alone = cells_of(quick, ["single", "replicated"], 5)
+    alone = cells_of(quick, ["single", "redundant"], 5)
     assert both_worlds_first(alone, kinds) == alone
 
 

@@ -19,7 +19,7 @@ from chandlery.bench.sites import (
     placement,
     sites_of,
 )
-from chandlery.bench.targets.spec import components_of, parse_target
+from chandlery.bench.targets.spec import across_sites, components_of, parse_target
 from chandlery.bench.workload.scenario import (
     Scenario,
     faults_for,
@@ -190,3 +190,20 @@ def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary(
     )
     assert far.at_s > near.at_s
     assert far.hold_s - far.at_s == near.hold_s - near.at_s
+
+
+def test_no_site_holds_a_whole_role_of_the_multi_region_shop() -> None:
+    found = stands("multi-region", sites_of(WORLD))
+    for region in ("balancer app1 dns1 db1", "balancer2 app2 dns2 db2"):
+        assert len({found[name] for name in region.split()}) == 1
+    assert len({found[name] for name in ("db1", "db2", "db3")}) == 3
+
+
+def test_two_sites_are_said_to_be_too_few_for_a_quorum() -> None:
+    roles = components_of(parse_target("multi-region"))
+    assert "needs a third" in placement(sites_of("london,sydney"), roles).why
+
+
+def test_with_sites_the_redundant_shop_spreads_over_regions() -> None:
+    named = ("single", "redundant", "redundant-detect-20s", "multi-region")
+    assert across_sites(named) == ("single", "multi-region", "multi-region-detect-20s")

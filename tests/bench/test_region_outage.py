@@ -1,0 +1,55 @@
+"""The shop in two regions sells again while either is cut off, and loses no order."""
+
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.faults.devices import no_clocks
+from chandlery.bench.results.folder import Outcome
+from chandlery.bench.session import SteadyLoad, run_loop, steady_load
+
+SITES = "frankfurt,london,madrid"
+DEADLINE_S = 150.0
+
+pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("balancer", ["balancer", "balancer2"])
+def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> None:
+    if reason := no_clocks():
+        pytest.skip(reason)
+
+    async def drill() -> None:
+        plan = SteadyLoad("multi-region", tmp_path, 500.0, sites=SITES)
+        async with steady_load(plan, lambda _: None) as session:
+            distances = session.running.distances
+            region = distances.sites[distances.site_of[balancer]].name
+            assert await session.well(DEADLINE_S) is not None
+            cut_s, _ = await session.begin("partition", region)
+
+            def buyers_since(moment_s: float) -> set[int]:
+                """The sites whose customers have bought since then."""
+                return {
+                    record.customer % len(distances.sites)
+                    for record in session.records
+                    if record.operation == "place_order"
+                    if record.outcome == Outcome.OK and record.sent_ns > moment_s * 1e9
+                }
+
+            while len(buyers_since(cut_s + 1)) < len(distances.sites):
+                assert session.now_s < cut_s + DEADLINE_S
+                await session.wait(0.5)
+            print(f"all sites buy {session.now_s - cut_s:.1f} s after cutting {region}")
+            await session.end()
+            assert await session.well(DEADLINE_S) is not None
+            await session.stop_arrivals()
+            stored = [order.reference for order in (await session.audit()).orders]
+            acknowledged = {
+                record.reference
+                for record in session.records
+                if record.operation == "place_order" and record.outcome == Outcome.OK
+            }
+            assert acknowledged <= set(stored)
+            assert len(set(stored)) == len(stored)
+
+    run_loop(drill())
