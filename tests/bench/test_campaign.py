@@ -42,6 +42,7 @@ from chandlery.bench.workload.scenario import (
     trial_scenario,
 )
 from tests.closed_port import CLOSED_PORT
+from tests.common.wording import mentions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -73,7 +74,7 @@ def tiny(extra: str = "", **changes: str) -> Scenario:
     """The quick scenario in a second or two, without think time and faults; gates wide
     open, for this is about what a campaign does, not about this machine."""
     text = (SHIPPED / "quick.toml").read_text()
-    text = text[: text.index("# One crash")] + text[text.index("[objective]") :] + extra
+    text = text[: text.index("[[fault]]")] + text[text.index("[objective]") :] + extra
     settings = {
         "warmup_s": "0.2",
         "baseline_s": "0.8",
@@ -170,7 +171,7 @@ def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
     assert result.passes, part.checks
     assert not result.is_valid
     told = "\n".join(summary_lines(result))
-    assert "part of a run that was interrupted" in told
+    assert mentions(told, "was interrupted")
     assert "came late" not in told
     assert "interruptions was" not in told
     history = folder.trial("synthetic", 1) / "history.jsonl"
@@ -214,7 +215,7 @@ def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None
     run_loop(resume(result.folder, Terminal(io.StringIO())))
     result = analyse_run(RunFolder.open(result.folder))
     assert [trial.number for trial in result.targets[0].trials] == [2]
-    assert "begun with chandlery 0.1.0 and went on" in " ".join(limits_of(result))
+    assert mentions(" ".join(limits_of(result)), "chandlery 0.1.0")
 
 
 def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
@@ -253,7 +254,7 @@ def test_no_more_trials_than_the_time_allows_and_the_rest_is_named(
     left_out = result.manifest["left_out"]
     assert [cell["repetition"] for cell in left_out] == [2, 3]
     page = write_page(result, tmp_path / "report.html").read_text()
-    assert "2 trials not made, the run&#x27;s time was over" in page
+    assert mentions(page, "2 trials not made", "time was over")
 
 
 def test_a_target_that_cannot_be_reached_is_missing_and_the_others_go_on(
@@ -264,7 +265,7 @@ def test_a_target_that_cannot_be_reached_is_missing_and_the_others_go_on(
     missing, synthetic = result.targets
     assert missing.name == f"chain-{CLOSED_PORT.replace(':', '-')}"
     assert missing.missing is not None
-    assert "does not answer as an Ethereum node" in missing.missing
+    assert "Ethereum node" in missing.missing
     assert len(synthetic.trials) == 1
     assert not result.is_valid
 

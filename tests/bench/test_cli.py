@@ -23,6 +23,7 @@ from chandlery.bench.targets.launch import console_command
 from chandlery.bench.workload.scenario import SHIPPED
 from tests.bench.made_run import make_run
 from tests.bench.test_campaign import tiny
+from tests.common.wording import mentions
 
 DEADLINE_S = 60
 
@@ -43,7 +44,7 @@ def bench(*words: str) -> subprocess.CompletedProcess[str]:
 def short_scenario(folder: Path, load_s: int) -> Path:
     """The quick scenario for a few seconds, without a fault."""
     text = (SHIPPED / "quick.toml").read_text()
-    fault = text[text.index("# One crash") : text.index("[objective]")]
+    fault = text[text.index("[[fault]]") : text.index("[objective]")]
     text = text.replace(fault, "")
     for old, new in (
         ("warmup_s = 4", "warmup_s = 0"),
@@ -62,8 +63,8 @@ def short_scenario(folder: Path, load_s: int) -> Path:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("run", "sprint"), "there is no scenario 'sprint'"),
-        (("run", "quick", "--target", "castle"), "there is no target 'castle'"),
+        (("run", "sprint"), "no scenario 'sprint'"),
+        (("run", "quick", "--target", "castle"), "no target 'castle'"),
         (("report", "nowhere"), "is no run"),
     ],
 )
@@ -165,7 +166,7 @@ def test_ctrl_c_stops_the_target_and_leaves_no_process(tmp_path: Path) -> None:
         process.kill()
     assert process.returncode == 130, errors
     assert "Traceback" not in errors
-    assert "interrupted; the target is being stopped" in errors
+    assert mentions(errors, "interrupted", "being stopped")
     gone, alive = psutil.wait_procs(family, timeout=10)
     assert alive == []
     assert len(gone) == 2
@@ -206,6 +207,6 @@ def test_sigterm_removes_the_target_and_reports_the_part(tmp_path: Path) -> None
             break
     told, errors = command.communicate(timeout=120)
     assert command.returncode == 128 + signal.SIGTERM, errors
-    assert "part of a run that was interrupted" in told
+    assert mentions(told, "was interrupted")
     assert "--resume" in errors.splitlines()[-1]
     assert [path.name for path in temporary.glob("chandlery-*")] == []

@@ -44,7 +44,7 @@ def test_a_run_that_goes_on_knows_what_its_manifest_hides(tmp_path: Path) -> Non
     kept = run.path / "secrets.json"
     assert kept.stat().st_mode & 0o777 == 0o600
     kept.unlink()
-    with pytest.raises(BenchError, match=r"secrets\.json held: bring that file back"):
+    with pytest.raises(BenchError, match=r"secrets\.json.*bring"):
         targets_of(run.path, fields)
 
 

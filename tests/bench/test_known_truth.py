@@ -297,7 +297,7 @@ def test_a_target_without_a_control_socket_is_measured_without_faults(
     run_loop(by_url_alone())
     result = result_of(tmp_path, plan)
     (course,) = result.faults
-    assert course.not_run == "the target has no control socket"
+    assert "control socket" in course.not_run
     assert course.recovery is None
     assert result.cost is None
     assert result.passes

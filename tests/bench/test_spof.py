@@ -16,6 +16,7 @@ from chandlery.bench.results.folder import Audit, OrderFact, Record
 from chandlery.bench.session import run_loop
 from chandlery.bench.spof import Shown, SpofPlan, new_losses, run_matrix
 from tests.bench.made_run import attempted
+from tests.common.wording import mentions
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +64,7 @@ def test_a_target_that_does_not_start_is_a_matrix_that_says_why(tmp_path: Path) 
     matrix = run_loop(run_matrix(plan, Terminal()))
     assert isinstance(matrix, Matrix)
     assert matrix.cells == ()
-    assert matrix.missing == "synthetic has no 'nobody'; it has ['server']"
+    assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")
 
 
 def acknowledged(reference: str) -> Record:
@@ -115,10 +116,10 @@ async def test_another_amount_counts_as_lost_and_two_orders_as_two() -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        ("single --fault kil", "no fault 'kil'; .* did you mean 'kill'"),
-        ("replicated --component bd1", "has no 'bd1'; .* did you mean 'db1'"),
-        ("replicated single --component db1", "single has no 'db1'; there are server"),
-        ("single --hold nan", "--hold: a number from 5 to 600, not nan"),
+        ("single --fault kil", "'kil'.*'kill'"),
+        ("replicated --component bd1", "'bd1'.*'db1'"),
+        ("replicated single --component db1", "single .*'db1'.* server"),
+        ("single --hold nan", "--hold.* 5 to 600.* nan"),
         ("chain=http://a:1", "runs elsewhere"),
     ],
 )

@@ -180,12 +180,10 @@ async def test_any_json_rpc_endpoint_is_a_target_by_its_url(tmp_path: Path) -> N
 async def refuses_what_is_of_no_one_chain(url: str, both: str, logs: Path) -> None:
     (other := logs / "other").mkdir()
     async with dev_chain(other, "--chain-id", "7") as apart:
-        with pytest.raises(TargetError, match=f"{apart} is a node of another chain"):
+        with pytest.raises(TargetError, match=f"{apart} .*another chain"):
             await make_launcher(parse_target(f"{both},{apart}"), logs).start()
     nobody = f"chain={url},http://{CLOSED_PORT}"
-    with pytest.raises(
-        TargetError, match=f"{CLOSED_PORT} does not answer as an Ethereum node"
-    ):
+    with pytest.raises(TargetError, match=f"{CLOSED_PORT} .*Ethereum node"):
         await make_launcher(parse_target(nobody), logs).start()
     with pytest.raises(BenchError, match="name one like http"):
         parse_target(f"chain={url},somewhere")

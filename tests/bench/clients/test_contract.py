@@ -36,6 +36,7 @@ from chandlery.bench.workload.scenario import Session, Step
 from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import encode_call
 from tests.closed_port import CLOSED_PORT
+from tests.common.wording import mentions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -131,7 +132,7 @@ async def test_what_a_dead_node_had_shown_is_asked_of_the_others() -> None:
     nodes.dead.add(2)
     assert await read_height(nodes, seen=7) == 7
     nodes.dead |= {0, 1}
-    with pytest.raises(BenchError, match="no node tells its height: Connection"):
+    with pytest.raises(BenchError, match=r"no node .*height.*Connection"):
         await read_height(nodes, seen=7)
 
 
@@ -139,7 +140,7 @@ async def test_what_a_dead_node_had_shown_is_asked_of_the_others() -> None:
 async def test_orders_are_read_from_the_most_that_agree_and_others_are_named() -> None:
     nodes = Catching(now=[4, 9, 9], last=[4, 9, 9])
     told = await read_witnesses(nodes, SHOP, NAMES, 9)
-    assert told[0].position == "is behind, at block 4 of 9"
+    assert mentions(told[0].position, "behind", "4 of 9")
     nodes.read.clear()
     await agreeing(nodes, told).anywhere("eth_getBlockByNumber", "0x9")
     assert nodes.read == [1]

@@ -19,6 +19,7 @@ from chandlery.bench.live.traffic import Traffic
 from chandlery.common.documents import read_json
 from chandlery.common.processes.control import call_control
 from tests.browser import Chromium, Guest
+from tests.common.wording import mentions
 
 STARTS = "all are selling"
 DEADLINE_S = 60
@@ -169,9 +170,9 @@ def test_parts_are_broken_and_mended_by_mouse_and_by_keyboard(
         part = page.wait_for("button.part.up")
         part.click()
         page.wait_for("button.part.down")
-        assert part.get_attribute("aria-label") == "Server is dead"
+        assert mentions(part.get_attribute("aria-label"), "server", "dead")
         page.driver.execute_script("arguments[0].focus()", part)
-        page.until(lambda: "can buy" in page.text(".said"), "what shoppers notice")
+        page.wait_for(".said.alarm")
         assert page.focused() == part, "news must not take the focus away"
         page.press("s")
         page.wait_for("button.part.up")

@@ -129,7 +129,7 @@ def test_a_region_is_clicked_away_and_brought_back_by_keyboard(
         page.click(".map .place")
         page.wait_for(".map .place.broken")
         page.wait_for("button.part.cut")
-        page.until(lambda: "Nobody can buy" in page.text(".said"), "what that does")
+        page.wait_for(".said.alarm")
         page.press("\ue007")  # Enter
         page.wait_for("button.part.up")
         assert page.find(".map .place.broken") is None

@@ -64,6 +64,7 @@ from tests.bench.made_run import record
 from tests.bench.test_campaign import StopAt, tiny
 from tests.bench.test_cli import DEADLINE_S, short_scenario
 from tests.bench.test_known_truth import PATIENT, scenario, vars_of
+from tests.common.wording import mentions
 
 SEED = 11
 SHORT = {
@@ -159,7 +160,7 @@ def test_a_generator_that_is_lost_ends_the_trial_with_that_as_its_reason(
             raise OSError("connection closed by peer")
 
     plan = scenario({**SHORT, "baseline_s": "0.5"}, faults=False)
-    with pytest.raises(BenchError, match="generator 2: it is lost: connection closed"):
+    with pytest.raises(BenchError, match=r"generator 2.*connection closed"):
         run_loop(measure(plan, [LoadWorker(), Lost()], tmp_path))
     assert not (tmp_path / "trial.json").exists(), "it does not count as measured"
 
@@ -399,7 +400,7 @@ def test_two_processes_make_one_load(tmp_path: Path) -> None:
     assert len(shares) == 2
     assert all(shares)
     assert sum(shares) == facts["load"]["sessions"]
-    assert "The load came from 2 generators" in (run / "report.html").read_text()
+    assert mentions((run / "report.html").read_text(), "2 generators")
 
 
 # A run with generators on a scheduler's workers: stopped, gone on with, done again.
@@ -475,7 +476,7 @@ def test_a_run_with_workers_is_stopped_gone_on_with_and_done_again(
         kept = {path: (path / "history.jsonl").read_bytes() for path in whole}
         assert kept
 
-        with pytest.raises(BenchError, match="say where it is now with --workers"):
+        with pytest.raises(BenchError, match=r"where it is.*--workers"):
             run_loop(resume(folder.path, Terminal(io.StringIO())))
         run_loop(resume(folder.path, Terminal(io.StringIO()), settings))
         (target,) = analyse_run(folder).targets

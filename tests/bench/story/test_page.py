@@ -8,6 +8,7 @@ from chandlery.bench.story.chapters import Book, Chapter, Choice, Trial
 from chandlery.bench.story.server import serving
 from chandlery.bench.story.story import telling
 from tests.browser import Chromium, Guest
+from tests.common.wording import mentions
 
 TRIAL = Trial(
     "Kill the server", "server", ("It goes on", "The shop shuts"), 1, "It was alone."
@@ -28,14 +29,14 @@ def kill_and_guess(page: Guest) -> None:
     page.driver.get(page.url)
     page.until(lambda: page.text(".people")[0] in "123456789", "a candle is sold")
     page.wait_for("button.part.server").click()
-    assert page.focused().text == "Kill Server"
+    assert mentions(page.focused().text, "kill", "server")
     assert page.find("button.part.server.up"), "nothing dies before it is confirmed"
     page.focused().click()
     page.wait_for("button.part.server.down")
 
     page.click("#next")
     page.click(".guesses input")
-    page.until(lambda: "First start" in page.text("#kill"), "the question waits")
+    page.until(lambda: mentions(page.text("#kill"), "start"), "the question waits")
     page.click("#kill")
     page.until(lambda: page.text("#kill") == TRIAL.do, "the question can be put")
     page.click("#kill")

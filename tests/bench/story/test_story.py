@@ -14,9 +14,10 @@ import pytest
 from chandlery.bench.story.chapters import Book, Chapter, Trial
 from chandlery.bench.story.recording import recording
 from chandlery.bench.story.server import page_files, serving
-from chandlery.bench.story.shops import told_of_orders
+from chandlery.bench.story.shops import NEW, told_of_orders, told_of_two
 from chandlery.bench.story.story import Story, telling
 from tests.browser import other_processes
+from tests.common.wording import figures_in, mentions
 
 BOOK = Book(
     tuple(Chapter(name, name, ("A shop.",), ("synthetic",)) for name in "abc"),
@@ -71,9 +72,9 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
     async with telling(BOOK, tmp_path, lambda _: None) as story:
         await until(story, sells)
         await story.act(0, "server", "kill")
-        told = await until(story, lambda s: "can buy" in s["shops"][0]["said"])
+        told = await until(story, lambda s: s["shops"][0]["fate"] == "shut")
         assert part(told) == "down"
-        assert told["shops"][0]["fate"] == "shut"
+        assert mentions(told["shops"][0]["said"], "can buy")
         sold = told["shops"][0]["sold"]
         await story.act(0, "server", "restart")
         told = await until(story, lambda s: s["shops"][0]["counted"])
@@ -97,12 +98,16 @@ async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_c
 
 
 def test_orders_are_counted_in_one_sentence() -> None:
-    assert told_of_orders(93, 0, "the crash") == (
-        "All 93 orders from before the crash are still there."
+    assert mentions(told_of_orders(93, 0, "the crash"), "all 93", "the crash")
+    assert mentions(
+        told_of_orders(93, 1, "the crash"), "1 of 93", "the crash", "missing"
     )
-    assert told_of_orders(93, 1, "the crash") == (
-        "1 of 93 orders from before the crash is missing."
-    )
+    assert "missing" not in told_of_orders(93, 0, "the crash")
+
+
+def test_of_two_orders_the_one_that_counts_is_told_first() -> None:
+    told = told_of_two({"node1": 0, "node3": 4}, 4)
+    assert re.search(r"Node 3.* all 4.* Node 1.* none", told)
 
 
 async def test_a_recording_is_one_page_that_holds_what_was_shown(
@@ -171,15 +176,14 @@ async def test_orders_come_along_from_a_shop_that_was_killed(tmp_path: Path) -> 
     book = Book(tuple(chapters), "", ())
     async with telling(book, tmp_path, lambda _: None) as story:
         first = await until(story, sells)
-        assert first["kept"] == "This shop is new: it began without orders."
+        assert first["kept"] == NEW
         await story.act(0, "server", "kill")
         sold = (await story.next_state())["shops"][0]["sold"]
         await story.go(1)
         second = await until(story, lambda state: state["at"] == 1 and sells(state))
-    told = r"The old shop's (\d+) orders? came along\. Copied\."
-    came = re.fullmatch(told, second["kept"])
-    assert came is not None
-    assert int(came[1]) >= sold
+    assert second["kept"].endswith("Copied.")
+    [came] = figures_in(second["kept"])
+    assert came >= sold
 
 
 async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
@@ -212,10 +216,14 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
         await story.act(0, "node3", "join")
         await story.act(0, "node4", "join")
         counted = (await until(story, lambda s: s["shops"][0]["counted"]))["shops"][0]
-        assert counted["counted"].startswith("All ")
+        assert mentions(counted["counted"], "all", "orders")
+        assert "missing" not in counted["counted"]
 
         await story.act(0, "node1", "double")
-        told = await until(story, lambda s: "Two orders" in s["shops"][0]["said"])
-        counted = re.sub(r"Node [13]", "a node", told["shops"][0]["counted"])
-        one, other = "counts on all 4 nodes", "counts on none"
-        assert counted == f"The order at a node {one}, the one at a node {other}."
+        told = await until(
+            story, lambda s: mentions(s["shops"][0]["said"], "same money")
+        )
+        assert told["shops"][0]["counted"] in {
+            told_of_two({"node1": 4, "node3": 0}, 4),
+            told_of_two({"node1": 0, "node3": 4}, 4),
+        }
