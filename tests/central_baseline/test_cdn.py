@@ -19,8 +19,9 @@ from tests.browser import (
     assert_clean,
 )
 from tests.central_baseline.client import Answer, Client, UpRung, client_of
+from tests.common.wording import mentions
 from tests.secrets.marked import found_in, parts_of, told_by
-from tests.shop_contract.storefront.conftest import order_number, until_kept
+from tests.shop_contract.storefront.conftest import notice, order_number, until_kept
 
 REGIONS = {"eu": "127.1.0.1", "us": "127.2.0.1", "ap": "127.3.0.1"}
 DNS_TIMEOUT_S = 10.0  # for a busy name server: a dead one refuses at once
@@ -122,8 +123,8 @@ async def test_without_its_origin_an_edge_still_shows_what_it_has(
     assert (shown.status, shown.body) == (200, kept.body)
     assert (await from_edge(client, "us", "/api/catalogue")).status == 502
     said = await asyncio.to_thread(rung_status, client.rung.folder)
-    static_only = "nothing but the static files that edges keep is served"
-    assert [f"{static_only} until balancer is back"] == said["meaning"]
+    (meaning,) = said["meaning"]
+    assert mentions(meaning, "static files", "balancer")
     assert {said["primary"], *said["copies"]} == {"db1", "db2", "db3"}
     await client.rung.control("restart", component="balancer")
     assert (await from_edge(client, "us", "/api/catalogue")).status == 200
@@ -202,7 +203,7 @@ def test_a_shopper_buys_and_reloads_although_the_pages_edge_is_silent(
     shopper.type("#name", "edith.wick")
     shopper.type("#password", "a long enough password")
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.go("design")
     shopper.type("#address", "12 Tallow Lane")
     until_kept(shopper)
@@ -211,7 +212,7 @@ def test_a_shopper_buys_and_reloads_although_the_pages_edge_is_silent(
         shopper.click("#buy")
         number = order_number(shopper)
         shopper.driver.refresh()
-        assert shopper.heading() == f"Order {number}"
+        assert order_number(shopper) == number
     finally:
         call_control(control, "resume", component="edge-eu")
     shopper.go("orders")

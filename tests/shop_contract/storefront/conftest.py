@@ -246,6 +246,23 @@ def assert_plain(shopper: Shopper) -> None:
     assert FOR_EXPERTS.findall(shopper.text("body")) == []
 
 
+def attribute(shopper: Shopper, css: str, name: str) -> str:
+    """Wait for an element that has the attribute, and return its value."""
+    script = "return document.querySelector(arguments[0])?.getAttribute(arguments[1])"
+    return shopper.until(lambda: shopper.driver.execute_script(script, css, name), css)
+
+
+def view_of(shopper: Shopper) -> str:
+    """Wait until a view is shown, and return its name."""
+    return attribute(shopper, "#main:not([aria-busy]) h1", "data-view")
+
+
+def notice(shopper: Shopper, name: str) -> str:
+    """Wait for the notice with this event or failure reason, and return its text."""
+    css = f"#status :is([data-event='{name}'], [data-reason='{name}'])"
+    return shopper.until(lambda: shopper.text(css).rstrip("\u00d7\n "), css)
+
+
 def unfold(shopper: Shopper, css: str) -> None:
     """Open a part that is shown by its title alone, unless it is open."""
     opening = "document.querySelector(arguments[0]).open = true"
@@ -258,7 +275,7 @@ def enter_by_token(shopper: Shopper, token: str) -> None:
     unfold(shopper, "#staff")
     shopper.type("#token", token)
     shopper.click("#use-token")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
 
 
 def enter_by_key(shopper: Shopper, key: str) -> None:
@@ -292,11 +309,8 @@ def fill_basket(shopper: Shopper) -> None:
 
 def order_number(shopper: Shopper) -> int:
     """Of the order whose page is shown, once it is."""
-    title = shopper.until(
-        lambda: shopper.heading() if shopper.heading().startswith("Order ") else None,
-        "the order's page",
-    )
-    return int(title.removeprefix("Order "))
+    title = "#main:not([aria-busy]) h1[data-view='order']"
+    return int(attribute(shopper, title, "data-number"))
 
 
 def until_kept(shopper: Shopper) -> None:

@@ -105,7 +105,7 @@ class PersistentShopper(Shopper):
         self.story: list[str] = []  # of the purchase under way
         self._clicks, self._has_looked, self._until_s = 0, False, float("inf")
         self.open_tab()
-        while "Your account" not in self.read().text:
+        while not (self.read() and self.page.find("#who")):
             self._enter(self)
             self.visit("account")
 
@@ -146,7 +146,8 @@ class PersistentShopper(Shopper):
         while True:
             page = super().read()
             is_settled = page.is_loaded and not page.is_busy
-            if is_settled and "Opening the shop" not in page.text:
+            is_opening = page.is_shop and not page.title
+            if is_settled and not is_opening:
                 break
             assert time.monotonic() < deadline, self._told(f"it goes on: {page}")
             time.sleep(LOOK_S)
@@ -157,7 +158,7 @@ class PersistentShopper(Shopper):
         """The number under which the page says that these were ordered, or 0. Both are
         compared with the books."""
         number = 0
-        if page.title == "My orders":
+        if page.listed:
             number = next((n for n in page.listed if n not in self.bought), 0)
         elif self.wanted.words in page.text:
             number = super().named_order(page)
@@ -197,12 +198,14 @@ class PersistentShopper(Shopper):
         breaking(self)
 
     def _look_closer(self, page: Page) -> None:
-        if "not known" not in page.unknown or self._breaks.dice.random() > 0.6:
+        find_out = "#open-purchases [id^=find]"
+        if not self.page.find(find_out) or self._breaks.dice.random() > 0.6:
             self._look_under_my_orders()
             return
         there = self._new_orders()
-        self.fill({}, "#open-purchases [id^=find]")
-        if "does not have this order" in self.read().said:
+        self.fill({}, find_out)
+        self.read()
+        if self.page.find("#status [data-event='earlier-not-there']"):
             assert not there, self._told(f"but there is {there}")
 
     def _look_under_my_orders(self) -> None:

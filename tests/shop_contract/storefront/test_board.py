@@ -3,12 +3,16 @@
 from pathlib import Path
 
 from tests.browser import Shopper
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     ChainShop,
     Visit,
+    attribute,
     design,
+    notice,
     order_number,
+    view_of,
 )
 
 ADDRESS = "Ada Wick\n12 Tallow Lane"
@@ -24,8 +28,8 @@ def place(shopper: Shopper, address: str = ADDRESS) -> int:
 def open_addresses(board: Shopper, key: Path, number: int) -> str:
     """The address of an order, opened with the shop's key file."""
     board.wait_for("#delivery-key").send_keys(str(key))
-    board.news("until you close it")
-    assert "a button that shows its address" in board.text("#key-state")
+    notice(board, "key-loaded")
+    assert attribute(board, "#key-state", "data-state") == "current"
     board.click(f"#address-{number}")
     shown = f"[data-address='{number}']"
     # It is empty for a moment whenever the board is drawn anew.
@@ -40,13 +44,9 @@ def address_reads(board: Shopper) -> int:
 
 def work_through(board: Shopper, number: int) -> None:
     """Mould, ship and deliver an order."""
-    for action, said in (
-        ("mould", "is being made"),
-        ("ship", "is with the courier"),
-        ("deliver", "is delivered"),
-    ):
+    for action in ("mould", "ship", "deliver"):
         board.click(f"#{action}-{number}")
-        board.news(f"Order {number} {said}")
+        assert mentions(notice(board, action), str(number))
     board.until(lambda: not board.find(f"[data-order='{number}']"), "an empty queue")
 
 
@@ -56,22 +56,22 @@ def change_shelf(board: Shopper) -> None:
     board.type("#stock-2-5", "-7")
     before = board.text("#main tr:has(#price-2-5) td:nth-child(3)")
     board.click("#save-shelf")
-    board.news("Saved: prices")
+    assert mentions(notice(board, "shelf-saved"), "prices", "stock")
     after = "#main tr:has(#price-2-5) td:nth-child(3)"
     board.until(lambda: int(board.text(after)) == int(before) - 7, "the new stock")
     board.click("#pause")
-    board.news("The shop is paused.")
+    notice(board, "shop-paused")
     board.go("design")
-    assert "takes no orders" in board.text("#buy")
+    assert attribute(board, "#buy", "data-offer") == "paused"
     board.go("board")
     board.click("#pause")
-    board.news("The shop is open.")
+    notice(board, "shop-opened")
     design(board, "pillar", "large", "orange", 2)
     assert "€100." in board.text("#total")
     board.go("board")
     board.type("#price-2-5", "0.00935")
     board.click("#save-shelf")
-    board.news("Saved: prices")
+    assert mentions(notice(board, "shelf-saved"), "prices")
 
 
 def test_the_board_on_chain(
@@ -87,12 +87,12 @@ def test_the_board_on_chain(
     owner.go("account")
     assert owner.text("#owed") != "€0.00"
     owner.click("#withdraw")
-    owner.news("paid out")
+    notice(owner, "paid-out")
 
 
 def test_a_customer_sees_no_board(chain_shop: ChainShop, buyer: Shopper) -> None:
     buyer.go("board")
-    assert "for the owner, the moulder and the courier" in buyer.text("#main")
+    buyer.wait_for("#staff-only")
     assert buyer.find("#save-shelf") is None
 
 
@@ -101,12 +101,12 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
     buyer.type("#name", "board.buyer")
     buyer.type("#password", "a long enough password")
     buyer.click("#register")
-    buyer.news("Welcome")
+    notice(buyer, "signed-in")
     number = place(buyer)
     # The operator's link is for its own tab: the buyer stays signed in.
     token = central_shop.staff_token("board-")
     board = visit(central_shop.url + "/", f"#token={token}")
-    assert board.heading() == "The shop's board"
+    assert view_of(board) == "board"
     key = central_shop.directory / "delivery.pem"
     assert open_addresses(board, key, number) == ADDRESS
     # It is read again and again, while the buttons beside it stay the same.

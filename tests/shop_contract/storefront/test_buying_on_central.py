@@ -1,6 +1,7 @@
 """The same page on a central rung: an account, an order, and what failed."""
 
 import json
+import re
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -9,14 +10,18 @@ from chandlery.central_baseline.operations import code_for
 from chandlery.common.processes.control import call_control
 from chandlery.common.timing import wait_until
 from tests.browser import PHONE
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     Visit,
     assert_plain,
+    attribute,
     design,
     enter_by_token,
+    notice,
     order_number,
     until_kept,
+    view_of,
 )
 
 ADDRESS = "Ada Wick\n12 Tallow Lane"
@@ -27,7 +32,7 @@ def test_a_candle_is_bought_with_a_session(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/")
-    assert shopper.text("#buy") == "Sign in to order"
+    assert attribute(shopper, "#buy", "data-offer") == "sign-in"
     assert_plain(shopper)
     shopper.click("#buy")  # without an address, which an account may have
     shopper.wait_for("#register")
@@ -35,14 +40,14 @@ def test_a_candle_is_bought_with_a_session(
     shopper.type("#name", "ada.wick")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     design(shopper, "taper", "medium", "lavender", 3)
     assert "€25.50" in shopper.text("#total")
     shopper.type("#address", ADDRESS)
     shopper.click("#buy")
-    shopper.news("Thank you! Order")
+    notice(shopper, "placed")
     number = order_number(shopper)
-    assert "Paid: your money is held" in shopper.text("#timeline")
+    shopper.wait_for("#timeline .done[data-status='paid']")
     assert_plain(shopper)
     for view in ("orders", "account", "design"):
         shopper.go(view)
@@ -53,7 +58,7 @@ def test_a_candle_is_bought_with_a_session(
     assert "Tallow" not in shopper.driver.page_source
     shopper.go("about")
     shopper.click("#experts summary")
-    assert "rung “single”" in shopper.text("#main")
+    assert mentions(shopper.text("#experts"), "“single”")
 
 
 def test_the_buyer_cancels_and_withdraws_on_a_phone(
@@ -63,22 +68,22 @@ def test_the_buyer_cancels_and_withdraws_on_a_phone(
     shopper.type("#name", "grace.taper")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.type("#profile-address", ADDRESS)
     shopper.click("#save-address")
-    shopper.news("only the shop can read it")
-    assert "Only the shop can open it" in shopper.text("#profile-state")
+    notice(shopper, "address-saved")
+    assert attribute(shopper, "#profile-state", "data-state") == "saved"
     design(shopper, "jar", "small", "none", 1)
     shopper.click("#buy")  # to the address in the profile
-    shopper.news("is placed")
+    notice(shopper, "placed")
     number = order_number(shopper)
     shopper.click(f"#cancel-{number}")
     shopper.click("#yes")
-    shopper.news("is cancelled")
+    notice(shopper, "cancel")
     shopper.go("account")
     assert shopper.text("#owed") == "€12.50"
     shopper.click("#withdraw")
-    shopper.news("€12.50 paid out")
+    assert "€12.50" in notice(shopper, "paid-out")
     shopper.until(lambda: shopper.text("#owed") == "€0.00", "nothing owed")
     for view in ("design", "orders", "account", "board", "about"):
         shopper.go(view)
@@ -92,16 +97,16 @@ def test_a_wrong_password_and_a_taken_name_are_said(
     shopper.type("#name", "alan.flint")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.click("#leave")
-    shopper.news("You are signed out")
+    notice(shopper, "signed-out")
     shopper.type("#name", "alan.flint")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("name_taken")
+    notice(shopper, "name_taken")
     shopper.type("#password", "another long password")
     shopper.click("#sign-in")
-    shopper.news("not_signed_in")
+    notice(shopper, "not_signed_in")
     # The browser itself notes answers that refuse; nothing else may be noted.
     shopper.expect_refusals(409, 401)
 
@@ -113,25 +118,25 @@ def test_a_forgotten_password_is_replaced_and_the_account_closed(
     shopper.type("#name", "mary.snuffer@example.org")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.click("#leave")
-    shopper.news("You are signed out")
+    notice(shopper, "signed-out")
     code = code_for(central_shop.directory, "Mary.Snuffer@example.org")["code"]
     shopper.click("#change summary")
     shopper.type("#password-of", "Mary.Snuffer@example.org")
     shopper.type("#present-password", code)
     shopper.type("#new-password", "one that is easier")
     shopper.click("#change-password")
-    shopper.news("Your password is changed")
+    notice(shopper, "password-changed")
     assert "mary.snuffer@example.org" in shopper.text("#who")
     assert shopper.width_overflow() <= 0
     shopper.click("#closing summary")
     shopper.type("#closing-password", PASSWORD)
     shopper.click("#close-account")
-    shopper.news("wrong_password")
+    notice(shopper, "wrong_password")
     shopper.type("#closing-password", "one that is easier")
     shopper.click("#close-account")
-    shopper.news("Your account is closed")
+    notice(shopper, "account-closed")
     assert shopper.find("#sign-in") is not None
     shopper.expect_refusals(403)
 
@@ -150,7 +155,7 @@ def test_the_shop_is_open_where_a_browser_may_store_nothing(
     shopper.type("#name", "blocked.cookies")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.go("design")
     assert shopper.text("#price").endswith("0 each")
 
@@ -194,7 +199,7 @@ def test_the_page_is_there_without_its_server_and_heals_by_itself(
     finally:
         call_control(control, "restart", component="server")
         wait_until(lambda: is_there(central_shop), "the server is back", 150)
-    assert shopper.text("#price").endswith("0 each")
+    assert shopper.text("#price").startswith("€")
 
 
 def is_there(shop: CentralShop) -> bool:
@@ -214,23 +219,23 @@ def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
     shopper.type("#name", "steps.wick")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
-    shopper.news("Welcome")
-    assert shopper.heading() == "Choose a candle"
+    notice(shopper, "signed-in")
+    assert view_of(shopper) == "design"
     shopper.click("#buy")
     number = order_number(shopper)
     staff = central_shop.staff_token("steps-")
     for action in ("mould", "ship", "deliver"):
         central_shop.ask(f"/api/orders/{number}/{action}", staff, {})
     other = visit(central_shop.url + "/", f"#order/{number}")
-    done = [e.text for e in other.driver.find_elements("css selector", ".done strong")]
-    assert len(done) == 5
-    assert done[-1] == "Delivered"
+    done = other.driver.find_elements("css selector", "#timeline .done")
+    statuses = [step.get_attribute("data-status") for step in done]
+    assert statuses == ["placed", "paid", "moulding", "shipped", "delivered"]
     times = other.driver.find_elements("css selector", ".done time")
     assert len(times) == 5
     other.go("account")
     other.click("#leave")
-    other.news("You are signed out")
-    shopper.until(lambda: "Sign in" in shopper.text("#main"), "the first tab hears it")
+    notice(other, "signed-out")
+    shopper.wait_for("#main a[href='#account']")  # the first tab hears of it
     shopper.expect_refusals(401, 404)
 
 
@@ -246,4 +251,5 @@ def test_a_usual_day_of_delivery_is_told_until_it_has_passed(
         return orders.map(([world, at]) => arrival(world, at, 30 * 86_400));
         """
     )
-    assert [words.split()[0] for words in told] == ["around", "by", "by"]
+    # The usual day and the latest one, or the latest alone.
+    assert [len(re.findall(r"\b\d{4}\b", words)) for words in told] == [2, 1, 1]

@@ -9,16 +9,20 @@ from eth_account import Account
 from chandlery.shop_contract.artifact import decode_result, encode_call, event_topic
 from chandlery.shop_contract.deploy import CHANGE_GAS, Sender
 from tests.browser import PHONE, Shopper
+from tests.common.wording import figures_in, mentions
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
     assert_plain,
+    attribute,
     chandlery,
     design,
     enter_by_key,
     fill_basket,
+    notice,
     order_number,
     unfold,
+    view_of,
 )
 
 ADDRESS = "Ada Wick\n12 Tallow Lane"
@@ -43,20 +47,19 @@ def test_a_candle_is_bought_with_the_demo_key(
 ) -> None:
     buyer.go("account")
     unfold(buyer, "#number")
-    assert "never send real money" in buyer.text("#number")
+    assert mentions(buyer.text("#number"), "never", "real money")
     design(buyer, "jar", "large", "honey", 2)
-    assert buyer.text("#price") == "€31.50 each"
-    assert "about €63.3" in buyer.text("#total")  # with the network's fee
+    assert mentions(buyer.text("#price"), "€31.50")
+    assert "€63.3" in buyer.text("#total")  # with the network's fee
     buyer.type("#address", ADDRESS)
     buyer.click("#buy")
-    buyer.news("is placed: 2 \u00d7 large jar with honey")
+    assert "2 \u00d7 large jar with honey" in notice(buyer, "placed")
     number = order_number(buyer)
     order = order_on_chain(chain_shop, number)
     assert (order["shape"], order["size"], order["scent"]) == (3, 2, 4)
     assert (order["quantity"], order["total"]) == (2, 2 * 126 * 10**14)
-    steps = buyer.text("#timeline")
-    assert "Paid: your money is held" in steps
-    assert "block" not in steps
+    buyer.wait_for("#timeline .done[data-status='paid']")
+    assert "block" not in buyer.text("#timeline")
     buyer.click("#proof summary")
     placed = placing(chain_shop, number)
     assert f"block {int(placed['blockNumber'], 16)}" in buyer.text("#records")
@@ -111,15 +114,15 @@ def test_a_receipt_from_the_page_is_verified_offline(
     buyer.click("#buy")
     number = order_number(buyer)
     buyer.click(f"#cancel-{number}")
-    assert "You get €5.00 back, but not the payment fee" in buyer.text("dialog")
+    assert mentions(buyer.text("dialog"), "€5.00", "not", "fee")
     buyer.click("#yes")
-    buyer.news("is cancelled")
+    notice(buyer, "cancel")
     buyer.click("#proof summary")
     buyer.click("#proof a[download]")
     genesis = tmp_path / "genesis.json"
     buyer.until(genesis.exists, "the downloaded genesis.json")
     buyer.click("#receipt")
-    buyer.news("in your downloads")
+    notice(buyer, "proof-saved")
     saved = tmp_path / f"order-{number}.json"
     buyer.until(saved.exists, "the downloaded receipt")
     printed = f"chandlery verify {saved.name} --trust {genesis.name}"
@@ -137,14 +140,14 @@ def test_a_receipt_from_the_page_is_verified_offline(
     for receipt in (saved, kept):
         checked = chandlery("verify", receipt, "--trust", genesis)
         assert checked.returncode == 0, checked.stdout
-        assert f"VALID    order {number}" in checked.stdout
+        assert mentions(checked.stdout, "VALID", f"order {number}")
         assert "cancelled" in checked.stdout
     told = json.loads(saved.read_text())
     told["events"][0]["quantity"] = 3
     saved.write_text(json.dumps(told))
     forged = chandlery("verify", saved, "--trust", genesis)
     assert forged.returncode == 1
-    assert "INVALID  events: 'quantity' is 1 by the proofs" in forged.stdout
+    assert mentions(forged.stdout, "INVALID", "events", "'quantity' is 1")
 
 
 def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
@@ -157,18 +160,18 @@ def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
     before = order_on_chain(chain_shop, number)["delivery_digest"]
     buyer.type("#redirect", "Ada Wick\n1 Other Street")
     buyer.click("form:has(#redirect) button")
-    buyer.news("goes to the new address")
+    notice(buyer, "redirect")
     assert order_on_chain(chain_shop, number)["delivery_digest"] != before
     # The page follows by itself, and what is being typed stays.
     buyer.type("#redirect", "Half an addr")
     send_as_owner(chain_shop, "mould", number)
-    buyer.until(lambda: "Being made" in buyer.text("#facts"), "the new status")
+    buyer.wait_for("#facts[data-status='moulding']")
     assert buyer.find(f"#cancel-{number}") is None
     assert buyer.focused().get_property("value") == "Half an addr"
     send_as_owner(chain_shop, "ship", number)
     buyer.click(f"#deliver-{number}")
-    buyer.news("is delivered")
-    assert "Delivered" in buyer.text("#timeline")
+    notice(buyer, "deliver")
+    buyer.wait_for("#timeline .done[data-status='delivered']")
     assert order_on_chain(chain_shop, number)["status"] == 5
 
 
@@ -188,7 +191,7 @@ def test_what_cannot_be_ordered_is_refused_by_name(
         if address:
             shopper.type("#address", address)
         shopper.click("#buy")
-        shopper.news(reason)
+        notice(shopper, reason)
 
 
 def test_refusals_of_the_contract_are_said_in_plain_words(
@@ -215,13 +218,13 @@ def test_refusals_of_the_contract_are_said_in_plain_words(
     send_as_owner(chain_shop, "set_paused", True)
     try:
         buyer.click("#buy")
-        assert "takes no new orders" in buyer.news("paused")
+        assert mentions(notice(buyer, "paused"), "orders")
     finally:
         send_as_owner(chain_shop, "set_paused", False)
     buyer.driver.execute_script("document.hidden = false")
     send_as_owner(chain_shop, "set_prices", [(4, 2, 5, price + 10**14)])
     buyer.until(
-        lambda: buyer.text("#price") == "€4.63 each", "the new price without a reload"
+        lambda: "€4.63" in buyer.text("#price"), "the new price without a reload"
     )
 
 
@@ -230,16 +233,16 @@ def test_a_new_demo_key_has_money_and_another_account_is_told_that_it_has_none(
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", "#account")
     shopper.click("#make-key")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     assert "€2,500.00" in shopper.text("#who")
     shopper.click("#leave")
-    shopper.news("You are signed out")
+    notice(shopper, "signed-out")
     enter_by_key(shopper, "ab" * 32)
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     design(shopper, "pillar", "small", "none", 1)
     shopper.type("#address", ADDRESS)
     shopper.click("#buy")
-    assert "enough money" in shopper.news("insufficient_funds")
+    assert mentions(notice(shopper, "insufficient_funds"), "money")
 
 
 # An EIP-1193 wallet that holds one key and signs with the page's own module.
@@ -269,17 +272,17 @@ def test_a_browser_wallet_signs(chain_shop: ChainShop, visit: Visit) -> None:
     wallet = WALLET.replace("KEY", chain_shop.keys[2])
     shopper = visit(chain_shop.urls[1] + "/shop/", "#account", before=wallet)
     shopper.click("#wallet")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     assert Account.from_key(chain_shop.keys[2]).address in shopper.text("#who")
     assert shopper.find("#number") is None
     design(shopper, "taper", "large", "lavender", 1)
     shopper.type("#address", ADDRESS)
     shopper.driver.execute_script("window.declines = true")
     shopper.click("#buy")
-    shopper.news("declined in the wallet")
+    notice(shopper, "declined")
     shopper.driver.execute_script("window.declines = false")
     shopper.click("#buy")
-    shopper.news("is placed")
+    notice(shopper, "placed")
     order = order_on_chain(chain_shop, order_number(shopper))
     assert order["buyer"] == Account.from_key(chain_shop.keys[2]).address.lower()
 
@@ -289,7 +292,7 @@ def test_everything_is_reached_with_the_keyboard_alone(
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/", f"#key={chain_shop.keys[3]}")
     shopper.press("\ue004")  # Tab
-    assert shopper.focused().text == "Skip to the content"
+    assert shopper.focused() == shopper.find("a.skip")
     shopper.tab_to("#shape-0")
     shopper.press("\ue014", "\ue014")  # right arrow: votive
     shopper.tab_to("#size-0")
@@ -301,10 +304,10 @@ def test_everything_is_reached_with_the_keyboard_alone(
     shopper.press(*"Ada at 12 Tallow Lane")
     shopper.tab_to("#buy")
     shopper.press("\ue006")  # Return
-    shopper.news("is placed: 4 \u00d7 medium votive without scent")
-    number = order_number(shopper)
+    assert "4 \u00d7 medium votive without scent" in notice(shopper, "placed")
+    order_number(shopper)
     # The focus is on the title of the new view, where a screen reader goes on.
-    assert shopper.focused().text == f"Order {number}"
+    assert shopper.focused() == shopper.find("h1[data-view='order']")
 
 
 def test_the_page_fits_a_phone(chain_shop: ChainShop, visit: Visit) -> None:
@@ -362,8 +365,8 @@ def test_an_open_page_asks_once_a_second_at_most(
 def test_a_shop_that_is_not_there_is_said(chain_shop: ChainShop, visit: Visit) -> None:
     nobody = "0x" + "ab" * 20
     shopper = visit(f"{chain_shop.urls[0]}/shop/?shop={nobody}")
-    assert shopper.heading() == "The shop is closed"
-    assert "no contract at" in shopper.text("#main")
+    assert view_of(shopper) == "closed"
+    assert "no contract" in shopper.text("#main")
 
 
 def test_a_stranger_buys_with_play_money_and_keeps_it(
@@ -371,14 +374,14 @@ def test_a_stranger_buys_with_play_money_and_keeps_it(
 ) -> None:
     """Choose, say where it goes, click: no account, no key, no wallet."""
     shopper = visit(chain_shop.urls[1] + "/shop/")
-    assert shopper.text("#buy") == "Order with play money"
+    assert attribute(shopper, "#buy", "data-offer") == "play"
     assert_plain(shopper)
     shopper.click("#buy")
-    shopper.news("missing_delivery")
+    notice(shopper, "missing_delivery")
     assert shopper.focused().get_attribute("id") == "address"
     shopper.type("#address", ADDRESS)
     shopper.click("#buy")
-    assert "Thank you" in shopper.news("is placed: 1 \u00d7 small pillar without scent")
+    assert "1 \u00d7 small pillar without scent" in notice(shopper, "placed")
     number = order_number(shopper)
     assert ADDRESS in shopper.text("#facts")  # as this tab remembers
     assert_plain(shopper)
@@ -391,9 +394,9 @@ def test_a_stranger_buys_with_play_money_and_keeps_it(
     assert other.find(f"[data-order='{number}']") is not None
     other.go("account")
     other.click("#leave")
-    other.news("You are signed out")
+    notice(other, "signed-out")
     other.click("#make-key")
-    other.news("Welcome")
+    notice(other, "signed-in")
     unfold(other, "#number")
     assert str(buyer).lower() in other.text("#number").lower()
 
@@ -407,19 +410,19 @@ def test_what_came_back_is_taken_on_the_orders_own_page(
     number = order_number(buyer)
     send_as_owner(chain_shop, "refund", number)
     buyer.click("#take")
-    buyer.news("paid out")
+    notice(buyer, "paid-out")
     assert buyer.find("#take") is None
-    assert "gave your money back" in buyer.text("#next")
-    assert "Refunded" in buyer.text("#timeline")
+    assert mentions(buyer.text("#next"), "money back")
+    buyer.wait_for("#timeline .done[data-status='refunded']")
 
 
 def test_a_basket_is_one_payment(chain_shop: ChainShop, buyer: Shopper) -> None:
     fill_basket(buyer)
-    assert buyer.text("#buy") == "Order this candle alone"
-    assert buyer.text("#buy-basket") == "Order and pay for everything"
+    assert attribute(buyer, "#buy", "data-offer") == "alone"
+    assert attribute(buyer, "#buy-basket", "data-offer") == "basket"
     buyer.click("#buy-basket")
-    buyer.news("are placed: ")
-    assert buyer.heading() == "My orders"
+    notice(buyer, "placed")
+    assert view_of(buyer) == "orders"
     newest = [e.text for e in buyer.driver.find_elements("css selector", "#orders li")]
     assert "1 \u00d7 small taper" in newest[0]
     assert "3 \u00d7 small jar" in newest[1]
@@ -447,11 +450,11 @@ def test_what_is_put_into_the_basket_is_seen_at_once_and_found_again(
     shopper = visit(chain_shop.urls[0] + "/shop/", "", size)
     design(shopper, "jar", "small", "none", 2)
     shopper.click("#add")
-    shopper.news("2 \u00d7 small jar without scent: in your basket")
+    assert "2 \u00d7 small jar without scent" in notice(shopper, "in-basket")
     assert is_in_sight(shopper, "#buy-basket")
-    assert shopper.text("#buy") == "Order this candle alone"
+    assert attribute(shopper, "#buy", "data-offer") == "alone"
     shopper.go("about")
-    assert shopper.text("#pages").endswith("Basket (2)")
+    assert figures_in(shopper.text("#pages a[href='#basket']")) == [2]
     assert shopper.width_overflow() <= 0
     shopper.click("#pages a[href='#basket']")
     shopper.until(lambda: is_in_sight(shopper, "#basket h2"), "the basket")

@@ -12,7 +12,13 @@ import pytest
 
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
-from tests.shop_contract.storefront.conftest import Visit, chandlery, order_number
+from tests.shop_contract.storefront.conftest import (
+    Visit,
+    chandlery,
+    notice,
+    order_number,
+    view_of,
+)
 
 UP_S = 90.0
 
@@ -66,15 +72,16 @@ def test_nothing_is_sold_until_the_shopper_enters_the_record(
     shopper = visit(f"{continued.url}/shop/", f"#key={continued.key}")
     shopper.others.add(urlsplit(continued.lost).netloc)
     shopper.expect_outage()
-    assert shopper.heading() == "Ask the shop before you buy here"
+    assert view_of(shopper) == "continued"
     assert shopper.text("#shown") == continued.record
     assert shopper.find("#buy") is None
     shopper.type("#record", "0x" + "12" * 32)
     shopper.click("#accept-record")
-    assert "Pay nothing here" in shopper.text("#main")
+    assert shopper.text("#wrong-record")
+    assert view_of(shopper) == "continued"
     shopper.type("#record", continued.record)
     shopper.click("#accept-record")
     shopper.type("#address", "12 Tallow Lane")
     shopper.click("#buy")
     assert order_number(shopper) > 0
-    assert "Thank you" in shopper.text("#status")
+    notice(shopper, "placed")

@@ -14,6 +14,7 @@ from tests.shop_contract.storefront.conftest import (
     Visit,
     caught_up,
     design,
+    notice,
     order_number,
     until_kept,
 )
@@ -83,7 +84,7 @@ def order(shopper: Shopper, quantity: int) -> int:
     design(shopper, "votive", "small", "cedar", quantity)
     shopper.type("#address", "12 Tallow Lane")
     shopper.click("#buy")
-    shopper.news("is placed")
+    notice(shopper, "placed")
     return order_number(shopper)
 
 
@@ -103,7 +104,7 @@ def test_a_shopper_buys_and_reloads_although_the_pages_node_is_gone(
     node.suffer(fault)
     assert order(shopper, 1) == before + 1
     shopper.driver.refresh()
-    assert shopper.heading() == f"Order {before + 1}"
+    assert order_number(shopper) == before + 1
     assert order(shopper, 2) == before + 2 == order_count(chain_shop)
 
 

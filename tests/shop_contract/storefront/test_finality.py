@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from chandlery.shop_contract.artifact import event_topic
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import ChainShop
 
 CHECK = """
@@ -59,7 +60,7 @@ def test_what_the_validators_signed_is_proven_and_nothing_else(
     assert told(receipt={**receipt, "logs": []})[0] is False
     strangers = [f"0x{n:040x}" for n in range(1, 5)]
     seals = told(anchor={**anchor, "validators": strangers})
-    assert seals == "Unproven: a seal is not a validator's"
+    assert mentions(seals, "Unproven", "seal", "not a validator")
     assert "seal" in told(anchor={**anchor, "chainId": 1})
     wrong = proof["header"][:-2] + "00"
     assert "another block" in told(proof={**proof, "header": wrong})

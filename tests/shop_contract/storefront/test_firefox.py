@@ -12,6 +12,7 @@ from tests.programs import firefox
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     ChainShop,
+    notice,
     order_number,
 )
 
@@ -46,7 +47,7 @@ def buy(shopper: Shopper) -> None:
     shopper.click("#shape-2")
     shopper.type("#address", "12 Tallow Lane")
     shopper.click("#buy")
-    shopper.news("is placed: 1 \u00d7 small votive")
+    assert "1 \u00d7 small votive" in notice(shopper, "placed")
     number = order_number(shopper)
     shopper.go("orders")
     assert shopper.find(f"[data-order='{number}']") is not None
@@ -64,6 +65,6 @@ def test_who_has_registered_buys(central_shop: CentralShop, driver: Any) -> None
     shopper.type("#name", "fox.wick")
     shopper.type("#password", "a long enough password")
     shopper.click("#register")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.go("design")
     buy(shopper)

@@ -3,6 +3,7 @@
 import os
 
 from tests.browser import Shopper
+from tests.common.wording import figures_in, mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     Visit,
@@ -66,10 +67,11 @@ def test_the_newest_of_many_orders_come_first_and_all_can_be_reached(
     assert shopper.find("#more") is None
 
     shopper.go("board")
-    assert "(100 or more)" in shopper.text("#queue-to-mould")
+    queue = "[data-queue='paid']"
+    assert mentions(shopper.text(f"{queue} > h2"), "100 or more")
     shopper.click("#more-paid")
     shopper.until(
-        lambda: "(200 or more)" in shopper.text("#queue-to-mould"), "a second page"
+        lambda: figures_in(shopper.text(f"{queue} > h2")) == [200], "a second page"
     )
-    waiting = shown(shopper, "section:has(#queue-to-mould)")
+    waiting = shown(shopper, queue)
     assert waiting == sorted(waiting)

@@ -8,13 +8,16 @@ from typing import Any
 import pytest
 
 from tests.browser import Shopper
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     Visit,
     design,
     enter_by_token,
     fill_basket,
+    notice,
     order_number,
+    view_of,
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
@@ -64,12 +67,12 @@ def test_what_is_refused_after_a_lost_answer_is_still_bought_once(
     shopper = come(visit, central_shop, token)
     break_network(shopper, UNASKED, LOST, refusal(503, "overloaded"))
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     shopper.click("#buy")
-    said = shopper.news("overloaded")
+    said = notice(shopper, "overloaded")
     shopper.click("#buy")
     assert_one_order(central_shop, token, shopper)
-    assert "This attempt did nothing" in said
+    assert mentions(said, "this attempt")
 
 
 def test_a_basket_whose_answer_is_lost_is_paid_once(
@@ -79,10 +82,10 @@ def test_a_basket_whose_answer_is_lost_is_paid_once(
     fill_basket(shopper)
     break_network(shopper, UNASKED, Fault("POST /api/batches", arrives=True))
     shopper.click("#buy-basket")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     shopper.click("#buy-basket")
-    shopper.news("are placed: ")
-    assert shopper.heading() == "My orders"
+    notice(shopper, "placed")
+    assert view_of(shopper) == "orders"
     assert len(central_shop.orders(token)) == 2
     assert shopper.find("#open-purchases:not([hidden])") is None
 
@@ -138,10 +141,10 @@ def test_a_session_that_ends_after_a_lost_answer_costs_no_second_order(
     shopper = come(visit, central_shop, token)
     break_network(shopper, UNASKED, LOST, refusal(401, "not_signed_in"))
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     shopper.click("#buy")
-    shopper.news("not_signed_in")
-    shopper.until(lambda: shopper.text("#buy") == "Sign in to order", "the end of it")
+    notice(shopper, "not_signed_in")
+    shopper.wait_for("#buy[data-offer='sign-in']")
     shopper.go("account")
     enter_by_token(shopper, token)
     shopper.go("design")
@@ -156,7 +159,7 @@ def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
     design(shopper, "tealight", "small", "cedar", 3)
     break_network(shopper, UNASKED, LOST)
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
 
     owner = central_shop.staff_token("pricing-")
     candle = {"shape": 4, "size": 0, "scent": 3}
@@ -170,9 +173,8 @@ def test_an_unknown_purchase_outlives_a_reload_a_new_price_and_the_tab(
     another.click("#buy")
     assert_one_order(central_shop, token, another)
     heal(shopper)
-    shopper.until(
-        lambda: not shopper.text("#main").count("not known"), "the first tab to know"
-    )
+    doubt = "[data-fate='unknown'], [data-reason='outcome_unknown']"
+    shopper.until(lambda: not shopper.find(doubt), "the first tab to know")
 
 
 def test_an_answer_that_nobody_could_read_costs_no_second_order(
@@ -181,9 +183,9 @@ def test_an_answer_that_nobody_could_read_costs_no_second_order(
     shopper = come(visit, central_shop, token)
     break_network(shopper, Fault("GET /api/orders/", stays=True))  # no order's page
     shopper.click("#buy")
-    shopper.news("is placed")
+    notice(shopper, "placed")
     shopper.open()  # too early to have read that
-    assert "It is order" in shopper.text("#open-purchases")
+    shopper.wait_for("#open-purchases [data-fate='placed'] a[href^='#order/']")
     shopper.click("#buy")
     assert_one_order(central_shop, token, shopper)
     shopper.go("design")
@@ -196,20 +198,20 @@ def test_a_changed_mind_is_no_second_order(
     shopper = come(visit, central_shop, token)
     break_network(shopper, UNASKED, LOST)
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     shopper.type("#quantity", "2")
     shopper.click("#buy")
-    assert "Nothing was ordered now" in shopper.news("earlier_order_open")
+    assert mentions(notice(shopper, "earlier_order_open"), "nothing")
     (number,) = central_shop.orders(token)
-    assert f"It is order {number}" in shopper.text("#open-purchases")
+    shopper.wait_for(f"#open-purchases a[href='#order/{number}']")
 
     shopper.click("#open-purchases [id^=aside]")  # both are wanted
     break_network(shopper, Fault("POST /api/orders"))  # never arrives
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     shopper.type("#quantity", "3")
     shopper.click("#buy")  # the shop is sure that the two will never come
-    shopper.news("3 \u00d7 ")
+    assert "3 \u00d7 " in notice(shopper, "placed")
     assert central_shop.orders(token) == [number, order_number(shopper)]
     shopper.go("design")
     assert shopper.find("#open-purchases:not([hidden])") is None
@@ -224,8 +226,8 @@ def test_a_browser_that_keeps_nothing_buys_once_and_says_what_that_means(
     shopper.go("design")
     break_network(shopper, UNASKED, LOST)
     shopper.click("#buy")
-    shopper.news("not known")
-    assert "do not reload it" in shopper.text("#open-purchases")
+    notice(shopper, "outcome_unknown")
+    assert shopper.text("#open-purchases [data-advice='unkept']")
     shopper.click("#buy")
     assert_one_order(central_shop, token, shopper)
 
@@ -241,9 +243,9 @@ def test_what_was_done_without_an_answer_is_shown_and_not_done_again(
     shopper.type("#stock-0-0", "7")
     break_network(shopper, Fault("POST /api/stock", arrives=True))
     shopper.click("#save-shelf")
-    said = shopper.news("not known whether the stock was changed")
-    assert f"small, none: {before} and 7" in said
+    said = notice(shopper, "outcome_unknown")
+    assert mentions(said, "stock", "small, none", str(before), "7")
     assert int(shopper.text(stock)) == before + 7
     shopper.click("#save-shelf")
-    shopper.news("Nothing has changed")
+    notice(shopper, "shelf-unchanged")
     assert int(shopper.text(stock)) == before + 7

@@ -11,6 +11,7 @@ from tests.shop_contract.storefront.conftest import (
     Visit,
     design,
     fill_basket,
+    notice,
     order_number,
 )
 from tests.shop_contract.storefront.faults import (
@@ -49,11 +50,11 @@ def test_a_node_that_dies_before_the_receipt_costs_no_second_order(
     choose(shopper, 1)
     break_network(shopper, Fault(SENDING, arrives=True, kills=True, takes_ms=5_000))
     shopper.click("#buy")
-    shopper.news("not known")
-    assert "it could become a second order" in shopper.text("#open-purchases")
+    notice(shopper, "outcome_unknown")
+    assert shopper.text("#open-purchases [data-advice='elsewhere']")
     heal(shopper)
     shopper.click("#buy")
-    assert "It had been placed before" in shopper.news("is placed")
+    assert "placed before" in notice(shopper, "placed")
     assert order_number(shopper) == order_count(chain_shop) == before + 1
 
 
@@ -64,12 +65,12 @@ def test_a_basket_whose_answer_is_lost_is_paid_once(
     fill_basket(shopper)
     break_network(shopper, Fault(SENDING, arrives=True, kills=True, takes_ms=5_000))
     shopper.click("#buy-basket")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     assert "3 \u00d7 small jar" in shopper.text("#open-purchases")
     assert "1 \u00d7 small taper" in shopper.text("#open-purchases")
     heal(shopper)
     shopper.click("#buy-basket")
-    assert "It had been placed before" in shopper.news("are placed: ")
+    assert "placed before" in notice(shopper, "placed")
     assert order_count(chain_shop) == before + 2
 
 
@@ -80,7 +81,7 @@ def test_a_lost_answer_of_the_node_is_looked_up(
     choose(shopper, 2)
     break_network(shopper, Fault(SENDING, arrives=True, status=502, body="<html>"))
     shopper.click("#buy")
-    shopper.news("is placed")
+    notice(shopper, "placed")
     assert order_count(chain_shop) == before + 1
 
 
@@ -91,16 +92,14 @@ def test_a_transaction_that_cannot_come_any_more_is_said_to_be_gone(
     choose(shopper, 3)
     break_network(shopper, Fault(SENDING, stays=True))  # arrives at no node
     shopper.click("#buy")
-    shopper.news("not known")
+    notice(shopper, "outcome_unknown")
     heal(shopper)
     shopper.click("#open-purchases [id^=find]")
-    shopper.news("does not have this order so far")
+    notice(shopper, "earlier-not-there")
     # The account's next transaction takes its number.
     sender = Sender(chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30)
     call = encode_call("set_profile", b"sealed")
     sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
-    assert "3 \u00d7 small votive with cedar" in shopper.news(
-        "nothing of it can arrive"
-    )
+    assert "3 \u00d7 small votive with cedar" in notice(shopper, "earlier-gone")
     assert shopper.find("#open-purchases:not([hidden])") is None
     assert order_count(chain_shop) == before

@@ -217,7 +217,7 @@ def test_a_late_look_at_an_earlier_order_takes_no_thanks_away(
         document.documentElement.append(status);
         const said = [];
         const world = { kind: "central", currency: "coins" };
-        const say = (words) => said.push(words);
+        const say = (event) => said.push(event);
         const app = { world, purchasesOf: () => purchases, say };
         const names = ["a", "b", "c"];
         const catalogue = { shapes: names, sizes: names, scents: names };
@@ -230,4 +230,4 @@ def test_a_late_look_at_an_earlier_order_takes_no_thanks_away(
         """,
         f"notice {notice}",
     )
-    assert [words[:15] for words in said] == ["It is known now"] * is_told, said
+    assert said == ["earlier-known"] * is_told

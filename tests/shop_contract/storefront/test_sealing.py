@@ -25,6 +25,7 @@ from tests.browser import Shopper
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     design,
+    notice,
     order_number,
 )
 
@@ -109,12 +110,12 @@ def test_a_planted_address_is_found_in_no_file_of_any_node(
     redirected = f"{secrets.token_hex(12)} Redirected Road"
     buyer.type("#redirect", redirected)
     buyer.click("form:has(#redirect) button")
-    buyer.news("goes to the new address")
+    notice(buyer, "redirect")
     profile = f"{secrets.token_hex(12)} Profile Place"
     buyer.go("account")
     buyer.type("#profile-address", profile)
     buyer.click("#save-address")
-    buyer.news("only the shop can read it")
+    notice(buyer, "address-saved")
     for address in (planted, redirected, profile):
         assert files_with(chain_shop.directory, address) == []
     assert number > 0

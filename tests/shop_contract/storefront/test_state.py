@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from chandlery.node.rpc.formats import header_json, hex_data
+from tests.common.wording import mentions
 from tests.node.chain.made_chain import (
     FIRST,
     KEYS,
@@ -76,11 +77,7 @@ def test_a_chain_that_went_on_without_a_quorum_is_followed_once_that_is_accepted
     for height in (3, 5):
         first, said, signers = followed(in_modules, chain, height)
         assert (first, len(signers)) == (2, 4)
-        assert "After block 2 " in said
-        assert (
-            f"by 2 of 4 validators, fewer than a quorum, under the record {RECORD}"
-            in said
-        )
+        assert mentions(said, "block 2", "2 of 4", "quorum", RECORD)
         _, last, signers = followed(in_modules, chain, height, RECORD)
         assert (last, len(signers)) == (height, 2)
         _, said, _ = followed(in_modules, chain, height, "0x" + "12" * 32)

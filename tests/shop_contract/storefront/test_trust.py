@@ -9,7 +9,13 @@ import pytest
 
 from chandlery.shop_contract.jsonrpc import ShopError
 from chandlery.shop_contract.page import one_file, write_page
-from tests.shop_contract.storefront.conftest import ChainShop, Visit
+from tests.shop_contract.storefront.conftest import (
+    ChainShop,
+    Visit,
+    attribute,
+    notice,
+    view_of,
+)
 from tests.shop_contract.storefront.liars import Liar
 
 ANOTHER = "0x" + "ab" * 20
@@ -26,10 +32,10 @@ def test_another_shop_than_the_known_one_is_not_opened_unasked(
     genesis = chain_shop.rpc.call("eth_getBlockByNumber", "0x0", False)["hash"]
     assert link == f"{home}?genesis={genesis}&shop={chain_shop.shop}"
     shopper.driver.get(f"{home}?shop={ANOTHER}")
-    shopper.until(lambda: shopper.heading() == "This is another shop", "a warning")
+    shopper.wait_for("h1[data-view='another-shop']")
     assert ANOTHER in shopper.text("#main")
     shopper.click("#known-shop")
-    assert shopper.wait_for("#price").text.endswith("0 each")
+    assert shopper.wait_for("#price").text.startswith("€")
 
 
 def test_a_link_to_another_chain_opens_nothing(
@@ -37,7 +43,7 @@ def test_a_link_to_another_chain_opens_nothing(
 ) -> None:
     other = "0x" + "cd" * 32
     shopper = visit(f"{chain_shop.urls[0]}/shop/?genesis={other}")
-    assert shopper.heading() == "The shop is closed"
+    assert view_of(shopper) == "closed"
     assert "another chain" in shopper.text("#main")
 
 
@@ -47,7 +53,7 @@ def test_the_whole_shop_is_one_file(
     """From a disk, with one of its nodes gone."""
     out = tmp_path / "shop.html"
     shop = {"address": chain_shop.shop}
-    with pytest.raises(ShopError, match="none of these nodes answers pages"):
+    with pytest.raises(ShopError, match="none of these nodes"):
         write_page(chain_shop.urls[0], shop, [], out)
     with Liar(chain_shop.urls[1]) as node:
         with Liar(chain_shop.urls[0]) as gone:
@@ -57,12 +63,12 @@ def test_the_whole_shop_is_one_file(
         shopper = visit(out.as_uri(), f"#key={chain_shop.keys[4]}")
         shopper.others.update(names)
         shopper.expect_outage()
-        told = f"{names[0]} does not answer: {names[1]} is asked now"
-        shopper.wait_for(f"#moved[title='{told}']")
-        assert "you can go on" in shopper.text("#moved")
+        moved = attribute(shopper, "#moved", "title")
+        assert moved.index(names[0]) < moved.index(names[1])
+        assert shopper.text("#moved")
         shopper.type("#address", "12 Tallow Lane")
         shopper.click("#buy")
-        shopper.news("is placed")
+        notice(shopper, "placed")
 
 
 def test_one_file_runs_its_own_scripts_alone() -> None:

@@ -38,7 +38,7 @@ from chandlery.common.processes.control import call_control
 from chandlery.shop_contract.artifact import decode_result, encode_call
 from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
 from tests.browser import Chromium
-from tests.shop_contract.storefront.conftest import ChainShop
+from tests.shop_contract.storefront.conftest import ChainShop, notice
 from tests.shop_contract.storefront.conftest import ask as ask_web
 from tests.shop_contract.storefront.faults import Fault, break_network
 from tests.shop_contract.storefront.persistent import (
@@ -155,7 +155,7 @@ def buy_all(
         page = person.shopper.page
         page.type("#profile-address", ADDRESS)
         page.click("#save-address")
-        page.news("only the shop can read it")
+        notice(page, "address-saved")
         people.append(person)
         person.buy(count // SHOPPERS, stop)
 

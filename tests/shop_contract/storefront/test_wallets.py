@@ -10,11 +10,13 @@ import pytest
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.page import write_page
 from tests.browser import Shopper
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
     design,
     fill_basket,
+    notice,
 )
 from tests.shop_contract.storefront.liars import Liar
 
@@ -97,36 +99,36 @@ def test_a_wallet_pays_on_the_shops_chain_or_not_at_all(
     chain_id: str = chain_shop.rpc.call("eth_chainId")
     shopper.driver.execute_script("ethereum.obeys = false")
     shopper.click("#wallet")  # it adds the chain, and stays where it is
-    assert "stays on another network" in shopper.news("wrong_chain")
+    assert mentions(notice(shopper, "wrong_chain"), "another network")
     assert len(asked(shopper, "wallet_addEthereumChain")) == 1
     shopper.driver.execute_script("ethereum.obeys = true")
     shopper.click("#wallet")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
 
     design(shopper, "taper", "small", "none", 1)
     shopper.type("#address", "12 Tallow Lane")
     shopper.driver.execute_script(ESTIMATE)
     shopper.click("#buy")
-    shopper.news("declined in the wallet")
+    notice(shopper, "declined")
     ((sent,),) = asked(shopper, "eth_sendTransaction")
     assert sent["chainId"] == chain_id
 
     # It leaves, and the page says so by itself; then it does not come back.
     leave = f"ethereum.obeys = false; ethereum.goTo({ELSEWHERE})"
     shopper.driver.execute_script(leave)
-    shopper.news(f"went to another network, number {ELSEWHERE}")
+    assert mentions(notice(shopper, "wallet-left"), str(ELSEWHERE))
     shopper.click("#buy")
-    shopper.news("wrong_chain")
+    notice(shopper, "wrong_chain")
     assert len(asked(shopper, "eth_sendTransaction")) == 1
 
 
 def test_a_wallet_is_asked_once_for_a_basket(shopper: Shopper) -> None:
     shopper.click("#wallet")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     fill_basket(shopper)
     shopper.driver.execute_script(ESTIMATE)
     shopper.click("#buy-basket")
-    shopper.news("declined in the wallet")
+    notice(shopper, "declined")
     ((sent,),) = asked(shopper, "eth_sendTransaction")
     assert sent["data"].startswith("0x" + encode_call("place_batch", []).hex()[:8])
     shopper.open("#design")
@@ -135,17 +137,17 @@ def test_a_wallet_is_asked_once_for_a_basket(shopper: Shopper) -> None:
 
 def test_the_page_follows_the_wallets_account(shopper: Shopper) -> None:
     shopper.click("#wallet")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     shopper.driver.execute_script(
         "ethereum.listeners.accountsChanged([arguments[0]])", OTHER
     )
-    shopper.news(OTHER)
+    assert OTHER in notice(shopper, "wallet-account")
     assert OTHER in shopper.text("#who")
     # MetaMask says 1013 when it connects again by itself, as after a change of chain.
     shopper.driver.execute_script("ethereum.listeners.disconnect({ code: 1013 })")
     assert OTHER in shopper.text("#who")
     shopper.driver.execute_script("ethereum.listeners.disconnect({ code: 4900 })")
-    shopper.news("no longer connected")
+    notice(shopper, "wallet-disconnected")
     shopper.wait_for("#wallet:not(:disabled)")
 
 
@@ -210,7 +212,7 @@ def test_a_page_from_a_disk_names_the_shops_nodes_to_wallets(
         shopper = visit(out.as_uri(), "#account", before=WALLETS + only)
         shopper.others.add(urlsplit(node.url).netloc)
         shopper.click("#wallet")
-        shopper.news("Welcome")
+        notice(shopper, "signed-in")
     ((added,),) = asked(shopper, "wallet_addEthereumChain")
     assert f"{node.url}/" in added["rpcUrls"]
     assert all(url.startswith("http") for url in added["rpcUrls"])
@@ -270,7 +272,8 @@ def test_one_of_several_wallets_is_chosen(chain_shop: ChainShop, visit: Visit) -
     """
     before = WALLETS + several + POLICY
     shopper = visit(f"{chain_shop.urls[0]}/shop/", "#account", before=before)
-    assert shopper.text("#wallets") == "Connect Fox"
+    assert "Fox" in shopper.text("#wallets")
+    assert len(shopper.driver.find_elements("css selector", "#wallets button")) == 1
     assert shopper.find("#wallets img") is None  # the policy would refuse it
 
     shopper.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})
@@ -280,7 +283,7 @@ def test_one_of_several_wallets_is_chosen(chain_shop: ChainShop, visit: Visit) -
     assert shopper.wait_for("#wallets img").get_attribute("src") == ICON
 
     shopper.driver.execute_script("late()")
-    assert shopper.text("#wallet-2") == "Connect <b>Owl</b>"
+    assert "<b>Owl</b>" in shopper.text("#wallet-2")
     shopper.click("#wallet-2")
-    shopper.news("Welcome")
+    notice(shopper, "signed-in")
     assert OTHER in shopper.text("#who")

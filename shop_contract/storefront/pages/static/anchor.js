@@ -2,7 +2,7 @@
 // that the page proves begins there, so it is said by the link that the shop gives out, or
 // by the node at the first visit, and remembered. Another one is not opened unasked.
 
-import { h } from "./dom.js";
+import { h, heading } from "./dom.js";
 import { inBrowser } from "./kept.js";
 
 const KEPT_AS = "chandlery shop";
@@ -57,7 +57,7 @@ export async function chosen(found, ask) {
       h("dd", {}, genesis),
     ];
     ask([
-      h("h1", {}, "This is another shop"),
+      heading("another-shop", "This is another shop"),
       h(
         "p",
         { class: "notice bad", role: "alert" },

@@ -3,7 +3,7 @@
 import { chosen, linked } from "./anchor.js";
 import { basketLink, countBasket } from "./basket.js";
 import { NotAccepted } from "./chain/finality.js";
-import { h } from "./dom.js";
+import { h, heading } from "./dom.js";
 import { NoAnswer, OutcomeUnknown } from "./errors.js";
 import { Purchases } from "./purchases.js";
 import { explain, FIELDS, REASONS } from "./words.js";
@@ -56,7 +56,7 @@ class App {
     } catch (error) {
       const again = { type: "button", id: "again", onclick: () => this.show() };
       const retry = h("button", again, "Try again");
-      content = [h("h1", {}, "That did not work"), failure(error), retry];
+      content = [heading("failed", "That did not work"), failure(error), retry];
       // It heals by itself, too, and takes the focus from nobody who is elsewhere.
       const isHere = () => main.contains(document.activeElement);
       const poll = () => (isHere() ? this.refresh() : this.show({ focus: false }));
@@ -119,7 +119,7 @@ class App {
     this.#back = null;
     if (back) await this.go(back);
     else await this.refresh();
-    this.say("Welcome.", "good");
+    this.say("signed-in", "Welcome.", "good");
   }
 
   // Shows the same view again, the focus where it was.
@@ -132,13 +132,14 @@ class App {
   }
 
   // Shows the view as it is now, then says what was done: news are never ahead of it.
-  async done(text) {
+  async done(event, text) {
     await this.refresh();
-    this.say(text, "good");
+    this.say(event, text, "good");
   }
 
-  say(text, kind = "") {
-    this.#tell(h("p", { class: `notice ${kind}` }, text));
+  // `event` names what happened, so that programs need not depend on the wording.
+  say(event, text, kind = "") {
+    this.#tell(h("p", { class: `notice ${kind}`, "data-event": event }, text));
   }
 
   // Under the control that asked, where one looks, or under the title: it covers nothing.
@@ -192,7 +193,7 @@ class App {
     control.disabled = true;
     control.setAttribute("aria-busy", "true");
     this.#control = control;
-    this.say("Working…");
+    this.say("working", "Working…");
     const before = status.firstChild;
     try {
       await action();
@@ -264,9 +265,9 @@ async function start() {
   world.onmove = (words, names) => Object.assign(moved, { textContent: words, title: names });
   await world.open();
   const app = new App(world);
-  world.onchange = async (words) => {
+  world.onchange = async (event, words) => {
     await app.refresh();
-    if (words) app.say(words);
+    if (words) app.say(event, words);
   };
   const links = Object.entries(VIEWS).map(([name, [title]]) =>
     h("li", {}, h("a", { href: `#${name}` }, title)),
@@ -292,7 +293,7 @@ async function start() {
   const isStaff = world.cameByLink && (await world.account())?.roles.length;
   if (isStaff && !location.hash) history.replaceState(null, "", "#board");
   await app.show({ focus: false });
-  if (config.isAnother) app.say(ANOTHER);
+  if (config.isAnother) app.say("shop-replaced", ANOTHER);
   keepPage().catch(() => {}); // a browser may keep nothing
 }
 
@@ -307,7 +308,7 @@ function open() {
     if (error instanceof NotAccepted)
       return main.replaceChildren(...continuedView(error, open));
     const soon = h("p", {}, "This page opens by itself as soon as the shop does.");
-    main.replaceChildren(h("h1", {}, "The shop is closed"), failure(error), soon);
+    main.replaceChildren(heading("closed", "The shop is closed"), failure(error), soon);
     setTimeout(open, HEAL_MS);
   });
 }

@@ -60,6 +60,10 @@ export function confirmed(near, question, yes, no) {
 // Whether something that a control asked for is under way.
 export const isBusy = () => document.querySelector("#main button[aria-busy]") !== null;
 
+// The title of a view. `view` names it, so that programs need not depend on the wording.
+export const heading = (view, text, attributes = {}) =>
+  h("h1", { "data-view": view, ...attributes }, text);
+
 export const button = (text, id, kind = "") =>
   h("button", { type: "button", id, class: kind }, text);
 

@@ -2,7 +2,7 @@
 // they are final, whom one trusts, what erasing means.
 
 import { linkTo } from "../anchor.js";
-import { folded, h } from "../dom.js";
+import { folded, h, heading } from "../dom.js";
 import { SEEN } from "../words.js";
 import { writeTo } from "./orders.js";
 
@@ -11,7 +11,7 @@ export async function aboutView({ world }) {
   const told = sections("panel", shoppersWords(world));
   const experts = sections("", isChain ? chainWords(world) : centralWords(world));
   return [
-    h("h1", {}, "About this shop"),
+    heading("about", "About this shop"),
     told,
     folded("experts", "For experts: where orders are kept, and whom you trust", experts),
   ];

@@ -1,6 +1,6 @@
 // Who you are in this world: wallet, demo key or session; your address; your money.
 
-import { button, field, folded, h } from "../dom.js";
+import { button, field, folded, h, heading } from "../dom.js";
 import { onWallets, wallets } from "../chain/wallets.js";
 import { price } from "../money.js";
 import { PLAY_MONEY } from "../words.js";
@@ -8,7 +8,7 @@ import { centralEntry, ownPart } from "./credentials.js";
 
 export async function accountView(app) {
   const account = await app.world.account();
-  const title = h("h1", {}, "Account");
+  const title = heading("account", "Account");
   if (!account)
     return [
       title,
@@ -22,7 +22,7 @@ export async function accountView(app) {
   leave.addEventListener("click", () =>
     app.attempt(leave, async () => {
       await app.world.leave();
-      await app.done("You are signed out.");
+      await app.done("signed-out", "You are signed out.");
     }),
   );
   return [
@@ -129,7 +129,7 @@ async function moneyPart(app) {
   take.addEventListener("click", () =>
     app.change(take, async () => {
       const amount = await app.world.withdraw();
-      await app.done(`${price(amount, app.world)} paid out.`);
+      await app.done("paid-out", `${price(amount, app.world)} paid out.`);
     }),
   );
   return h(
@@ -153,7 +153,7 @@ async function addressPart(app) {
   const store = async () => {
     await app.world.setProfile(area.value.trim());
     area.value = "";
-    await app.done("Your address is saved, and only the shop can read it.");
+    await app.done("address-saved", "Your address is saved, and only the shop can read it.");
   };
   const onsubmit = (event) => {
     event.preventDefault();
@@ -166,7 +166,7 @@ async function addressPart(app) {
     "form",
     { class: "panel", onsubmit },
     h("h2", {}, "Delivery address"),
-    h("p", { id: "profile-state" }, state),
+    h("p", { id: "profile-state", "data-state": has ? "saved" : "none" }, state),
     field("New address", area, "Only the shop can read it."),
     save,
     h(

@@ -1,6 +1,6 @@
 // The owner's board, also for moulder and courier: queues, stock, prices, addresses.
 
-import { button, field, h, isBusy, renew } from "../dom.js";
+import { button, field, h, heading, isBusy, renew } from "../dom.js";
 import { allowedActions } from "../actions.js";
 import { equal } from "../bytes.js";
 import { openingKey } from "../delivery.js";
@@ -24,13 +24,11 @@ let key = null; // the shop's private delivery key, in this tab's memory only
 
 export async function boardView(app) {
   const account = await app.world.account();
-  const title = h("h1", {}, "The shop's board");
+  const title = heading("board", "The shop's board");
   if (!account) return [title, signInFirst(app)];
   if (!account.roles.length) {
-    return [
-      title,
-      h("p", { class: "notice" }, "This is for the owner, the moulder and the courier."),
-    ];
+    const words = "This is for the owner, the moulder and the courier.";
+    return [title, h("p", { class: "notice", id: "staff-only" }, words)];
   }
   const isOwner = account.roles.includes("owner");
   const catalogue = await app.world.catalogue();
@@ -90,7 +88,7 @@ function queue(app, { catalogue, account, now, status, name, orders, more }) {
   const id = `queue-${name.toLowerCase().replaceAll(" ", "-")}`;
   return h(
     "section",
-    { "aria-labelledby": id },
+    { "aria-labelledby": id, "data-queue": status },
     h("h2", { id }, `${name} (${orders.length}${more ? " or more" : ""})`),
     items.length ? h("ul", { class: "cards" }, items) : h("p", { class: "hint" }, "Nothing."),
     more ? moreButton(app, `more-${status}`, "Show more", () => (pages[status] += 1)) : null,
@@ -119,13 +117,20 @@ function showAgain(app, order, place) {
   });
 }
 
+const KEY_STATES = {
+  unpublished: "Customers cannot enter an address yet: the shop has no key for that.",
+  current: "Each order has a button that shows its address.",
+  old: "This key opens older addresses only: for new ones the shop uses another.",
+  locked: "They are locked. Choose the shop's key file to read them: it never leaves this tab.",
+};
+
 async function keyPart(app, isOwner) {
   const published = await app.world.deliveryKey();
   const file = h("input", { type: "file", id: "delivery-key", accept: ".pem" });
   file.addEventListener("change", () =>
     app.attempt(file, async () => {
       key = await openingKey(await file.files[0].text());
-      await app.done("You can read addresses in this tab now, until you close it.");
+      await app.done("key-loaded", "You can read addresses in this tab now, until you close it.");
     }),
   );
   const isOurs = key && equal(key.publicBytes, published);
@@ -133,22 +138,17 @@ async function keyPart(app, isOwner) {
   publish.addEventListener("click", () =>
     app.attempt(publish, async () => {
       await app.world.publishDeliveryKey(key.publicBytes);
-      await app.done("This key opens the addresses that customers enter from now on.");
+      const words = "This key opens the addresses that customers enter from now on.";
+      await app.done("key-published", words);
     }),
   );
-  const state = !published.length
-    ? "Customers cannot enter an address yet: the shop has no key for that."
-    : isOurs
-      ? "Each order has a button that shows its address."
-      : key
-        ? "This key opens older addresses only: for new ones the shop uses another."
-        : "They are locked. Choose the shop's key file to read them: it never leaves this tab.";
+  const state = !published.length ? "unpublished" : isOurs ? "current" : key ? "old" : "locked";
   const canPublish = isOwner && key && !isOurs && app.world.publishDeliveryKey;
   return h(
     "section",
     { class: "panel" },
     h("h2", {}, "Delivery addresses"),
-    h("p", { id: "key-state" }, state),
+    h("p", { id: "key-state", "data-state": state }, KEY_STATES[state]),
     field("Key file (delivery.pem)", file),
     canPublish ? publish : null,
   );
@@ -159,7 +159,8 @@ function pausePart(app, paused) {
   toggle.addEventListener("click", () =>
     app.change(toggle, async () => {
       await app.world.setPaused(!paused);
-      await app.done(paused ? "The shop is open." : "The shop is paused.");
+      if (paused) await app.done("shop-opened", "The shop is open.");
+      else await app.done("shop-paused", "The shop is paused.");
     }),
   );
   const state = paused
@@ -283,8 +284,8 @@ async function saveShelf(app, rows) {
     }
   }
   const saved = [prices.length && "prices", stocks.length && "stock"].filter(Boolean);
-  if (saved.length) await app.done(`Saved: ${saved.join(" and ")}.`);
-  else app.say("Nothing has changed.");
+  if (saved.length) await app.done("shelf-saved", `Saved: ${saved.join(" and ")}.`);
+  else app.say("shelf-unchanged", "Nothing has changed.");
 }
 
 // Unlike a price, a change of stock counts again when it is sent again.

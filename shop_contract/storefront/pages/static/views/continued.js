@@ -2,13 +2,13 @@
 // Whoever asked the shop, and was told the same record, goes on by entering it.
 
 import { accept } from "../chain/finality.js";
-import { button, field, h } from "../dom.js";
+import { button, field, h, heading } from "../dom.js";
 
 // Elements with the question about a NotAccepted; `decided()` once it is accepted.
 export function continuedView(error, decided) {
   const { block, left, of, hash } = error.record;
   const told = h("input", { id: "record", autocomplete: "off", spellcheck: "false" });
-  const problem = h("p", { role: "alert" });
+  const problem = h("p", { id: "wrong-record", role: "alert" });
   const go = button("Open the shop", "accept-record");
   const digits = (text) => text.replace(/\s|^\s*0x/gi, "").toLowerCase();
   go.addEventListener("click", () => {
@@ -20,7 +20,7 @@ export function continuedView(error, decided) {
     decided();
   });
   return [
-    h("h1", {}, "Ask the shop before you buy here"),
+    heading("continued", "Ask the shop before you buy here"),
     h(
       "p",
       { class: "notice bad", role: "alert" },

@@ -73,7 +73,10 @@ function passwordPart(app, name = "") {
     event.preventDefault();
     app.attempt(change, async () => {
       await app.world.changePassword(whose.value, present.value, chosen.value);
-      await app.done("Your password is changed. Everybody else who was signed in is out.");
+      await app.done(
+        "password-changed",
+        "Your password is changed. Everybody else who was signed in is out.",
+      );
     });
   };
   const at = app.world.contact ? ` at ${app.world.contact}` : "";
@@ -103,7 +106,7 @@ function closingPart(app, name) {
     event.preventDefault();
     app.attempt(close, async () => {
       await app.world.close(password.value);
-      await app.done("Your account is closed.");
+      await app.done("account-closed", "Your account is closed.");
     });
   };
   const form = h(

@@ -1,7 +1,7 @@
 // The catalogue as a workbench: choose shape, size and scent, see candle and price, buy.
 
 import { inBasket, keepBasket } from "../basket.js";
-import { button, field, h, renew } from "../dom.js";
+import { button, field, h, heading, renew } from "../dom.js";
 import { candle, nameOf } from "../candle.js";
 import { familiar, price } from "../money.js";
 import { MAX_TEXT_BYTES } from "../delivery.js";
@@ -54,16 +54,14 @@ export async function designView(app) {
     stock.textContent = isSold ? stockWords(sku.stock) : "";
     total.replaceChildren(...(isSold ? sum(world, feeFor, [{ ...chosen, sku }]) : []));
     const obstacle = catalogue.paused
-      ? "The shop takes no orders at the moment"
+      ? "paused"
       : !isSold
-        ? "Choose another candle"
+        ? "not-for-sale"
         : !sku.stock
-          ? "Sold out: choose another candle"
+          ? "sold-out"
           : null;
-    const [words, who] = basket.hidden
-      ? ["Order and pay", account]
-      : ["Order this candle alone", account ?? canPlay];
-    buy.textContent = obstacle ?? orderWords(world, who, canPlay, words);
+    const [offer, who] = basket.hidden ? ["order", account] : ["alone", account ?? canPlay];
+    showOffer(buy, obstacle ?? offerTo(world, who, canPlay, offer));
     buy.classList.toggle("primary", basket.hidden);
     const isBusy = buy.hasAttribute("aria-busy");
     buy.disabled = add.disabled = isBusy || obstacle !== null;
@@ -71,7 +69,8 @@ export async function designView(app) {
   const poll = async () => {
     const before = find(catalogue, chosen).price;
     catalogue = await world.catalogue(chosen);
-    if (find(catalogue, chosen).price !== before) app.say("The price has changed.");
+    if (find(catalogue, chosen).price !== before)
+      app.say("price-changed", "The price has changed.");
     update();
     if (!buy.hasAttribute("aria-busy")) await open.findOut(); // it answers that itself
   };
@@ -83,8 +82,8 @@ export async function designView(app) {
     const wanted = sold(world, catalogue);
     basket.hidden = !wanted.length;
     update();
-    const words = orderWords(world, account ?? canPlay, canPlay, "Order and pay for everything");
-    const all = button(words, "buy-basket", "primary");
+    const all = button("", "buy-basket", "primary");
+    showOffer(all, offerTo(world, account ?? canPlay, canPlay, "basket"));
     all.addEventListener("click", async () => {
       await order(all, wanted, () => {
         keepBasket(world, []);
@@ -116,7 +115,8 @@ export async function designView(app) {
       if (wanted.length > MAX_BASKET) throw new Error(`a basket holds ${MAX_BASKET} kinds`);
       keepBasket(world, wanted);
       showBasket();
-      app.say(`${chosen.quantity} × ${nameOf(catalogue, chosen)}: in your basket.`, "good");
+      const what = `${chosen.quantity} × ${nameOf(catalogue, chosen)}`;
+      app.say("in-basket", `${what}: in your basket.`, "good");
       basket.scrollIntoView({ block: "nearest" });
     }),
   );
@@ -146,7 +146,7 @@ export async function designView(app) {
     ),
   );
   showBasket();
-  return Object.assign([h("h1", {}, "Choose a candle"), open.part, form], { poll });
+  return Object.assign([heading("design", "Choose a candle"), open.part, form], { poll });
 }
 
 const BASKET_WORDS =
@@ -163,14 +163,26 @@ function promise({ kind }, isPlay) {
   return `${PAYING[isPlay ? "play" : kind]} The shop gets the money only after delivery. You can cancel until it begins to make your candle, and if it misses a day that your order's page names, a button there gives you back what the candle cost. An order counts as soon as you see its number. ${SEEN[kind]}`;
 }
 
-const orderWords = (world, account, canPlay, words) =>
-  account
-    ? words
-    : canPlay
-      ? "Order with play money"
-      : world.kind === "chain"
-        ? "Choose how to pay"
-        : "Sign in to order";
+// What a button to order says.
+const OFFERS = {
+  order: "Order and pay",
+  alone: "Order this candle alone",
+  basket: "Order and pay for everything",
+  play: "Order with play money",
+  "choose-payment": "Choose how to pay",
+  "sign-in": "Sign in to order",
+  paused: "The shop takes no orders at the moment",
+  "not-for-sale": "Choose another candle",
+  "sold-out": "Sold out: choose another candle",
+};
+
+function showOffer(control, offer) {
+  control.textContent = OFFERS[offer];
+  control.dataset.offer = offer;
+}
+
+const offerTo = (world, account, canPlay, offer) =>
+  account ? offer : canPlay ? "play" : world.kind === "chain" ? "choose-payment" : "sign-in";
 
 const strangerWords = (app, canPlay) =>
   h(
@@ -312,7 +324,7 @@ async function placeAll(app, { catalogue, hasProfile, open, canPlay, wanted, onP
   const ids = new Intl.ListFormat("en").format(placed.map((each) => String(each.id)));
   const orders = placed.length > 1 ? `Orders ${ids} are` : `Order ${id} is`;
   const once = isOld ? " It had been placed before, and is paid once." : "";
-  app.say(`Thank you! ${orders} placed: ${what}.${once}`, "good");
+  app.say("placed", `Thank you! ${orders} placed: ${what}.${once}`, "good");
   chosen.address = "";
   await app.go(placed.length > 1 ? "#orders" : `#order/${id}`, isRead);
 }

@@ -29,8 +29,8 @@ export function openPurchases(app, account, catalogue, choose = null) {
     show();
     // What was said before is not true now, unless the same was ordered again meanwhile.
     const isThanked = document.querySelector("#status .notice.good");
-    if (placed() > known && !isThanked) app.say(PURCHASES.known);
-    if (gone) app.say(`${PURCHASES.gone} ${what(gone)}.`);
+    if (placed() > known && !isThanked) app.say("earlier-known", PURCHASES.known);
+    if (gone) app.say("earlier-gone", `${PURCHASES.gone} ${what(gone)}.`);
   };
   const what = ({ design, quantity, price: each, attempts }) => {
     const { at } = Object.values(attempts).at(-1);
@@ -51,14 +51,14 @@ export function openPurchases(app, account, catalogue, choose = null) {
     if (order) {
       const link = h("a", { href: `#order/${order}` }, `It is order ${order}`);
       const words = [PURCHASES.placed, " ", link, `: ${what(purchase)}.`];
-      return entry("good", h("p", {}, words), choose && other);
+      return entry("placed", h("p", {}, words), choose && other);
     }
     const find = button("Find out", `find-${reference}`);
     find.addEventListener("click", () =>
       app.attempt(find, async () => {
         await findOut(true);
         if (purchases.all().some((each) => each.reference === reference && !each.order))
-          app.say(PURCHASES.notThere);
+          app.say("earlier-not-there", PURCHASES.notThere);
       }),
     );
     const again = button("Choose the same again", `again-${reference}`);
@@ -66,10 +66,10 @@ export function openPurchases(app, account, catalogue, choose = null) {
     // The shop's servers settle it when something else is ordered; a chain cannot.
     const needsWord = app.world.kind === "chain" && !aside;
     return entry(
-      "bad",
+      "unknown",
       h("p", {}, h("strong", {}, PURCHASES.open), ` ${what(purchase)}.`),
-      h("p", {}, PURCHASES.again, " ", PURCHASES.elsewhere),
-      purchases.areKept ? null : h("p", {}, PURCHASES.unkept),
+      h("p", { "data-advice": "elsewhere" }, PURCHASES.again, " ", PURCHASES.elsewhere),
+      purchases.areKept ? null : h("p", { "data-advice": "unkept" }, PURCHASES.unkept),
       h("div", { class: "buttons" }, find, choose && [again, needsWord ? other : null]),
     );
   };
@@ -78,4 +78,7 @@ export function openPurchases(app, account, catalogue, choose = null) {
   return { part, purchases, show, findOut };
 }
 
-const entry = (kind, ...children) => h("div", { class: `notice ${kind}` }, children);
+function entry(fate, ...children) {
+  const kind = fate === "placed" ? "good" : "bad";
+  return h("div", { class: `notice ${kind}`, "data-fate": fate }, children);
+}

@@ -6,6 +6,7 @@ import {
   field,
   folded,
   h,
+  heading,
   isBusy,
   renew,
   time,
@@ -24,7 +25,7 @@ const BUYERS_ACTIONS = ["pay", "cancel", "deliver", "expire"];
 
 export async function ordersView(app) {
   const account = await app.world.account();
-  const title = h("h1", {}, "My orders");
+  const title = heading("orders", "My orders");
   if (!account)
     return [title, (app.world.kind === "chain" ? noOrders : signInFirst)(app, account)];
   const catalogue = await app.world.catalogue();
@@ -80,12 +81,13 @@ export function orderCard(app, catalogue, order, ...more) {
 // Follows the order while it is shown, and offers only what is possible now.
 export async function orderView(app, id) {
   const { world } = app;
+  const title = heading("order", `Order ${id}`, { "data-number": id });
   if (!world.who && world.kind === "central")
-    return [h("h1", {}, `Order ${id}`), signInFirst(app)]; // on a chain all may read it
+    return [title, signInFirst(app)]; // on a chain all may read it
   const names = world.catalogue({ shape: 0, size: 0, scent: 0 }); // and hardly a price
   const read = [names, world.account(), world.order(id)];
   const [catalogue, account, order] = await Promise.all(read);
-  if (!order) return [h("h1", {}, `Order ${id}`), h("p", {}, "There is no such order.")];
+  if (!order) return [title, h("p", {}, "There is no such order.")];
   const live = h("div", { id: "live" });
   const records = h("div", { id: "records" });
   const redirect = redirectForm(app, id);
@@ -109,7 +111,7 @@ export async function orderView(app, id) {
   await follow(order);
   if (account) app.purchasesOf(account).forgetOrders([id]); // it is shown now
   const poll = async () => isBusy() || follow(await world.order(id));
-  const parts = [h("h1", {}, `Order ${id}`), live, keepingPart(app, order, records)];
+  const parts = [title, live, keepingPart(app, order, records)];
   return Object.assign(parts, { poll, pollMs: FOLLOW_MS });
 }
 
@@ -140,7 +142,7 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
       candle(catalogue, order.design),
       h(
         "dl",
-        { class: "facts", id: "facts" },
+        { class: "facts", id: "facts", "data-status": order.status },
         facts.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
       ),
     ),
@@ -208,7 +210,7 @@ function takeButton(app, owed) {
   take.addEventListener("click", () =>
     app.change(take, async () => {
       const amount = await app.world.withdraw();
-      await app.done(`${price(amount, app.world)} paid out.`);
+      await app.done("paid-out", `${price(amount, app.world)} paid out.`);
     }),
   );
   return take;
@@ -237,7 +239,7 @@ export function actionButton(app, order, action) {
   const asks = CONFIRMED[action];
   const act = async () => {
     await app.world.act(action, order.id);
-    await app.done(`Order ${order.id} ${DONE[action]}.`);
+    await app.done(action, `Order ${order.id} ${DONE[action]}.`);
   };
   const onclick = async () => {
     const [question, no] = asks?.(order.id, total, app.world.kind === "chain") ?? [];
@@ -255,7 +257,7 @@ function timeline(steps, ahead) {
   const done = steps.map((step) =>
     h(
       "li",
-      { class: "done" },
+      { class: "done", "data-status": step.status },
       h("strong", {}, STEPS[step.status]),
       h("span", {}, step.at ? time(step.at) : ""),
     ),
@@ -274,7 +276,7 @@ function redirectForm(app, id) {
     await app.world.redirect(id, address);
     keepAddress(app.world, id, address);
     area.value = "";
-    app.say(`Order ${id} ${DONE.redirect}.`, "good");
+    app.say("redirect", `Order ${id} ${DONE.redirect}.`, "good");
   };
   const onsubmit = (event) => {
     event.preventDefault();
@@ -322,7 +324,7 @@ function proofPart(app, order, records) {
   button.addEventListener("click", () =>
     app.attempt(button, async () => {
       save(file, await app.world.receipt(order));
-      app.say("The proof is in your downloads.", "good");
+      app.say("proof-saved", "The proof is in your downloads.", "good");
     }),
   );
   const genesis = h(

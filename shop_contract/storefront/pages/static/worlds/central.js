@@ -36,7 +36,7 @@ export class CentralWorld {
   kind = "central";
   unit = "coins";
   place = "central";
-  onchange = () => {}; // (words) when it is somebody else who is signed in
+  onchange = () => {}; // (event, words) when it is somebody else who is signed in
   onmove = () => {}; // (words, names) when another entrance is asked from now on
   #entrances;
   #tabs = otherTabs();
@@ -96,7 +96,7 @@ export class CentralWorld {
     const wasHere = this.me !== null;
     this.me = null;
     if (account !== null) await this.#recognise().catch(() => {});
-    this.onchange(wasHere ? "Who is signed in has changed, in another tab." : "");
+    this.onchange("other-tab", wasHere ? "Who is signed in has changed, in another tab." : "");
   }
 
   signIn(name, password) {

@@ -29,7 +29,7 @@ const NO_CODE = "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a
 export class ChainWorld {
   kind = "chain";
   unit = "ETH";
-  onchange = () => {}; // (words) when the wallet has changed account or chain
+  onchange = () => {}; // (event, words) when the wallet has changed account or chain
   onmove = () => {}; // (words, names) when another node is asked from now on
   #strayed = null; // the chain that the wallet went to
   #unwatch = () => {};
@@ -96,10 +96,11 @@ export class ChainWorld {
     if (address?.toLowerCase() === this.signer.address) return;
     if (address) {
       this.signer = new WalletSigner(provider, this.chainId, address, this.rpc);
-      this.onchange(`Your wallet changed to account ${checksummed(this.signer.address)}.`);
+      const account = checksummed(this.signer.address);
+      this.onchange("wallet-account", `Your wallet changed to account ${account}.`);
     } else {
       this.#take(null);
-      this.onchange("Your wallet is no longer connected.");
+      this.onchange("wallet-disconnected", "Your wallet is no longer connected.");
     }
   }
 
@@ -108,6 +109,7 @@ export class ChainWorld {
     if (isHere && !this.#strayed) return;
     this.#strayed = isHere ? null : number;
     this.onchange(
+      isHere ? "wallet-returned" : "wallet-left",
       isHere
         ? "Your wallet is back on this shop's network."
         : `Your wallet went to another network, number ${number}. Nothing is sent there: it is asked to come back before you pay.`,
