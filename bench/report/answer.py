@@ -903,7 +903,8 @@ class _Words:
             text = f"{listed(told)}; {winner} {goes_on}"
             lost = [f for name in others for f in faults_of(self._targets[name])]
             if any(fault.role == PLACE for fault in lost):
-                text += f". {ONE_ENTRANCE}"
+                if not any(name.startswith("multi-region") for name in self._targets):
+                    text += f". {ONE_ENTRANCE}"
             elif self._advice.case is Case.ONE and not any(
                 map(self._has_copies, others)
             ):

@@ -43,7 +43,8 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
@@ -67,6 +68,22 @@ class Closable(Protocol):
 
 C = TypeVar("C", bound=Closable)
 
+_IS_URGENT = ContextVar("is_urgent", default=False)
+
+
+@contextmanager
+def urgent() -> Iterator[None]:
+    """Statements in this block get the next free connection.
+
+    This is for the few reads that all requests depend on. If they queued behind an
+    overload, healthy databases would seem dead and every catalogue read would wait.
+    """
+    token = _IS_URGENT.set(True)
+    try:
+        yield
+    finally:
+        _IS_URGENT.reset(token)
+
 
 class Pool(Generic[C]):
     """A bounded pool of connections, most recently used first.
@@ -81,22 +98,19 @@ class Pool(Generic[C]):
         """`connect` opens a connection, when a free slot has none."""
         self._connect = connect
         self._most = most
-        self._slots = asyncio.Semaphore(most)
+        self._free_slots = most
+        self._waiting: deque[asyncio.Future[None]] = deque()
         self._free: list[C] = []
         self._lent: set[C] = set()
 
     async def acquire(self, patience_s: float) -> C:
         """An open connection; TimeoutError if all remain in use, and any error of
         `connect`."""
-        if self._slots.locked():
-            async with asyncio.timeout(patience_s):
-                await self._slots.acquire()
-        else:
-            await self._slots.acquire()  # returns at once
+        await self._take_slot(patience_s)
         try:
             connection = self._kept() or await self._connect()
         except BaseException:
-            self._slots.release()
+            self._return_slot()
             raise
         self._lent.add(connection)
         return connection
@@ -106,12 +120,12 @@ class Pool(Generic[C]):
         self._lent.discard(connection)
         if not connection.is_closed():
             self._free.append(connection)
-        self._slots.release()
+        self._return_slot()
 
     async def close(self) -> None:
         """Wait until all connections are returned, then close them."""
         for _ in range(self._most):
-            await self._slots.acquire()
+            await self._take_slot(None)
         for connection in self._free:
             await connection.close()
         self._free.clear()
@@ -120,6 +134,29 @@ class Pool(Generic[C]):
         """Close every connection at once, in use or not."""
         for connection in (*self._free, *self._lent):
             connection.terminate()
+
+    async def _take_slot(self, timeout_s: float | None) -> None:
+        if self._free_slots:
+            self._free_slots -= 1
+            return
+        slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.insert(0 if _IS_URGENT.get() else len(self._waiting), slot)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await slot
+        except BaseException:
+            if slot.done() and not slot.cancelled():
+                self._return_slot()  # it was granted at the same moment
+            with suppress(ValueError):
+                self._waiting.remove(slot)
+            raise
+
+    def _return_slot(self) -> None:
+        while self._waiting:
+            if not (slot := self._waiting.popleft()).done():
+                slot.set_result(None)
+                return
+        self._free_slots += 1
 
     def _kept(self) -> C | None:
         while self._free:
@@ -734,7 +771,8 @@ class ReadRouter:
         began = time.monotonic()
         try:
             async with asyncio.timeout(LOOK_S):
-                row = await database.read_row(sql)
+                with urgent():
+                    row = await database.read_row(sql)
             self._took_s[database].append(time.monotonic() - began)
             return row
         except (DatabaseUnavailable, Overloaded, TimeoutError):

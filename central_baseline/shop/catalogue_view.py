@@ -49,6 +49,7 @@ from chandlery.central_baseline.db.database import (
     Overloaded,
     Readable,
     ReadRouter,
+    urgent,
 )
 from chandlery.shop_contract.rules import Catalogue, Design
 
@@ -279,6 +280,8 @@ class CatalogueView:
     ) -> None:
         """Without `take_stock`, each sale causes a new read."""
         self._take_stock = take_stock
+        is_direct = not (reads.has_replicas or cache.is_used)
+        self._subtracts_sales = is_direct and take_stock is not None
         self._sales: deque[Sale] = deque(maxlen=MAX_SALES)
         self._sales_count = 0
         self._reads = reads
@@ -342,9 +345,10 @@ class CatalogueView:
 
     async def _take(self, reader: Readable) -> _Copy:
         sales = self._sales_count
-        if self._reads.has_replicas or self._cache.is_used:
-            return _Copy(await self._fresh(reader), sales, ())
-        found, paused, newest_orders = await read_with_orders(reader)
+        with urgent():
+            if not self._subtracts_sales:
+                return _Copy(await self._fresh(reader), sales, ())
+            found, paused, newest_orders = await read_with_orders(reader)
         return _Copy(self._draw(found, paused), sales, newest_orders)
 
     def _after_sales(self, copy: _Copy) -> bytes | None:
@@ -379,11 +383,11 @@ class CatalogueView:
 
     def sold(self, sale: Sale) -> None:
         """As `stock_changed` for a new order, without causing a read."""
-        if self._reads.has_replicas or self._cache.is_used or not self._take_stock:
-            self.stock_changed()
-        else:
+        if self._subtracts_sales:
             self._sales.append(sale)
             self._sales_count += 1
+        else:
+            self.stock_changed()
 
     def stock_changed(self) -> None:
         """A write has changed a stock. With standbys, only its author sees that

@@ -35,6 +35,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseUnavailable,
     Overloaded,
     ReadRouter,
+    urgent,
 )
 from chandlery.central_baseline.web.messages import RETRY_AFTER_S, Refusal
 from chandlery.common.passwords import spellings
@@ -69,7 +70,8 @@ class Sessions:
     async def look(self) -> None:
         """Forget the accounts that have changed since the last look."""
         try:
-            changes, latest = await accounts.read_changes(self._reads.primary)
+            with urgent():
+                changes, latest = await accounts.read_changes(self._reads.primary)
         except (DatabaseUnavailable, Overloaded):
             return  # nothing can change meanwhile
         new = 0 if self._changes is None else changes - self._changes

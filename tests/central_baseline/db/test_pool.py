@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from chandlery.central_baseline.db.database import Pool
+from chandlery.central_baseline.db.database import Pool, urgent
 
 PATIENCE_S = 0.05
 
@@ -122,3 +122,37 @@ async def test_terminating_ends_the_lent_ones_too(exchange: Exchange) -> None:
     pool.terminate()
     assert lent.is_closed()
     assert idle.is_closed()
+
+
+async def test_an_urgent_statement_gets_the_next_free_connection(
+    exchange: Exchange,
+) -> None:
+    pool, served = Pool(exchange.connect, 1), []
+
+    async def use(name: str) -> None:
+        line = await pool.acquire(3600)
+        served.append(name)
+        pool.release(line)
+
+    held = await pool.acquire(3600)
+    waiting = [asyncio.create_task(use(name)) for name in ("first", "gone", "second")]
+    with urgent():
+        waiting.append(asyncio.create_task(use("urgent")))
+    await asyncio.sleep(0)
+    waiting[1].cancel()
+    pool.release(held)
+    await asyncio.wait(waiting)
+    assert served == ["urgent", "first", "second"]
+
+
+async def test_a_slot_granted_to_a_cancelled_waiter_is_not_lost(
+    exchange: Exchange,
+) -> None:
+    pool = Pool(exchange.connect, 1)
+    held = await pool.acquire(3600)
+    waiter = asyncio.create_task(pool.acquire(3600))
+    await asyncio.sleep(0)
+    pool.release(held)
+    waiter.cancel()
+    await asyncio.wait([waiter])
+    assert await pool.acquire(0) is held
