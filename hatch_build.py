@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.builders.wheel import WheelBuilderConfig
 
 
-class LinkPackages(BuildHookInterface):
+class LinkPackages(BuildHookInterface[WheelBuilderConfig]):
     """Links each folder of the wheel's `sources` table into `src`."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:

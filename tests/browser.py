@@ -194,19 +194,6 @@ class Shopper:
 
         return self.until(read, css)[0]
 
-    def news(self, containing: str) -> str:
-        """What the page last said, once it says this."""
-
-        def said() -> str | None:
-            notice = self.find("#status .notice")
-            if notice is None:
-                return None
-            reason = notice.get_attribute("data-reason") or ""
-            text = f"{notice.text} {reason}"
-            return text if containing in text else None
-
-        return str(self.until(said, f"news of {containing!r}"))
-
     def focused(self) -> WebElement:
         return self.driver.switch_to.active_element
 

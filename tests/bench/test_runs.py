@@ -167,6 +167,7 @@ def test_runs_of_different_scenarios_are_not_judged_against_each_other(
         conditions_of(run, dataclasses.replace(run, scenario=other))
 
 
+@pytest.mark.slow
 def test_the_commands_print_and_return(tmp_path: Path) -> None:
     a = make_series(tmp_path / "a", {"single": STEADY}).path
     b = make_series(tmp_path / "b", {"single": [2 * w for w in STEADY]}).path
@@ -183,6 +184,7 @@ def test_the_commands_print_and_return(tmp_path: Path) -> None:
     assert json.loads(ran.stdout)["passes"] is False
 
 
+@pytest.mark.slow
 def test_a_run_is_done_again_by_its_manifest_and_set_beside_the_first(
     tmp_path: Path,
 ) -> None:

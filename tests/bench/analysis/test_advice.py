@@ -56,6 +56,7 @@ def named(advice: Advice) -> set[str]:
 
 @settings(max_examples=300, deadline=None)
 @given(RUNS, st.randoms(use_true_random=False))
+@pytest.mark.slow
 def test_no_order_of_the_targets_counts(run: list[Standing], random: object) -> None:
     turned = [*run]
     random.shuffle(turned)  # type: ignore[attr-defined]
@@ -64,6 +65,7 @@ def test_no_order_of_the_targets_counts(run: list[Standing], random: object) -> 
 
 @settings(max_examples=300, deadline=None)
 @given(RUNS)
+@pytest.mark.slow
 def test_only_who_is_fit_is_named_and_somebody_is_where_one_is(
     run: list[Standing],
 ) -> None:
@@ -89,6 +91,7 @@ def test_nobody_wins_by_a_death_that_was_not_measured(
     assert (advice.untold, advice.case is Case.UNTOLD) == (untold, bool(untold))
 
 
+@pytest.mark.slow
 def test_a_death_in_an_invalid_trial_leaves_the_answer_open(tmp_path: Path) -> None:
     run = make_run(tmp_path)
     first = run.path / "targets/single/trial-1"

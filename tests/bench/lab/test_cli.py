@@ -64,6 +64,7 @@ def test_the_liar_is_caught_and_the_lesson_tells_it(
     assert {"A", "C", "D"} <= set(figures["evidence_kept"])
 
 
+@pytest.mark.slow
 def test_figures_are_printed_as_json_on_request(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

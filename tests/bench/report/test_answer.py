@@ -138,6 +138,7 @@ def test_a_rejected_trial_is_published_with_its_reason_and_not_counted(
     assert told[-1] == WHAT_IS_INVALID
 
 
+@pytest.mark.slow
 def test_changed_samples_change_medians_and_ratios(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
     before = comparisons(analyse_run(run))[0]
@@ -274,6 +275,7 @@ def with_a_second_load(root: Path, chain_rate: float = 160.0) -> RunResult:
     ("chain_rate", "rates"),
     [(158.0, [160]), (80.0, [160, 80])],
 )
+@pytest.mark.slow
 def test_the_price_of_a_chain_is_told_at_each_load(
     chain_rate: float, rates: list[float], tmp_path: Path
 ) -> None:
@@ -285,6 +287,7 @@ def test_the_price_of_a_chain_is_told_at_each_load(
     assert mentions(second, "3 trials", "not a claim")
 
 
+@pytest.mark.slow
 def test_the_first_screen_says_who_had_fewer_trials_than_planned(
     tmp_path: Path,
 ) -> None:

@@ -370,6 +370,7 @@ def test_an_order_that_waits_long_is_told_though_no_request_failed(
     assert mentions(death.text, "2.4 s")
 
 
+@pytest.mark.slow
 def test_nothing_is_recommended_by_what_does_not_hold(run: RunFolder) -> None:
     """An order that is there twice, or a generator that came too late."""
 

@@ -508,6 +508,7 @@ def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_a_made_up_run_gives_its_best_answer_in_any_order(
     name: str, tmp_path: Path
 ) -> None:
@@ -539,6 +540,7 @@ def test_the_price_of_a_chain_is_told_beside_the_quickest_that_it_beat(
     assert figures_in(price)[:2] == [80.1, 10], reason
 
 
+@pytest.mark.slow
 def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
     shops = {
         "validators-1": Shop(steady(10.0), validators=1),

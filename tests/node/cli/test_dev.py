@@ -111,6 +111,7 @@ def test_a_contract_is_deployed_and_used_as_with_anvil(w3: Web3) -> None:
     assert shop.functions.owner().call() == owner
 
 
+@pytest.mark.slow
 def test_many_clients_at_once_never_stick(dev: DevProcess) -> None:
     def send(at: int) -> int:
         client = Web3(Web3.HTTPProvider(dev.url))
@@ -135,6 +136,7 @@ async def test_heads_come_over_the_websocket(dev: DevProcess, w3: Web3) -> None:
         assert message["result"]["number"] == w3.eth.block_number
 
 
+@pytest.mark.slow
 def test_the_directory_keeps_the_chain(tmp_path: Path) -> None:
     first = DevProcess("--dir", str(tmp_path / "chain"), "--chain-id", "77")
     client = Web3(Web3.HTTPProvider(first.url))
@@ -177,6 +179,7 @@ def test_what_does_not_go_together_is_said(words: list[str], message: str) -> No
     assert message in refused.stderr
 
 
+@pytest.mark.slow
 def test_beyond_this_machine_it_makes_a_token_and_asks_for_it() -> None:
     started = DevProcess("--host", "0.0.0.0", "--executor", "pyevm")
     try:

@@ -128,6 +128,7 @@ def send_all(url: str, raws: Sequence[str]) -> list[str]:
         return [client.ask("eth_sendRawTransaction", raw) for raw in raws]
 
 
+@pytest.mark.slow
 def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> None:
     plans = plan(*TURNS[executor])
     total = sum(map(len, plans))

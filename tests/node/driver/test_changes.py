@@ -82,6 +82,7 @@ async def decide(nodes: list[TestNode], **settings: int) -> Change:
     return change
 
 
+@pytest.mark.slow
 async def test_all_nodes_change_at_the_height_however_they_get_there(
     tmp_path: Path,
 ) -> None:

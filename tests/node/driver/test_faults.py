@@ -90,6 +90,7 @@ async def test_an_empty_directory_is_filled_from_the_genesis_on(tmp_path: Path) 
         await observer.kill()
 
 
+@pytest.mark.slow
 async def test_two_of_four_stop_and_go_on_when_a_third_returns(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster)

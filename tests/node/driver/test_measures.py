@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.heads import FinalBlock
@@ -68,6 +70,7 @@ def test_a_new_validator_has_time_to_begin_and_a_removed_one_is_forgotten() -> N
     assert participation.signs(B, head_at(61), True), "it begins anew"
 
 
+@pytest.mark.slow
 async def test_after_a_restart_the_blocks_tell_who_signed(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         last = cluster.nodes[3]

@@ -194,11 +194,13 @@ def test_the_same_run_gives_the_same_event_logs(tmp_path: Path) -> None:
     assert first == second
 
 
+@pytest.mark.slow
 def test_an_idle_network_makes_an_empty_block_every_period(tmp_path: Path) -> None:
     _, seconds = runs(tmp_path, ten_idle_minutes)
     assert seconds >= 600
 
 
+@pytest.mark.slow
 def test_few_orders_wait_for_nothing_and_many_for_company(tmp_path: Path) -> None:
     waits, _ = waits_at(12, 24, tmp_path / "few")
     assert median(waits) <= 5

@@ -233,6 +233,22 @@ def test_the_licences_in_the_wheel_are_those_of_the_lock_file():
     assert licenses.digest_of_lock() in licenses.RESULT.read_text()
 
 
+SOURCES_BY_VERSION = {"0.2.0": "11dc53633e6e1525"}
+
+
+@pytest.mark.lint
+def test_the_version_changes_with_the_sources():
+    """pip keeps an installed executor unless the new one has a higher version.
+
+    If this fails, raise the version in Cargo.toml and Cargo.lock, and add it above.
+    """
+    workspace = tomllib.loads((RUST / "Cargo.toml").read_text())["workspace"]
+    version = workspace["package"]["version"]
+    assert (version, provide.digest_of(RUST)[:16]) == max(
+        SOURCES_BY_VERSION.items(), key=lambda row: [*map(int, row[0].split("."))]
+    )
+
+
 def test_a_change_in_any_of_its_crates_builds_the_executor_anew():
     members = tomllib.loads((RUST / "Cargo.toml").read_text())["workspace"]["members"]
     assert {*provide.PARTS} == {".", *members}

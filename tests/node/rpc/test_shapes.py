@@ -235,6 +235,7 @@ async def test_every_method_of_the_examples_is_offered(ask: Asker) -> None:
     assert {path.parent.name for path in EXAMPLES} <= known
 
 
+@pytest.mark.slow
 async def test_answers_have_the_shape_of_the_examples(ask: Asker) -> None:
     names = await fill_chain(ask)
     found = {}

@@ -160,6 +160,7 @@ def test_a_name_that_is_not_there_is_told_with_the_nearest(
         vault.pay()
 
 
+@pytest.mark.slow
 def test_a_source_is_compiled_again_once_it_is_another_one(
     chain: DevChain, tmp_path: Path
 ) -> None:

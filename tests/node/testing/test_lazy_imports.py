@@ -5,6 +5,8 @@ import subprocess
 import sys
 import textwrap
 
+import pytest
+
 from chandlery.node.testing.lazy_imports import no_collection
 
 
@@ -15,6 +17,7 @@ def run(program: str) -> None:
     assert ended.returncode == 0, ended.stderr
 
 
+@pytest.mark.slow
 def test_web3_comes_without_the_pairings_until_a_validators_keystore_needs_them() -> (
     None
 ):
@@ -39,6 +42,7 @@ def test_web3_comes_without_the_pairings_until_a_validators_keystore_needs_them(
     )
 
 
+@pytest.mark.slow
 def test_who_imports_the_pairings_has_all_of_them() -> None:
     run(
         """
@@ -58,6 +62,7 @@ def test_who_imports_the_pairings_has_all_of_them() -> None:
     )
 
 
+@pytest.mark.slow
 def test_py_evm_has_its_pairings_when_a_contract_asks() -> None:
     run(
         """

@@ -964,6 +964,7 @@ def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
     uvloop.run(scenario())
 
 
+@pytest.mark.slow
 def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

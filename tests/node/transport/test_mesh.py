@@ -195,6 +195,7 @@ async def test_who_cannot_be_dialled_is_known_with_the_reason(tmp_path: Path) ->
         assert found.unreachable == f"{endpoint}: Connection refused"
 
 
+@pytest.mark.slow
 async def test_two_nodes_with_one_key_are_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -122,6 +122,7 @@ ENDLESS = {
 
 
 @pytest.mark.parametrize("name", ENDLESS)
+@pytest.mark.slow
 async def test_a_trace_that_would_fill_the_machine_is_refused(
     ask: Asker, name: str
 ) -> None:
