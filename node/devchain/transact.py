@@ -1,10 +1,13 @@
 """`chandlery_transact`: the transactions of the Python contract API.
 
-It differs from eth_sendTransaction in two ways, so that a transaction does what its
-call does. Without a `gas` field it gets ample gas: the least gas with which the
-outermost call succeeds may starve an inner call whose failure is caught. And any
-address can send it: one without a key, or without enough ether for the gas, pays no
-fee, so that no balance has to be topped up.
+It differs from eth_sendTransaction so that a transaction does what its call does.
+
+Without a `gas` field it gets ample gas: the least gas with which the outermost call
+succeeds may starve an inner call whose failure is caught.
+
+Any address can send it, and no balance is topped up for that. Instead, the transaction
+is free if its sender has no key or cannot pay. It is also free if the contract depends
+on the sender's balance, from which the EVM deducts the whole gas limit while it runs.
 """
 
 from collections.abc import Sequence
@@ -14,7 +17,17 @@ from typing import Any
 
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.wallet import WalletMethods
-from chandlery.node.execution.executor import BlockEnv, Call, StateView, TxError
+from chandlery.node.execution.executor import (
+    TOUCH_TRACER,
+    AccountOverride,
+    BlockEnv,
+    Call,
+    CallResult,
+    Overrides,
+    StateView,
+    TracerConfig,
+    TxError,
+)
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.rpc.call_arguments import parse_call, raise_on_failure
 from chandlery.node.rpc.dispatch import Methods
@@ -55,12 +68,21 @@ class AnySenderMethods:
             chain.impersonated |= {call.sender}
         async with self._wallet.sender_locks.of(call.sender):
             env, view = await chain.state_to_come(call.sender)
+            expected = None
             if request.get("gas") is None:
-                gas = await chain.blocking(partial(self._gas_for, call, env, view))
-                request["gas"] = hex(gas)
+                call, expected = await chain.blocking(
+                    partial(self._with_gas, call, env, view)
+                )
+                request["gas"] = hex(call.gas)
             _, tx = await fill(chain, request, self._gas_cap)
             balance = await chain.read(lambda: view.balance(call.sender))
-            if has_key and balance >= tx.value + tx.gas_limit * tx.max_fee:
+            left = balance - tx.gas_limit * tx.max_fee
+            pays = has_key and left >= tx.value
+            if pays and expected is not None:
+                prepaid = {call.sender: AccountOverride(balance=left)}
+                run = partial(_outcome, view, call, env, prepaid)
+                pays = await chain.blocking(run) == expected
+            if pays:
                 [answer] = await chain.submit_any(
                     [self._wallet.encode(tx, call.sender)]
                 )
@@ -71,16 +93,31 @@ class AnySenderMethods:
             raise refused(answer)
         return hex_data(answer)
 
-    def _gas_for(self, call: Call, env: BlockEnv, view: StateView) -> int:
-        """All the gas that a transaction may have. Without automine, transactions have
-        to share a block, so it gets an amount that gives the same result. Blocks.
-        Raises RpcError if the call fails."""
-        most = min(call.gas, view.scratch(env).max_gas)
-        ample = view.call(replace(call, gas=most), env, {})
-        raise_on_failure(ample)
-        if self._chain.automine:
-            return most
+    def _with_gas(
+        self, call: Call, env: BlockEnv, view: StateView
+    ) -> tuple[Call, CallResult]:
+        """The call with all the gas that a transaction may have, and its outcome.
+        Without automine, transactions have to share a block, so it gets an amount that
+        gives the same outcome. Blocks. Raises RpcError if the call fails."""
+        call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
+        ample = _outcome(view, call, env, {})
+        if ample.error:  # tracers word some failures differently
+            raise_on_failure(view.call(call, env, {}))
         gas = max(ample.gas_spent, ample.gas_used) * 3 // 2 + SPARE_GAS
-        while gas < most and view.call(replace(call, gas=gas), env, {}) != ample:
+        while gas < call.gas and not self._chain.automine:
+            if _outcome(view, replace(call, gas=gas), env, {}) == ample:
+                return replace(call, gas=gas), ample
             gas *= 2
-        return min(gas, most)
+        return call, ample
+
+
+def _outcome(
+    view: StateView, call: Call, env: BlockEnv, overrides: Overrides
+) -> CallResult:
+    """The result of a call, with the storage slots that it used as its `trace`."""
+    scratch = view.scratch(env)
+    if overrides:
+        scratch.edit(overrides)
+    result = scratch.run(call, TracerConfig(TOUCH_TRACER))
+    accounts = result.trace["accounts"] if result.trace else {}
+    return replace(result, trace={at: each["slots"] for at, each in accounts.items()})

@@ -47,6 +47,13 @@ if TYPE_CHECKING:
 MAX_EXPLAINED = 20
 """Failures that are told of one test, of each kind."""
 SETTINGS = {field.name for field in fields(DevSettings)}
+ACCEPTED: dict[object, tuple[type, ...]] = {
+    bool: (bool, int),
+    int: (int,),
+    int | None: (int, type(None)),
+    float: (float, int, type(None)),
+}
+"""The types that a setting takes, by its annotation."""
 FORK = "fork_"
 OPEN: list["InProcessChain"] = []
 """The chains of this process, for the pytest plugin."""
@@ -416,8 +423,24 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
     if unknown:
         known = ", ".join(sorted(SETTINGS))
         raise TypeError(f"unknown settings {unknown} of a dev chain; known: {known}")
+    if "balance" in settings:
+        settings = {**settings, "balance": wei_of(settings["balance"])}
+    _check_types(settings)
     chosen = DevSettings(**settings)
     return replace(chosen, rpc=replace(chosen.rpc, port=0))
+
+
+def _check_types(settings: dict[str, Any]) -> None:
+    """`automine="no"` would be taken for true. Raises TypeError."""
+    for field in fields(DevSettings):
+        kinds = ACCEPTED.get(field.type)
+        value = settings.get(field.name, field.default)
+        if kinds and not isinstance(value, kinds):
+            kind = type(value).__name__  # the value may be a mnemonic
+            raise TypeError(
+                f"the setting {field.name} of a dev chain takes {kinds[0].__name__}, "
+                f"not {kind}"
+            )
 
 
 class ChainCache:

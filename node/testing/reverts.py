@@ -84,14 +84,17 @@ class Reverted(DevChainError):
         self.output = bytes.fromhex(str(self.data or "0x")[2:])
         self.line, self.hints = line, tuple(hints)
         halt = halt_of(self.args[0])
-        kind = None if halt else KIND.match(line or "")
-        remark = None if halt else REMARK.search(line or "")
+        # Only REVERT and INVALID are failures that the line itself asked for.
+        source = line or "" if halt in ("", "invalid opcode") else ""
+        kind, remark = KIND.match(source), REMARK.search(source)
+        self._remark = remark["text"].strip() if remark else ""
         self.kind = kind["kind"] if kind else ""
         self.name, self.arguments = "", abi.struct_of((), ())
         self._parameters: Sequence[Any] = ()
-        self.reason = halt or (remark["text"].strip() if remark else "")
+        self.reason = halt or self._remark
         self.decode_with(PANICS if self.output.startswith(PANIC) else errors)
         self.reason = revert_reason(self.output) or self.reason
+        self._halt = halt
 
     def decode_with(self, errors: Interface) -> None:
         """Take name and arguments from this interface, if it declares the error."""
@@ -124,7 +127,8 @@ class Reverted(DevChainError):
         if isinstance(reason, re.Pattern):
             is_named = bool(reason.search(self.reason))
         elif reason:
-            known = (self.reason, self.name, self.kind, f"dev: {self.reason}")
+            said = self._remark if self._halt else self.reason
+            known = (self.reason, self.name, self.kind, said, f"dev: {said}")
             is_named = reason in known
         else:
             is_named = not self.reason and not self.name

@@ -4,6 +4,7 @@ import pytest
 
 from chandlery.testing import (
     ArgumentError,
+    DevChain,
     DevChainError,
     HardforkWarning,
     Reverted,
@@ -75,6 +76,19 @@ def test_any_address_sends_without_a_change_of_its_balance(project_chain, make, 
             box.held(sender=sender, gas=1)
         assert chain.request("eth_baseFee") == base_fee
         assert box.held(sender=sender, value=wei) == chain.balance(sender) == 0
+
+
+@on_both_executors
+def test_a_contract_sees_the_senders_balance_without_the_prepaid_gas(
+    project_chain, make
+):
+    before = project_chain.balance(me := project_chain.accounts[1])
+    assert (
+        make(returning("3331"), function("go", "", "uint256")).go(sender=me) == before
+    )
+    storing = make("33315f55", function("go"))
+    storing.go(sender=me)
+    assert int(project_chain.request("eth_getStorageAt", storing, "0x0"), 16) == before
 
 
 @with_settings({"base_fee": 50 * 10**9})
@@ -188,6 +202,12 @@ def test_a_call_to_an_address_without_code_is_an_error(project_chain, make):
             attempt()
 
 
+@pytest.mark.parametrize("setting", [{"automine": "no"}, {"chain_id": "7"}])
+def test_a_setting_of_the_wrong_type_is_refused(setting):
+    with pytest.raises(TypeError, match=f"{next(iter(setting))} .* not str"):
+        DevChain(**setting)
+
+
 def test_deploy_obeys_a_gas_limit(project_chain, tmp_path):
     write_artifact(tmp_path, "Plain", [], "00" * 500)
     with project_chain.reverts("out of gas"):
@@ -208,3 +228,16 @@ def test_what_a_later_fork_has_is_reported_with_the_flag(project_chain, make):
         with pytest.warns(HardforkWarning, match=r"P256.*--hardfork osaka") as warned:
             attempt()
         assert [warning.filename for warning in warned] == [__file__]
+
+
+@pytest.mark.parametrize("executor", ["auto", "pyevm"])
+def test_a_holder_without_ether_sends_on_a_fork(
+    project_chain, make, tmp_path, executor
+):
+    box = make("60015f54015f55" + returning("5f54"), function("add", "", "uint256"))
+    box.add()
+    url = project_chain.serve()
+    with DevChain(tmp_path, fork_url=url, executor=executor) as fork:
+        there = fork.contract("Made0", box)
+        assert (there.add.call(), there.add(sender=POOR), there.add()) == (2, 2, 3)
+        assert fork.balance(POOR) == 0 < fork.last_receipt.fee
