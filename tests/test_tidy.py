@@ -256,6 +256,12 @@ def simulation_never_touches_a_socket_library(source: Source) -> Iterator[str]:
                 yield f"simulation imports {module}"
 
 
+def both_backends_serve_http_with_aiohttp_alone(source: Source) -> Iterator[str]:
+    """A bypass on either side would make the benchmark compare HTTP servers."""
+    if source.package != "bench" and "httptools" in source.imports:
+        yield "it parses HTTP itself; serve every request from an aiohttp handler"
+
+
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     functions_fit_a_screen,
     nothing_is_imported_by_a_former_name,
@@ -265,6 +271,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     central_baseline_takes_only_the_rules_of_the_shop,
     pure_modules_neither_act_nor_depend_on_chance,
     simulation_never_touches_a_socket_library,
+    both_backends_serve_http_with_aiohttp_alone,
 )
 
 
@@ -419,6 +426,7 @@ def test_a_circle_is_found() -> None:
         ("node/transport/frames.py", "from os import path", "imports os"),
         ("node/txpool/a.py", "[x for x in {1, 2}]", "iterates a set: {1, 2}"),
         ("node/txpool/a.py", "for x in set(y): ...", "iterates a set: set(y)"),
+        ("node/rpc/a.py", "import httptools", "parses HTTP itself"),
         ("node/simulation/a.py", "import aiohttp", "simulation imports aiohttp"),
     ],
 )
