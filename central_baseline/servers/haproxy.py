@@ -208,7 +208,8 @@ backend {BACKEND}
     balance leastconn
     option allbackups
 {_shedding_rules()}\
-    http-reuse safe
+    # Otherwise each client that reconnects costs the app server a new connection too.
+    http-reuse always
     retries 3
     retry-on conn-failure empty-response response-timeout
     # A purchase may have been done although no answer came: never send it twice.

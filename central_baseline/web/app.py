@@ -43,6 +43,7 @@ from chandlery.central_baseline.web.fast_path import (
     FastPath,
     ResponseCounter,
 )
+from chandlery.central_baseline.web.listener import BACKLOG, Listener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY,
     draw_catalogue,
@@ -62,7 +63,6 @@ from chandlery.common.pages import SECURITY, File, file_response, published_page
 
 FOREVER_S = 365 * 86_400.0
 SHUTDOWN_S = 10.0
-BACKLOG = 1024
 SCHEMA_POLL_S = 0.5
 
 
@@ -181,17 +181,12 @@ async def public_listener(services: Services) -> AsyncIterator[None]:
     )
     await runner.setup()
     assert runner.server is not None, "setup() has created it"
-    listener = await asyncio.get_running_loop().create_server(
-        FastPath(services, runner.server),
-        settings.host,
-        settings.port,
-        backlog=BACKLOG,
-        reuse_port=settings.share_port or None,
-    )
+    fast_path = FastPath(services, runner.server)
+    listener = Listener(fast_path, settings.host, settings.port, settings.share_port)
     try:
         yield
     finally:
-        listener.close()
+        await listener.close()
         await runner.cleanup()
 
 
@@ -207,7 +202,9 @@ async def admin_listener(services: Services) -> AsyncIterator[None]:
     )
     await runner.setup()
     try:
-        await web.TCPSite(runner, settings.admin_host, settings.admin_port).start()
+        await web.TCPSite(
+            runner, settings.admin_host, settings.admin_port, backlog=BACKLOG
+        ).start()
         yield
     finally:
         await runner.cleanup()

@@ -91,7 +91,7 @@ def _head(document: bytes, status: int, now_s: int) -> bytes:
 
 
 class FastPath:
-    """A protocol factory for `loop.create_server`, around that of an aiohttp runner.
+    """A protocol factory for a listener, around that of an aiohttp runner.
 
     The runner needs `access_log_class=ResponseCounter`, and must leave closing idle
     connections to this class, because it does not see every request.

@@ -306,6 +306,8 @@ async def read_body(
     except TimeoutError as error:
         message = f"the body did not come within {PATIENCE_S} seconds"
         raise Refusal(408, "body_too_slow", message) from error
+    except ConnectionError as error:
+        raise malformed("the connection ended before the body did") from error
     except web.HTTPRequestEntityTooLarge as error:
         raise Refusal(413, "body_too_large", error.reason) from error
     if len(data) > most:

@@ -2,9 +2,10 @@
 
 import asyncio
 import io
+import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 import pytest
@@ -14,6 +15,7 @@ from chandlery.central_baseline.shop import catalogue_view
 from chandlery.central_baseline.shop.catalogue_view import CatalogueView
 from chandlery.central_baseline.web import catalogue, fast_path
 from chandlery.central_baseline.web.app import make_services, public_listener
+from chandlery.central_baseline.web.listener import Listener
 from chandlery.central_baseline.web.messages import draw_catalogue
 from chandlery.central_baseline.web.services import AccessLog, Services
 from chandlery.central_baseline.web.settings import WebSettings
@@ -148,3 +150,23 @@ async def test_a_connection_with_half_a_request_is_closed_when_idle(
     with suppress(ConnectionResetError):
         assert await reader.read() == b""
     writer.close()
+
+
+async def test_all_waiting_connections_are_accepted_together() -> None:
+    port, iterations = free_ports(1)[0], []
+    now = 0
+
+    class Accepted(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            iterations.append(now)
+            transport.close()
+
+    listener = Listener(Accepted, LOOPBACK, port, share_port=False)
+    with ExitStack() as clients:
+        for _ in range(50):
+            clients.enter_context(socket.create_connection((LOOPBACK, port)))
+        while len(iterations) < 50:
+            now += 1
+            await asyncio.sleep(0)
+    await listener.close()
+    assert max(iterations) - min(iterations) < 10

@@ -1,0 +1,77 @@
+"""Listens for connections, and accepts all that are waiting in one go.
+
+uvloop's own server accepts one connection per iteration of the event loop. Under load
+an iteration is long, so new connections would wait for seconds. The balancer's health
+checks are among them, and it would remove a server that is merely busy.
+"""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+
+BACKLOG = 1024
+RETRY_S = 1.0
+"""Seconds before accepting again after the process ran out of file descriptors."""
+
+LOG = logging.getLogger("chandlery.web")
+
+
+class Listener:
+    """Serves every address of a host name until `close`; may raise OSError."""
+
+    def __init__(
+        self,
+        make_protocol: Callable[[], asyncio.Protocol],
+        host: str,
+        port: int,
+        share_port: bool,
+    ) -> None:
+        self._make_protocol = make_protocol
+        self._loop = asyncio.get_running_loop()
+        self._opening: set[asyncio.Task[None]] = set()
+        found = socket.getaddrinfo(
+            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+        self._sockets = [
+            socket.create_server(
+                address, family=family, backlog=BACKLOG, reuse_port=share_port
+            )
+            for family, _, _, _, address in dict.fromkeys(found)
+        ]
+        for listening in self._sockets:
+            listening.setblocking(False)
+            self._watch(listening)
+
+    async def close(self) -> None:
+        """Stop listening; accepted connections stay open."""
+        for listening in self._sockets:
+            self._loop.remove_reader(listening)
+            listening.close()
+        self._sockets = []
+        await asyncio.gather(*self._opening)
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening in self._sockets:
+            self._loop.add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(BACKLOG):
+            try:
+                client, _ = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                LOG.warning("cannot accept connections: %s", error.strerror)
+                self._loop.remove_reader(listening)
+                self._loop.call_later(RETRY_S, self._watch, listening)
+                return
+            task = self._loop.create_task(self._open(client))
+            self._opening.add(task)
+            task.add_done_callback(self._opening.discard)
+
+    async def _open(self, client: socket.socket) -> None:
+        try:
+            await self._loop.connect_accepted_socket(self._make_protocol, client)
+        except OSError:
+            client.close()  # the client has already left
