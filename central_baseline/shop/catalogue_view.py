@@ -190,17 +190,10 @@ class SharedRead(Generic[T]):
         self._reading: asyncio.Task[T] | None = None
         self._reading_since = -math.inf
 
-    def peek(self, since: float) -> T | None:
-        """What `get` would return without waiting; None if it would have to read."""
-        return self._results[0] if self._is_fresh(since) else None
-
-    def _is_fresh(self, since: float) -> bool:
-        return self._read_at > max(since, time.monotonic() - self._length_s)
-
     async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
         """A result whose read began after `since` (by `time.monotonic()`)."""
         while True:
-            if self._is_fresh(since):
+            if self._read_at > max(since, time.monotonic() - self._length_s):
                 return self._results[0]
             if self._reading is None:
                 self._reading_since = time.monotonic()
@@ -312,34 +305,13 @@ class CatalogueView:
         wrote_at = _wrote_at(written_ago_s)
         return await self._show(lambda: self._shared(reader, wrote_at), wrote_at)
 
-    def current(self, reader: Readable) -> bytes | None:
-        """What `shared` shows a customer who has not written, if that needs no read."""
-        copy = self._moment_of(reader).peek(self._changed_at)
-        if copy is None or self._reads.is_dark:
-            return None
-        return self._after_sales(copy)
-
-    async def refreshed(self, reader: Readable, timeout_s: float) -> bytes | None:
-        """As `current`, after a read; None if that fails or takes longer."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                changed_at = self._changed_at
-                document = await self._shared(reader, -math.inf)
-        except (DatabaseUnavailable, Overloaded, TimeoutError):
-            return None
-        # Customers who began to wait after a change must see it.
-        return document if changed_at == self._changed_at else None
-
-    def _moment_of(self, reader: Readable) -> SharedRead[_Copy]:
-        return self._of_primary if reader is self._reads.primary else self._of_others
-
     async def _shared(self, reader: Readable, wrote_at: float) -> bytes:
         while True:
             self._refuse_in_the_dark()
-            since = self._changed_at
+            moment, since = self._of_others, self._changed_at
             if reader is self._reads.primary:
-                since = max(since, wrote_at + CLOCK_S)
-            copy = await self._moment_of(reader).get(lambda: self._take(reader), since)
+                moment, since = self._of_primary, max(since, wrote_at + CLOCK_S)
+            copy = await moment.get(lambda: self._take(reader), since)
             if (document := self._after_sales(copy)) is not None:
                 return document
 

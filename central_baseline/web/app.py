@@ -38,12 +38,7 @@ from chandlery.central_baseline.db.migrations import is_behind
 from chandlery.central_baseline.shop.catalogue_view import Cache, CatalogueView
 from chandlery.central_baseline.shop.selling import Seller
 from chandlery.central_baseline.web import openapi, operating
-from chandlery.central_baseline.web.fast_path import (
-    KEEP_ALIVE_S,
-    FastPath,
-    ResponseCounter,
-)
-from chandlery.central_baseline.web.listener import BACKLOG, Listener
+from chandlery.central_baseline.web.listener import Listener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY,
     draw_catalogue,
@@ -61,7 +56,8 @@ from chandlery.central_baseline.web.sessions import Passwords, Sessions
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.pages import SECURITY, File, file_response, published_page
 
-FOREVER_S = 365 * 86_400.0
+KEEP_ALIVE_S = 75.0
+BACKLOG = 1024
 SHUTDOWN_S = 10.0
 SCHEMA_POLL_S = 0.5
 
@@ -120,7 +116,12 @@ async def serve(settings: WebSettings) -> None:
     background = asyncio.gather(
         services.reads.watch(), services.catalogue.keep(), _follow_schema(services)
     )
-    async with public_listener(services), admin_listener(services):
+    async with (
+        listening(
+            public_app(services), settings.host, settings.port, settings.share_port
+        ),
+        listening(admin_app(services), settings.admin_host, settings.admin_port),
+    ):
         # Otherwise every full collection would scan all imported modules again.
         gc.freeze()
         drain_s = await _until_told(settings.drain_s, background)
@@ -170,43 +171,23 @@ async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
 
 
 @contextlib.asynccontextmanager
-async def public_listener(services: Services) -> AsyncIterator[None]:
-    """Serve customers; on exit, complete the requests in progress."""
-    settings = services.settings
+async def listening(
+    app: web.Application, host: str, port: int, share_port: bool = False
+) -> AsyncIterator[None]:
+    """Serve an application; on exit, complete the requests in progress."""
     runner = web.AppRunner(
-        public_app(services),
-        access_log_class=ResponseCounter,
-        keepalive_timeout=FOREVER_S,  # the fast path closes idle connections
-        shutdown_timeout=SHUTDOWN_S,
-    )
-    await runner.setup()
-    assert runner.server is not None, "setup() has created it"
-    fast_path = FastPath(services, runner.server)
-    listener = Listener(fast_path, settings.host, settings.port, settings.share_port)
-    try:
-        yield
-    finally:
-        await listener.close()
-        await runner.cleanup()
-
-
-@contextlib.asynccontextmanager
-async def admin_listener(services: Services) -> AsyncIterator[None]:
-    """Serve the operator's routes."""
-    settings = services.settings
-    runner = web.AppRunner(
-        admin_app(services),
+        app,
         access_log=None,
         keepalive_timeout=KEEP_ALIVE_S,
         shutdown_timeout=SHUTDOWN_S,
     )
     await runner.setup()
+    assert runner.server is not None, "setup() has created it"
+    listener = Listener(runner.server, host, port, share_port, BACKLOG)
     try:
-        await web.TCPSite(
-            runner, settings.admin_host, settings.admin_port, backlog=BACKLOG
-        ).start()
         yield
     finally:
+        await listener.close()
         await runner.cleanup()
 
 

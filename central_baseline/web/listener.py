@@ -10,7 +10,6 @@ import logging
 import socket
 from collections.abc import Callable
 
-BACKLOG = 1024
 RETRY_S = 1.0
 """Seconds before accepting again after the process ran out of file descriptors."""
 
@@ -26,7 +25,9 @@ class Listener:
         host: str,
         port: int,
         share_port: bool,
+        backlog: int,
     ) -> None:
+        self._backlog = backlog
         self._make_protocol = make_protocol
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
@@ -35,7 +36,7 @@ class Listener:
         )
         self._sockets = [
             socket.create_server(
-                address, family=family, backlog=BACKLOG, reuse_port=share_port
+                address, family=family, backlog=backlog, reuse_port=share_port
             )
             for family, _, _, _, address in dict.fromkeys(found)
         ]
@@ -56,7 +57,7 @@ class Listener:
             self._loop.add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(BACKLOG):
+        for _ in range(self._backlog):
             try:
                 client, _ = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):

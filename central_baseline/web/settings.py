@@ -80,7 +80,7 @@ class WebSettings:
     share_port: bool = False  # several worker processes share the port
     replica_dsns: Annotated[tuple[str, ...], DSNS] = ()
     cache_address: Annotated[str, CACHE] | None = None
-    log_reads: bool = False  # also log reads that succeed, which makes them slower
+    log_reads: bool = False  # also log reads that succeed
     # Content of the storefront's config.json.
     page: Annotated[dict[str, Any], PAGE] = field(default_factory=dict)
 

@@ -4,6 +4,8 @@ import asyncio
 import io
 import json
 import signal
+import socket
+from contextlib import ExitStack
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
@@ -16,6 +18,7 @@ from chandlery.central_baseline.db.database import (
 from chandlery.central_baseline.web import messages
 from chandlery.central_baseline.web import services as module
 from chandlery.central_baseline.web.app import _until_told, make_services, public_app
+from chandlery.central_baseline.web.listener import Listener
 from chandlery.central_baseline.web.messages import (
     CERTAIN_NO,
     REFERENCE_CLOSED,
@@ -26,6 +29,7 @@ from chandlery.central_baseline.web.messages import (
 from chandlery.central_baseline.web.services import MAX_LINES, AccessLog
 from chandlery.central_baseline.web.sessions import not_signed_in
 from chandlery.central_baseline.web.settings import WebSettings
+from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.shop_contract.conformance import load_vectors
 from chandlery.shop_contract.rules import Reason
 from tests.central_baseline.client import no_database
@@ -195,3 +199,36 @@ async def test_reads_are_shed_before_orders_and_probes_never(
         assert await asyncio.gather(*admitted) == [(401, None)] * 3
         assert await ask("GET") == (401, None)
     services.passwords.close()
+
+
+async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
+    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    file = io.BytesIO()
+    services.access_log = AccessLog(file)
+    async with TestClient(TestServer(public_app(services))) as client:
+        for path in ("/openapi.json", "/nowhere"):
+            await (await client.get(path)).read()
+    services.access_log.flush()
+    assert [json.loads(line)["status"] for line in file.getvalue().splitlines()] == [
+        404
+    ]
+    services.passwords.close()
+
+
+async def test_all_waiting_connections_are_accepted_together() -> None:
+    port, iterations, now = free_ports(1)[0], [], 0
+
+    class Accepted(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            iterations.append(now)
+            transport.close()
+
+    listener = Listener(Accepted, LOOPBACK, port, share_port=False, backlog=100)
+    with ExitStack() as clients:
+        for _ in range(50):
+            clients.enter_context(socket.create_connection((LOOPBACK, port)))
+        while len(iterations) < 50:
+            now += 1
+            await asyncio.sleep(0)
+    await listener.close()
+    assert max(iterations) - min(iterations) < 10
