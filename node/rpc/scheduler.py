@@ -166,18 +166,31 @@ class RequestScheduler:
             self._lagging_since_s = now_s
         self._slice_s = max(SLICE_S, MIN_SHARE * min(lag_s, INTERVAL_S))
         if any(self._waiting) or self._lagging_since_s is not None:
-            self._wake(round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S))
+            self._wake()
             self._watch_iteration()
 
-    def _wake(self, most: int) -> None:
-        """Wake requests by priority. Expired ones are woken in every queue, or reads
-        would never learn of their refusal while transactions fill each slice."""
-        left = most
-        for queue in self._queues:
-            for _ in range(min(most, len(queue))):
+    def _wake(self) -> None:
+        """Wake the requests of the next slice, by priority.
+
+        Only transactions get more places in a longer slice. Every answer to a reader,
+        a refusal too, brings its next request, so more of them would lengthen the next
+        iteration in turn. Expired requests are woken in every queue, or reads would
+        never learn of their refusal while polls fill each slice.
+        """
+        sending, *others = self._queues
+        most = round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S)
+        for _ in range(min(most, len(sending))):
+            _wake_first(sending)
+        left = REQUESTS_PER_SLICE
+        for queue in others:
+            for _ in range(min(REQUESTS_PER_SLICE, len(queue))):
                 if left <= 0 and not self._has_expired(queue[0][2]):
                     break
-                woken = heappop(queue)[3]
-                if not woken.done():
-                    woken.set_result(None)
-                    left -= 1
+                _wake_first(queue)
+                left -= 1
+
+
+def _wake_first(queue: list[_Entry]) -> None:
+    woken = heappop(queue)[3]
+    if not woken.done():  # it may have been cancelled
+        woken.set_result(None)

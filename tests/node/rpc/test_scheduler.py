@@ -9,6 +9,7 @@ from chandlery.node.rpc.scheduler import (
     INTERVAL_S,
     MAX_QUEUE_DELAY_S,
     MIN_SHARE,
+    REQUESTS_PER_SLICE,
     SLICE_S,
     TARGET_LAG_S,
     Priority,
@@ -100,6 +101,28 @@ async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
     for _ in range(3):
         await asyncio.sleep(0)
     assert not loop.scheduler.is_overloaded
+
+
+@pytest.mark.parametrize("priority", [Priority.POLL, Priority.READ])
+async def test_readers_that_retry_at_once_do_not_prolong_a_stall(
+    loop: Loop, priority: Priority
+) -> None:
+    """Receiving a request and sending a refusal take time outside the slice."""
+
+    async def reader() -> None:
+        while True:
+            await loop.request("r", priority)
+            await asyncio.sleep(0)
+            loop.work("h", 3 * REQUEST_S)
+
+    readers = asyncio.gather(*(reader() for _ in range(600)))
+    for stall_s in (2 * MAX_QUEUE_DELAY_S, *[0] * 20):
+        loop.work("c", stall_s)
+        await asyncio.sleep(0)
+    readers.cancel()
+    await asyncio.gather(readers, return_exceptions=True)
+    iterations = "".join(loop.done).split("c")
+    assert 0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_SLICE
 
 
 async def test_one_long_stall_is_not_an_overload(loop: Loop) -> None:
