@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import orjson
+
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.transaction import Authorization
 from chandlery.node.execution.calls import revert_reason
@@ -240,6 +242,10 @@ class PreparedCall(NamedTuple):
         return self.call, self.env, self.overrides
 
 
+MAX_INLINE_PARSE_BYTES = 16_384
+"""A larger call is parsed on a thread: the longest lists take most of a second."""
+
+
 async def prepare(
     chain: Chain,
     limits: CallLimits,
@@ -250,13 +256,18 @@ async def prepare(
     """The call of a transaction object after a block; after None it is the sender's
     next transaction. `overrides` are of state and of block. Raises RpcError."""
     check_chain(chain.chain_id, request)
-    call = parse_call(request, limits.gas, limits.time_ms)
+
+    def parse() -> tuple[Call, dict[Address, AccountOverride]]:
+        call = parse_call(request, limits.gas, limits.time_ms)
+        return call, parse_overrides(overrides[0])
+
+    is_large = len(orjson.dumps((request, overrides[0]))) > MAX_INLINE_PARSE_BYTES
+    call, changes = await chain.blocking(parse) if is_large else parse()
     if block_id is None:
         env, view = await chain.state_to_come(call.sender)
     else:
         header, view = await chain.state_at(block_id)
         env = BlockEnv.of(header)
-    changes = parse_overrides(overrides[0])
     env = override_env(env, overrides[1])
     if chain.has_blobs:
         call = with_blobs(call, request)

@@ -559,8 +559,9 @@ class SimulationMethods:
         block]"""
         params = Params(raw, 2)
         header, view = await self._chain.state_at(params.block(1))
+        options = params.object(0)
         simulation = Simulation(
-            asked=parse_simulation(params.object(0), header),
+            asked=await self._chain.blocking(lambda: parse_simulation(options, header)),
             base=header,
             rules=self._chain.rules,
             chain_id=self._chain.chain_id,

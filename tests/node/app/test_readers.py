@@ -1,5 +1,6 @@
 """How a whole node, put together in this process, serves those who read."""
 
+import threading
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.rpc import call_arguments
 from chandlery.node.storage.keystore import load_node_key
 from tests.common.wording import mentions
 
@@ -70,6 +72,28 @@ async def test_a_brief_call_at_the_head_needs_no_thread(
 
     assert await call(node, READ, "earliest") == answer
     assert len(beside) == 1
+
+
+@pytest.mark.parametrize(
+    "params",
+    [
+        ({**READ, "accessList": [{"address": READ["to"], "storageKeys": []}] * 300},),
+        (READ, "latest", {f"0x{n:040x}": {"balance": "0x1"} for n in range(99, 999)}),
+    ],
+)
+async def test_long_lists_and_overrides_of_a_call_are_parsed_on_a_thread(
+    node: Node, params: tuple, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads, parse = [], call_arguments.parse_overrides
+
+    def noted(raw: Any) -> Any:
+        threads.append(threading.current_thread())
+        return parse(raw)
+
+    monkeypatch.setattr(call_arguments, "parse_overrides", noted)
+    assert "result" in await call(node, *params)
+    assert len(threads) == 1
+    assert threads[0] is not threading.current_thread()
 
 
 @pytest.mark.parametrize(
