@@ -292,6 +292,8 @@ class Receipt:
 
 def decode_receipt(raw: bytes) -> Receipt:
     """Parse one receipt. Raises RlpError."""
+    if not raw:
+        raise rlp.RlpError("a receipt is empty")
     kind, body = (0, raw) if raw[:1] >= b"\xc0" else (raw[0], raw[1:])
     status, gas, bloom, logs = rlp.to_list(rlp.decode(body), 4)
     return Receipt(

@@ -104,6 +104,8 @@ def test_what_is_no_receipt_is_refused() -> None:
     for read in (decode_receipt, cumulative_gas, log_count):
         with pytest.raises(RlpError):
             read(b"\x02\xc0\x01")
+        with pytest.raises(RlpError):
+            read(b"")
 
 
 # Headers: encoding, hash, and the rules that need no execution.
