@@ -193,6 +193,7 @@ def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
         [at],
         [running.w3.eth.filter({}).filter_id],
         [sent.to_0x_hex()],
+        [sent.to_0x_hex(), ["0x0"]],
         *([which, ["trace"]] for which in (sent.to_0x_hex(), number)),
         ["0x" + cluster.transfer(sender, nonce + 1).hex()],
         ["0x2", number, [50]],
