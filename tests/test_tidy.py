@@ -295,10 +295,9 @@ def circle(graph: dict[str, set[str]]) -> list[str]:
 
 
 def modules_used(path: Path, modules: set[str]) -> set[str]:
-    """The modules that a file imports, also within functions; types alone do not
-    count."""
+    """The modules that a file imports, also within functions or for types alone."""
     used: set[str] = set()
-    for item in statements_of(ast.parse(path.read_text()), with_types=False):
+    for item in statements_of(ast.parse(path.read_text())):
         if isinstance(item, ast.Import):
             used.update(within(alias.name) for alias in item.names)
         elif isinstance(item, ast.ImportFrom) and item.module:
