@@ -26,6 +26,8 @@ MIN_SHARE = 1 / 3
 """When iterations are long, the slice grows to this share of the previous one."""
 REQUESTS_PER_SLICE = 16
 """Requests started per SLICE_S, which is about as many cached reads as fit into it."""
+LONG_QUEUE = 256
+"""A queue with more readers than one WebSocket can have in flight backs off on lag."""
 TARGET_LAG_S = 0.005
 INTERVAL_S = 0.1
 """CoDel's target and interval, with the values of RFC 8289."""
@@ -92,6 +94,9 @@ class RequestScheduler:
         self._unqueued = 0
         """Requests of this iteration that ran without queueing."""
         self._entries = count()
+        self._window = REQUESTS_PER_SLICE
+        """Places per iteration for a long queue: one after a slow iteration, and one
+        more after each quick one."""
         self._slice_s = SLICE_S
         self._slice_end_s: float | None = None
         self._iteration_began_s: float | None = None
@@ -162,8 +167,10 @@ class RequestScheduler:
             self._on_lag(lag_s)
         if lag_s <= TARGET_LAG_S:
             self._lagging_since_s = None
-        elif self._lagging_since_s is None:
-            self._lagging_since_s = now_s
+            self._window = min(REQUESTS_PER_SLICE, self._window + 1)
+        else:
+            self._lagging_since_s = self._lagging_since_s or now_s
+            self._window = 1
         self._slice_s = max(SLICE_S, MIN_SHARE * min(lag_s, INTERVAL_S))
         if any(self._waiting) or self._lagging_since_s is not None:
             self._wake()
@@ -183,7 +190,8 @@ class RequestScheduler:
             _wake_first(sending)
         left = REQUESTS_PER_SLICE
         for queue in others:
-            for _ in range(min(REQUESTS_PER_SLICE, len(queue))):
+            places = self._window if len(queue) > LONG_QUEUE else REQUESTS_PER_SLICE
+            for _ in range(min(places, len(queue))):
                 if left <= 0 and not self._has_expired(queue[0][2]):
                     break
                 _wake_first(queue)

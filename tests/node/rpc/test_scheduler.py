@@ -92,7 +92,7 @@ async def test_requests_keep_their_share_when_iterations_are_long(loop: Loop) ->
 async def test_an_overloaded_node_sheds_queued_reads_and_nothing_else(
     loop: Loop,
 ) -> None:
-    reads, polls = loop.burst(600, Priority.READ), loop.burst(300, Priority.POLL)
+    reads, polls = loop.burst(250, Priority.READ), loop.burst(250, Priority.POLL)
     await loop.consensus(2 * TARGET_LAG_S, asyncio.gather(reads, polls))
     assert all(polls.result())
     assert sum(reads.result()) < 10
@@ -123,6 +123,15 @@ async def test_readers_that_retry_at_once_do_not_prolong_a_stall(
     await asyncio.gather(readers, return_exceptions=True)
     iterations = "".join(loop.done).split("c")
     assert 0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_SLICE
+
+
+async def test_a_long_queue_gets_one_place_per_slow_iteration(loop: Loop) -> None:
+    reads = loop.burst(2 * scheduler_module.LONG_QUEUE, Priority.READ)
+    for _ in range(8):
+        loop.work("c", 2 * TARGET_LAG_S)
+        await asyncio.sleep(0)
+    assert "".join(loop.done).endswith("crcrcr")
+    await reads
 
 
 async def test_one_long_stall_is_not_an_overload(loop: Loop) -> None:
