@@ -21,6 +21,7 @@ import unicodedata
 from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import TypeVar
 
 from aiohttp import web
@@ -90,9 +91,11 @@ class Sessions:
             is_sure = time.monotonic() >= self._changed_at + DOUBT_S
             primary = self._reads.primary
             reader = self._reads.reader(NOBODY) if is_sure else primary
-            account = await accounts.session_account(reader, token)
-            if account is None and reader is not primary:
-                account = await accounts.session_account(primary, token)
+            # An order must not wait behind the backlog of reads for its session.
+            with nullcontext() if request.method in SAFE_METHODS else urgent():
+                account = await accounts.session_account(reader, token)
+                if account is None and reader is not primary:
+                    account = await accounts.session_account(primary, token)
             if account is None:
                 raise not_signed_in("this session has ended or never was")
             self._remember(token, account)
