@@ -209,8 +209,9 @@ async def asked_by(request: web.Request) -> tuple[Services, Account]:
 
 MAX_IN_FLIGHT = 512
 """Maximum number of requests in progress in one process."""
-MAX_READS_IN_FLIGHT = 128
-"""Maximum number of reads among them."""
+MAX_READS_IN_FLIGHT = 384
+"""Maximum number of reads among them. It leaves room for the many that wait for one
+refresh of the catalogue: refusing those would cost as much as serving them."""
 CHALLENGE = 'Bearer realm="shop"'  # needed with every 401 (RFC 9110, 15.5.2)
 REQUEST_ID = "X-Request-Id"
 DATABASE_MS = web.RequestKey("database_ms", float)  # of a purchase: until on disk
