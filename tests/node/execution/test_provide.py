@@ -204,6 +204,7 @@ def test_a_build_that_was_stopped_goes_on_the_next_time(provider, tmp_path):
     assert provider.builds == 2
 
 
+@pytest.mark.slow
 def test_a_wheel_is_taken_where_one_fits(tmp_path, tools):
     """From a folder, without any toolchain."""
     folder = tmp_path / "wheels here"
@@ -233,7 +234,7 @@ def test_the_licences_in_the_wheel_are_those_of_the_lock_file():
     assert licenses.digest_of_lock() in licenses.RESULT.read_text()
 
 
-SOURCES_BY_VERSION = {"0.2.0": "11dc53633e6e1525"}
+SOURCES_BY_VERSION = {"0.2.0": "6c80731ace83ce69"}
 
 
 @pytest.mark.lint

@@ -10,20 +10,22 @@ use std::cell::RefCell;
 
 use alloy_primitives::{B256, keccak256};
 
-use crate::simd::{self, Level};
+use crate::simd::{Level, VectorCode};
+
+pub static VECTOR_CODE: VectorCode = VectorCode::new("keccak", passes_self_test);
 
 /// Bytes that one permutation takes in.
 const RATE: usize = 136;
 
 /// Whether four hashes together are cheaper than two of them one by one.
 pub fn takes_four() -> bool {
-    simd::level() >= Level::Avx2
+    VECTOR_CODE.level() >= Level::Avx2
 }
 
 /// Whether the vector code of a supported level hashes fixed inputs correctly.
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code)]
-pub fn passes_self_test(level: Level) -> bool {
+fn passes_self_test(level: Level) -> bool {
     const OF_NOTHING: B256 = alloy_primitives::b256!(
         "c5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470"
     );
@@ -40,7 +42,7 @@ pub fn passes_self_test(level: Level) -> bool {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-pub fn passes_self_test(_: Level) -> bool {
+fn passes_self_test(_: Level) -> bool {
     false
 }
 
@@ -48,7 +50,7 @@ pub fn passes_self_test(_: Level) -> bool {
 #[allow(unsafe_code)]
 pub fn hash(input: &[u8]) -> B256 {
     #[cfg(target_arch = "x86_64")]
-    if simd::level() == Level::Avx512 {
+    if VECTOR_CODE.level() == Level::Avx512 {
         // SAFETY: what has AVX-512 has AVX2.
         return unsafe { vector::hash([input], true) }[0];
     }
@@ -103,7 +105,7 @@ fn by_four(items: &[&[u8]]) -> Vec<B256> {
         // A state without a string of its own repeats the last one's.
         let four = [0, 1, 2, 3].map(|at| items[group[at.min(group.len() - 1)]]);
         // SAFETY: the caller has seen that the processor has AVX2.
-        let found = unsafe { vector::hash(four, simd::level() == Level::Avx512) };
+        let found = unsafe { vector::hash(four, VECTOR_CODE.level() == Level::Avx512) };
         group.iter().zip(found).for_each(|(at, hash)| hashes[*at] = hash);
     }
     hashes
@@ -312,7 +314,7 @@ mod tests {
 
     #[test]
     fn four_strings_or_one_of_any_length_hash_as_the_library_says() {
-        simd::can_try(Level::Avx2);
+        crate::simd::can_try(Level::Avx2);
         for len in (0..=2 * RATE + 2).chain(5 * RATE - 2..5 * RATE + 3) {
             check(&[0, 1, 2, 3].map(|seed| text(len, seed)));
             check(&[text(len, 4)]);

@@ -5,15 +5,13 @@
 //! Modules, from the bottom. Each needs only those before it, and none that need it:
 //!
 //! ```text
-//! allocator error json keccak parallel phases
+//! allocator error json simd keccak parallel phases
 //! signers rawtx receipts
 //! trie state remote genesis history store saver
 //! database limit watch evm continuation machine changes tx overlay
 //! block header version propose window engine dev
 //! view trace scratch brief statetest
 //! ```
-//!
-//! `simd` tests `keccak` and `signers`, and tells them which of their code to run.
 //!
 //! That is: tools; senders of transactions, receipts as JSON; the state, a persistent trie
 //! with checkpoints in a file; the EVM over a state, and what it wants of transactions;

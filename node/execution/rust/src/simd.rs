@@ -4,8 +4,8 @@
 //! known-answer test in this process. Otherwise the next lower level is used. AVX-512 is
 //! off unless it is asked for, because continuous integration cannot always run it.
 
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{LazyLock, OnceLock};
 
 /// The environment's form of the node's setting `[executor] crypto`.
 const VARIABLE: &str = "CHANDLERY_EXECUTOR_CRYPTO";
@@ -46,52 +46,65 @@ impl Level {
     }
 }
 
-/// A level's known-answer test. It must not ask for the current `level`.
-pub type SelfTest = fn(Level) -> bool;
-
-/// The highest level up to `wanted` that may run, and the level that failed its test, if
-/// one did. A level also uses the code of those below it.
-fn best(wanted: Level, passes: SelfTest) -> (Level, Option<Level>) {
-    let mut chosen = Level::Library;
-    for level in [Level::Avx2, Level::Avx512] {
-        if level > wanted || !level.is_supported() {
-            break;
-        }
-        if !passes(level) {
-            return (chosen, Some(level));
-        }
-        chosen = level;
-    }
-    (chosen, None)
-}
-
-fn passes_self_tests(level: Level) -> bool {
-    crate::keccak::passes_self_test(level) && crate::signers::passes_self_test(level)
-}
-
 const UNSELECTED: u8 = u8::MAX;
 static SELECTED: AtomicU8 = AtomicU8::new(UNSELECTED);
 static DEFAULT: LazyLock<Level> = LazyLock::new(|| {
     let named = std::env::var(VARIABLE).ok().and_then(|name| Level::named(&name));
-    let (chosen, failed) = best(named.unwrap_or(Level::Avx2), passes_self_tests);
-    if let Some(failed) = failed {
-        let (failed, chosen) = (failed.name(), chosen.name());
-        eprintln!("the {failed} code failed its self-test here; {chosen} is used");
-    }
-    chosen
+    named.unwrap_or(Level::Avx2)
 });
 
-/// Uses the best level up to `wanted` from now on. Returns it, and a level that failed.
-pub fn select(wanted: Level) -> (Level, Option<Level>) {
-    let found = best(wanted, passes_self_tests);
-    SELECTED.store(found.0 as u8, Ordering::Relaxed);
-    found
+/// Sets the highest level that may run from now on.
+pub fn select(wanted: Level) {
+    SELECTED.store(wanted as u8, Ordering::Relaxed);
 }
 
-/// The level in use, which this processor supports.
-pub fn level() -> Level {
-    let selected = usize::from(SELECTED.load(Ordering::Relaxed));
-    LEVELS.get(selected).copied().unwrap_or_else(|| *DEFAULT)
+/// One module's vector code, with the results of its known-answer test.
+pub struct VectorCode {
+    name: &'static str,
+    /// It must not ask for the `level` of the code that it tests.
+    self_test: fn(Level) -> bool,
+    results: [OnceLock<bool>; LEVELS.len()],
+}
+
+impl VectorCode {
+    pub const fn new(name: &'static str, self_test: fn(Level) -> bool) -> Self {
+        Self { name, self_test, results: [const { OnceLock::new() }; LEVELS.len()] }
+    }
+
+    /// The level in use, which this processor supports.
+    pub fn level(&self) -> Level {
+        let selected = usize::from(SELECTED.load(Ordering::Relaxed));
+        self.best(LEVELS.get(selected).copied().unwrap_or_else(|| *DEFAULT)).0
+    }
+
+    /// The highest level up to `wanted` that may run, and the level that failed its test,
+    /// if one did. A level also uses the code of those below it.
+    pub fn best(&self, wanted: Level) -> (Level, Option<Level>) {
+        let mut chosen = Level::Library;
+        for level in [Level::Avx2, Level::Avx512] {
+            if level > wanted || !level.is_supported() {
+                break;
+            }
+            if !self.passes(level) {
+                return (chosen, Some(level));
+            }
+            chosen = level;
+        }
+        (chosen, None)
+    }
+
+    fn passes(&self, level: Level) -> bool {
+        *self.results[level as usize].get_or_init(|| {
+            let passed = (self.self_test)(level);
+            if !passed {
+                let (name, level) = (self.name, level.name());
+                eprintln!(
+                    "the {level} code for {name} failed its self-test; it is off"
+                );
+            }
+            passed
+        })
+    }
 }
 
 /// For tests: whether a level can be tried here. It says so if not, past the capture of
@@ -112,20 +125,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_supported_level_passes_its_self_test() {
-        for level in LEVELS.into_iter().filter(|level| can_try(*level)) {
-            assert_eq!(best(level, passes_self_tests), (level, None));
-        }
-    }
-
-    #[test]
     fn a_level_that_fails_is_not_used_and_neither_is_any_above_it() {
         if can_try(Level::Avx2) {
-            let found = best(Level::Avx512, |level| level != Level::Avx2);
+            let found = VectorCode::new("a test", |level| level != Level::Avx2)
+                .best(Level::Avx512);
             assert_eq!(found, (Level::Library, Some(Level::Avx2)));
         }
         if can_try(Level::Avx512) {
-            let found = best(Level::Avx512, |level| level != Level::Avx512);
+            let found = VectorCode::new("a test", |level| level != Level::Avx512)
+                .best(Level::Avx512);
             assert_eq!(found, (Level::Avx2, Some(Level::Avx512)));
         }
     }

@@ -43,7 +43,9 @@ fn select_crypto(wanted: &str) -> PyResult<(&'static str, Option<&'static str>)>
     let Some(wanted) = Level::named(wanted) else {
         return Err(Usage::new_err("the level is library, avx2 or avx512"));
     };
-    let (chosen, failed) = simd::select(wanted);
+    let keccak = native::keccak::VECTOR_CODE.best(wanted);
+    let (chosen, failed) = keccak.min(native::signers::VECTOR_CODE.best(wanted));
+    simd::select(chosen);
     Ok((chosen.name(), failed.map(Level::name)))
 }
 

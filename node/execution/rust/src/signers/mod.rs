@@ -27,8 +27,10 @@ mod tests;
 
 use alloy_primitives::Address;
 
-use crate::simd::{self, Level};
+use crate::simd::{Level, VectorCode};
 pub use signature::{HALF_ORDER, ORDER, Signed, authorized, recover};
+
+pub static VECTOR_CODE: VectorCode = VectorCode::new("signatures", passes_self_test);
 
 /// Fewer are not worth eight lanes, for which some processors lower their clock a while.
 #[cfg(target_arch = "x86_64")]
@@ -36,7 +38,7 @@ const MANY: usize = 13;
 
 /// Who signed each, or nobody.
 pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
-    recover_all_at(simd::level(), signed)
+    recover_all_at(VECTOR_CODE.level(), signed)
 }
 
 /// The same at a level that the processor supports.
@@ -61,7 +63,7 @@ fn recover_all_at(level: Level, signed: &[Signed]) -> Vec<Option<Address>> {
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 pub fn recover_from(likely: Address, signed: &Signed) -> Option<Address> {
     #[cfg(target_arch = "x86_64")]
-    if simd::level() >= Level::Avx2 {
+    if VECTOR_CODE.level() >= Level::Avx2 {
         return known::signer(likely, signed).or_else(|| recover(signed));
     }
     recover(signed)
@@ -70,7 +72,7 @@ pub fn recover_from(likely: Address, signed: &Signed) -> Option<Address> {
 /// Whether the vector code of a supported level finds the keys of fixed signatures, and
 /// recognises a known key, as libsecp256k1 does.
 #[cfg(target_arch = "x86_64")]
-pub fn passes_self_test(level: Level) -> bool {
+fn passes_self_test(level: Level) -> bool {
     use alloy_primitives::{U256, keccak256};
 
     assert!(level >= Level::Avx2 && level.is_supported());
@@ -101,6 +103,6 @@ pub fn passes_self_test(level: Level) -> bool {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-pub fn passes_self_test(_: Level) -> bool {
+fn passes_self_test(_: Level) -> bool {
     false
 }

@@ -7,6 +7,7 @@ use secp256k1::{Message, SECP256K1, SecretKey};
 
 use super::field::{Field, P};
 use super::*;
+use crate::simd;
 
 const GENERATOR_X: U256 =
     uint!(0x79be667ef9dcbbac55a06295ce870b07029bfcdb2dce28d959f2815b16f81798_U256);
@@ -304,4 +305,14 @@ fn whoever_signed_an_authorization_is_whom_the_machine_would_find() {
         }
     }
     assert!((20..count).contains(&found), "{found} of {count}");
+}
+
+#[test]
+fn every_supported_level_passes_its_self_tests() {
+    for level in
+        [Level::Avx2, Level::Avx512].into_iter().filter(|it| simd::can_try(*it))
+    {
+        assert_eq!(VECTOR_CODE.best(level), (level, None));
+        assert_eq!(crate::keccak::VECTOR_CODE.best(level), (level, None));
+    }
 }
