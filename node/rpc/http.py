@@ -171,7 +171,9 @@ class Connection(web.RequestHandler):
             super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
             super().connection_lost(None)
             if self._is_malformed or not self._is_idle:
-                gc.collect(1)  # each parse error is a young cycle that holds its bytes
+                # Each parse error is a young cycle that holds its bytes. The task's
+                # frames refer to it until this call has returned.
+                self._server.loop.call_soon(gc.collect, 1)
 
     def data_received(self, data: bytes) -> None:
         try:
