@@ -43,6 +43,7 @@ def test_a_run_beside_itself_differs_in_nothing(tmp_path: Path) -> None:
     assert not any(d.verdict.is_claim for d in differences(run, run))
 
 
+@pytest.mark.slow
 def test_a_slower_run_is_called_worse_only_with_an_interval_that_says_so(
     tmp_path: Path,
 ) -> None:
@@ -116,6 +117,7 @@ def test_the_gate_shuts_for_a_missing_target_a_failed_check_and_a_missed_objecti
     assert code(slow) is Exit.CHECK_FAILED
 
 
+@pytest.mark.slow
 def test_the_gate_against_an_earlier_run_shuts_for_what_is_surely_worse(
     tmp_path: Path,
 ) -> None:
@@ -132,6 +134,7 @@ def undecided(result: RunResult, earlier: RunResult) -> dict[str, str]:
     return {c.name: c.detail for c in found if c.holds is None}
 
 
+@pytest.mark.slow
 def test_what_the_trials_do_not_tell_is_undecided_and_says_what_would(
     tmp_path: Path,
 ) -> None:

@@ -123,6 +123,7 @@ DOCUMENTS = st.recursive(
 
 
 @given(DOCUMENTS)
+@pytest.mark.slow
 def test_every_document_comes_back_as_it_was(document: object) -> None:
     assert parse_json(json.dumps(document), "it") == document
 

@@ -164,6 +164,7 @@ def test_equal_targets_are_not_distinguished_and_unequal_ones_are() -> None:
 
 
 @pytest.mark.parametrize("trials", [6, 9, 12])
+@pytest.mark.slow
 def test_equal_series_lie_apart_as_often_as_is_said(trials: int) -> None:
     random, apart, runs = Random(5), 0, 20_000
     for _ in range(runs):

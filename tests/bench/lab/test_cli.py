@@ -43,6 +43,7 @@ def test_an_unknown_lesson_names_those_there_are() -> None:
         lab("kill-all")
 
 
+@pytest.mark.slow
 def test_the_liar_is_caught_and_the_lesson_tells_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -95,6 +96,7 @@ def test_the_guide_names_every_lesson_and_no_other() -> None:
     assert named == {lesson.name for lesson in LESSONS}
 
 
+@pytest.mark.slow
 def test_its_commands_that_start_no_servers_do_what_it_says(tmp_path: Path) -> None:
     real = {lesson.name for lesson in LESSONS if lesson.target}
     for words in [words for words in commands() if real.isdisjoint(words)]:

@@ -143,6 +143,7 @@ async def test_a_stalled_target_is_charged_for_everyone_who_came_meanwhile(
     assert by_arrival[0].latency_ns >= 90 * MS
 
 
+@pytest.mark.slow
 async def test_patience_ends_an_operation_as_unknown_at_its_full_time(
     tmp_path: Path,
 ) -> None:
@@ -160,6 +161,7 @@ async def test_patience_ends_an_operation_as_unknown_at_its_full_time(
     assert {attempt.error for attempt in record.attempts} == {"timeout"}
 
 
+@pytest.mark.slow
 async def test_nobody_leaves_before_patience_has_run_out(tmp_path: Path) -> None:
     async def perform(operation: Operation) -> Answer:
         return REFUSED
@@ -228,6 +230,7 @@ def judged(folder: Path, records: list[Record], facts: LoadFacts) -> list[str]:
     return [gate.name for gate in found if not gate.holds]
 
 
+@pytest.mark.slow
 async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
     async def perform(operation: Operation) -> Answer:
         if operation.session.number % 10 == 0:

@@ -93,6 +93,7 @@ def test_a_ratio_is_claimed_with_its_interval(result: RunResult) -> None:
         (CHAIN[:5], Finding.TOO_FEW_TRIALS, ("5 trials", "not a claim")),
     ],
 )
+@pytest.mark.slow
 def test_nothing_is_claimed_that_an_interval_does_not_carry(
     chain: list[float], finding: Finding, words: tuple[str, ...], tmp_path: Path
 ) -> None:
@@ -118,6 +119,7 @@ def test_the_first_screen_tells_what_speaks_against_each(result: RunResult) -> N
     assert page.index(single) < page.index(target_line(result, server))
 
 
+@pytest.mark.slow
 def test_a_rejected_trial_is_published_with_its_reason_and_not_counted(
     tmp_path: Path,
 ) -> None:
@@ -299,6 +301,7 @@ def test_the_first_screen_says_who_had_fewer_trials_than_planned(
     assert not mentions(whole, "highest rate")
 
 
+@pytest.mark.slow
 def test_the_first_table_says_what_its_figures_hold_for(tmp_path: Path) -> None:
     quiet = conditions_of_table(result_of(tmp_path / "quiet", CENTRAL, CHAIN))
     assert mentions(quiet, "medians", "10 orders", "no distance")
@@ -330,6 +333,7 @@ def test_who_was_not_served_in_an_invalid_trial_is_told_apart(tmp_path: Path) ->
     assert len(both) == 2 * len(valid)
 
 
+@pytest.mark.slow
 def test_no_percentile_is_told_that_only_the_better_trials_carry(
     tmp_path: Path,
 ) -> None:
@@ -340,6 +344,7 @@ def test_no_percentile_is_told_that_only_the_better_trials_carry(
     assert not mentions(target_line(result, chain), "95 %")
 
 
+@pytest.mark.slow
 def test_what_a_shop_carried_is_not_told_by_its_best_trial(tmp_path: Path) -> None:
     result = result_of(tmp_path, CENTRAL, CHAIN)
     best, *others = result.targets[1].trials

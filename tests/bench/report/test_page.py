@@ -226,6 +226,7 @@ def test_every_kind_of_fault_has_its_words() -> None:
     assert set(HIT) == set(FAULT_KINDS)
 
 
+@pytest.mark.slow
 def test_quick_size_claims_nothing(run: RunFolder) -> None:
     result, words = analyse_run(run), unescape(words_of(page_of(run)))
     assert size_caveat(result) in words
@@ -315,6 +316,7 @@ def test_who_fell_behind_the_load_is_named(run: RunFolder) -> None:
     assert "all kept up" not in told
 
 
+@pytest.mark.slow
 def test_of_a_target_that_was_found_running_no_machine_is_claimed(
     run: RunFolder,
 ) -> None:

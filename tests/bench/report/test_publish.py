@@ -74,6 +74,7 @@ def test_a_page_is_the_same_with_the_samples_and_without(
     assert again.read_text() == page_of(result)
 
 
+@pytest.mark.slow
 def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
     tmp_path: Path,
 ) -> None:
@@ -87,6 +88,7 @@ def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
     assert re.search(r"\| a chain of 4 validators \| 80(\.1)? ms \|", page)
 
 
+@pytest.mark.slow
 def test_a_published_page_is_no_run_to_report_but_one_to_compare(
     tmp_path: Path,
 ) -> None:

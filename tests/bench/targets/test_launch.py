@@ -18,6 +18,7 @@ from chandlery.bench.targets.spec import parse_target
 from tests.browser import other_processes
 
 
+@pytest.mark.slow
 async def test_a_target_serves_when_it_is_said_to_and_is_gone_after(
     tmp_path: Path,
 ) -> None:

@@ -74,6 +74,7 @@ def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Comp
     return component
 
 
+@pytest.mark.slow
 def test_what_is_swept_has_ended_although_it_lost_its_mark_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

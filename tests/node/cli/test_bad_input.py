@@ -108,6 +108,7 @@ def test_a_taken_port_is_named(node: Path, taken_port: int, flag: str) -> None:
     assert_refused(start(node, flag, str(taken_port)), 2, str(taken_port))
 
 
+@pytest.mark.slow
 def test_a_taken_port_for_metrics_stops_no_node(node: Path, taken_port: int) -> None:
     file, before = node / "node.toml", (node / "node.toml").read_text()
     port = load_config(node, environment={}).metrics.port

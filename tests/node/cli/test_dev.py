@@ -69,6 +69,7 @@ def w3(dev: DevProcess) -> Web3:
     return Web3(Web3.HTTPProvider(dev.url))
 
 
+@pytest.mark.slow
 def test_it_starts_with_the_arguments_that_ape_gives_anvil() -> None:
     from eth_account import Account
 

@@ -69,6 +69,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
     """One would fail only when it is first made."""
     structs, bases = set(), set()

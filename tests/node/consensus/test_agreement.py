@@ -40,6 +40,7 @@ def bound_ms(cluster: Cluster) -> int:
 @pytest.mark.parametrize("names", ["ABCD", "ABCDEFG"])
 @given(seed=SEEDS)
 @settings(max_examples=40)
+@pytest.mark.slow
 def test_engines_agree_through_loss_disorder_and_crashes(names: str, seed: int) -> None:
     cluster = Cluster(names, seed)
     cluster.chaos(steps=600)
@@ -100,6 +101,7 @@ print(len(cluster.final), hashlib.sha256(text.encode()).hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_a_schedule_does_not_depend_on_the_order_of_hashing() -> None:
     outputs = [
         subprocess.run(
@@ -144,6 +146,7 @@ def outage(alive: str, duration_ms: int) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() -> None:
     """Trap: one waits 4096 s in its round while the others wait in theirs.
 
@@ -182,6 +185,7 @@ def test_a_capped_timer_never_overflows_into_a_storm_of_round_changes() -> None:
     assert (stage.round, stage.timeout_ms()) == (2**62, CONFIG.round_timeout_ms)
 
 
+@pytest.mark.slow
 def test_an_hour_without_quorum_sends_a_bounded_number_of_messages() -> None:
     cluster = outage("AB", 3_600_000)
     resent = 3_600_000 // replace(CONFIG).resend_ms
@@ -189,6 +193,7 @@ def test_an_hour_without_quorum_sends_a_bounded_number_of_messages() -> None:
     assert cluster.sent < 6 * (resent + 3_600_000 // CAP_MS + 10)
 
 
+@pytest.mark.slow
 def test_unbounded_rounds_do_not_eat_memory() -> None:
     """What one engine holds after many rounds of everybody is what it held before."""
     stage = Stage("A").start()

@@ -12,6 +12,8 @@ from chandlery.node.devchain.blobs import BLOB_BYTES, Sidecar
 from chandlery.testing import DevChain
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 
+pytestmark = pytest.mark.slow  # The first blob loads the KZG trusted setup.
+
 KEY = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 AT = "0x" + "77" * 20
 KEEPS_BLOB = "0x5f495f554a60015500"
@@ -49,7 +51,6 @@ async def in_the_name_of_somebody(ask: Asker, blobs: int, **fields: Any) -> Any:
     return await ask.send(**{"from": RICH, "to": AT, **hashes, **fields})
 
 
-@pytest.mark.slow
 def test_web3_sends_a_transaction_with_a_blob(executor: str) -> None:
     signed = signed_with_a_blob()
     with DevChain(executor=executor) as chain:

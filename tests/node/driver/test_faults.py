@@ -113,6 +113,7 @@ async def test_two_of_four_stop_and_go_on_when_a_third_returns(tmp_path: Path) -
         assert witness.contradictions == []
 
 
+@pytest.mark.slow
 async def test_all_killed_at_once_again_and_again(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster)
@@ -355,6 +356,7 @@ class WrongRoot(PyEvmExecutor):
         return BuiltBlock(forged, built.executed, built.included, built.refused)
 
 
+@pytest.mark.slow
 async def test_a_proposer_of_invalid_blocks_costs_rounds_and_nothing_else(
     tmp_path: Path,
 ) -> None:

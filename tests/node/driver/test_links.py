@@ -289,6 +289,7 @@ def in_a_row(path: Path, validators: int = 4) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 async def test_all_agree_on_what_the_first_was_given(tmp_path: Path) -> None:
     async with in_a_row(tmp_path) as cluster:
         first, *_, last = cluster.nodes
@@ -299,6 +300,7 @@ async def test_all_agree_on_what_the_first_was_given(tmp_path: Path) -> None:
         assert [node.mesh.reports for node in cluster.nodes] == [[]] * 4
 
 
+@pytest.mark.slow
 async def test_a_restored_safety_log_is_noticed_by_who_is_out_of_reach(
     tmp_path: Path,
 ) -> None:

@@ -43,6 +43,7 @@ def chain(request):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_the_same_operations_give_the_same_states_and_answers(seed):
     pair = DevPair([opener(kind) for kind in KINDS], seed)
     for _ in range(STEPS):
@@ -78,6 +79,7 @@ def test_a_thousand_states_further_back_is_still_a_state(chain):
     assert AT not in executor.dump()
 
 
+@pytest.mark.slow
 def test_old_blocks_are_read_behind_a_thousand_others(chain):
     chain.executor.edit({AT: AccountOverride(balance=5)})
     old = chain.header.digest

@@ -197,6 +197,7 @@ def test_a_trace_reads_no_code_that_no_gas_pays_for():
     compare([b"", code, b"", b""], [[calling]], b"")
 
 
+@pytest.mark.slow
 def test_every_opcode_has_the_same_name_in_a_trace():
     """Each begins the code of a creation, also those that only a later fork has."""
     plans = [

@@ -161,6 +161,7 @@ def test_who_is_gone_takes_the_storage_along(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_a_thousand_states_further_back_the_origin_is_still_there(kind: str) -> None:
     need(kind)
     pair = ForkPair(kind, 0)

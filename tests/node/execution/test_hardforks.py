@@ -223,6 +223,7 @@ def vectors_that_differ(step: int) -> list[str]:
     return wrong
 
 
+@pytest.mark.slow
 def test_public_state_tests_end_alike_on_both() -> None:
     assert vectors_that_differ(step=30) == []
 

@@ -128,6 +128,7 @@ def test_a_transaction_that_runs_too_long_is_refused_and_the_block_goes_on(genes
     chain.executor.close()
 
 
+@pytest.mark.slow
 def test_a_block_that_runs_too_long_is_given_up_and_is_valid_all_the_same(genesis):
     consensus = replace(genesis.consensus, gas_limit=2_000_000_000)
     patient = genesis_for(consensus=consensus)

@@ -124,6 +124,7 @@ def test_the_vectors_are_there():
 
 
 @pytest.mark.parametrize("case", sampled(), ids=lambda case: case["id"])
+@pytest.mark.slow
 def test_a_sampled_state_test(case):
     check(case)
 

@@ -125,6 +125,7 @@ async def test_one_directory_has_one_supervisor(running: Running) -> None:
         await asyncio.wait_for(second.task, DEADLINE_S)
 
 
+@pytest.mark.slow
 async def test_a_crash_is_restarted_and_its_cost_is_kept(tmp_path: Path) -> None:
     marker = tmp_path / "crashed"
     program = (
@@ -188,6 +189,7 @@ async def test_a_refusal_is_not_restarted(tmp_path: Path) -> None:
     await asyncio.wait_for(made.task, DEADLINE_S)
 
 
+@pytest.mark.slow
 async def test_a_node_ends_when_its_supervisor_is_killed(tmp_path: Path) -> None:
     program = (
         "import asyncio, pathlib, sys\n"

@@ -87,6 +87,7 @@ async def connected(ask: Asker) -> AsyncIterator[Client]:
         writer.transport.abort()
 
 
+@pytest.mark.slow
 async def test_who_does_not_read_what_it_subscribed_to_is_disconnected(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

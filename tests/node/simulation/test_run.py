@@ -40,6 +40,7 @@ def test_no_event_log_depends_on_how_strings_are_hashed() -> None:
     assert first == second
 
 
+@pytest.mark.slow
 def test_a_run_within_the_same_process_repeats_itself() -> None:
     first, second = simulate(plan_of(5)), simulate(plan_of(5))
     assert first.digest == second.digest

@@ -89,6 +89,7 @@ def hold(path: Path, link: Connection) -> None:
         link.recv()
 
 
+@pytest.mark.slow
 def test_a_second_process_gets_a_clear_error(path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()

@@ -176,6 +176,7 @@ def test_a_source_is_compiled_again_once_it_is_another_one(
             other.deploy("Box")
 
 
+@pytest.mark.slow
 def test_a_script_needs_no_pytest() -> None:
     program = (
         "import sys; sys.modules['pytest'] = None\n"

@@ -71,6 +71,7 @@ def test_every_operation_is_drawn_and_both_taken_and_refused() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_the_contract_answers_as_the_rules_do(seed: int) -> None:
     vector = made_vector(seed, LENGTH)
     assert run_vector(vector, ContractAdapter(EvmShop())) == []

@@ -14,6 +14,8 @@ from chandlery.testing import Reverted
 from tests.node.devchain.sources.failing import NUMBERS, Writer
 from tests.programs import javascript
 
+pytestmark = pytest.mark.slow  # Every test runs solc.
+
 SOLC = Path(__file__).parents[3] / "clients/kit/solc.cjs"
 OPTIMIZED = {"optimizer": {"enabled": True}}
 CODES = [f"evm.{code}" for code in ("bytecode", "deployedBytecode")]
