@@ -4,8 +4,8 @@
 
 For health checks and load generators: the system's resolver can neither choose the
 source address, which determines a customer's region, nor report the TTL, which
-determines how soon customers leave a dead edge. Needs dnslib (`chandlery[central]` or
-`chandlery[bench]`).
+determines how soon customers leave a dead edge. Needs dnslib (the extra `central` or
+`bench`).
 """
 
 import asyncio
