@@ -194,6 +194,7 @@ def browser(tmp_path: Path) -> Iterator[Chromium]:
     opened.driver.quit()
 
 
+@pytest.mark.needs("chromium")
 def test_a_shopper_buys_and_reloads_although_the_pages_edge_is_silent(
     rung: UpRung, browser: Chromium
 ) -> None:

@@ -135,6 +135,7 @@ def configure_forge(folder: Path) -> None:
     (folder / "foundry.toml").write_text(profile)
 
 
+@pytest.mark.needs("forge", "foundry")
 def test_forge_creates_and_runs_a_script(url: str, tmp_path: Path) -> None:
     configure_forge(tmp_path)
     for folder, name, text in (

@@ -160,6 +160,7 @@ def arena(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
     process.communicate(timeout=60)
 
 
+@pytest.mark.needs("chromium")
 def test_parts_are_broken_and_mended_by_mouse_and_by_keyboard(
     arena: str, tmp_path: Path
 ) -> None:

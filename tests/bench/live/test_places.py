@@ -115,6 +115,7 @@ def test_what_the_scenario_has_broken_is_not_for_a_click(trial: Path) -> None:
 
 @pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks()))
 @pytest.mark.parametrize("arena", [("--sites", CITIES)], indirect=True)
+@pytest.mark.needs("chromium")
 def test_a_region_is_clicked_away_and_brought_back_by_keyboard(
     arena: str,  # noqa: F811
     tmp_path: Path,

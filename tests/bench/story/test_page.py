@@ -4,6 +4,8 @@ shoppers then met, and leads past what is beside the way."""
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from chandlery.bench.story.chapters import Book, Chapter, Choice, Trial
 from chandlery.bench.story.server import serving
 from chandlery.bench.story.story import telling
@@ -58,6 +60,7 @@ def kill_and_guess(page: Guest) -> None:
     page.assert_clean()
 
 
+@pytest.mark.needs("chromium")
 async def test_a_guess_is_judged_by_what_happened(tmp_path: Path) -> None:
     chromium = Chromium(tmp_path)
     try:
