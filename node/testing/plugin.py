@@ -19,6 +19,7 @@ printed stands in its output. See docs/testing.md.
 
 import argparse
 import contextlib
+import importlib
 import os
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -306,6 +307,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     if settings is not None and _uses(item, "_devchains"):
         from hypothesis import HealthCheck
 
+        # Its import raises the recursion limit; within an example, Hypothesis warns.
+        importlib.import_module("py_ecc")
         changes: dict[str, Any] = {}
         if _has_only_chain_fixtures(item):
             check = HealthCheck.function_scoped_fixture

@@ -67,3 +67,17 @@ def test_other_fixtures_are_still_checked_and_failures_still_explained(pytester)
     result.stdout.fnmatch_lines(
         ["*FailedHealthCheck*", "*failed transactions*", "*invalid opcode*"]
     )
+
+
+@pytest.mark.slow
+def test_the_first_example_causes_no_warning(pytester):
+    pytester.makepyfile(
+        """
+        from hypothesis import given, strategies as st
+
+        @given(st.booleans())
+        def test_it(devchain, flag):
+            devchain.w3.eth.send_transaction({"to": devchain.accounts[1].address})
+        """
+    )
+    pytester.runpytest_subprocess("-pno:asyncio").assert_outcomes(passed=1, warnings=0)
