@@ -61,7 +61,11 @@ async function render(follow = false) {
   mark(name);
   document.title = `${main.querySelector("h1").textContent} – explorer`;
   if (!follow) main.querySelector("h1").focus({ preventScroll: true });
-  else if (focused) main.querySelector(`[href="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
+  else if (focused) {
+    /** @type {HTMLElement | null} */
+    const link = main.querySelector(`[href="${CSS.escape(focused)}"]`);
+    link?.focus({ preventScroll: true });
+  }
 }
 
 function mark(name) {
@@ -84,7 +88,8 @@ function refresh() {
 async function find(event) {
   event.preventDefault();
   const before = location.hash;
-  const wanted = document.getElementById("wanted").value.trim().toLowerCase().replaceAll(",", "");
+  const field = /** @type {HTMLInputElement} */ (document.getElementById("wanted"));
+  const wanted = field.value.trim().toLowerCase().replaceAll(",", "");
   const [, id] = wanted.match(/^order\s*(?:#|no\.?)?\s*(\d+)$/) ?? [];
   if (id) location.hash = `order/${id}`;
   else if (/^\d+$/.test(wanted)) location.hash = `block/${wanted}`;

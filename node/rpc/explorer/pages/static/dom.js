@@ -1,5 +1,12 @@
 // Making elements: h("a", { href }, "text"). Text is always text, never markup.
 
+/**
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {Record<string, any>} [attributes] Names that begin with "on" add event listeners.
+ * @param {...any} children Nested lists are flattened; null and undefined are skipped.
+ * @returns {HTMLElementTagNameMap[Tag]}
+ */
 export function h(tag, attributes, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes ?? {})) {

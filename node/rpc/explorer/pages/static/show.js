@@ -43,8 +43,9 @@ export function moment(quantity, isShort = false) {
   return h("time", isShort ? { ...at, class: "age" } : at, isShort ? age(date) : whole);
 }
 
+/** @param {Date} date */
 function age(date) {
-  const seconds = Math.max(0, Math.round((Date.now() - date) / 1000));
+  const seconds = Math.max(0, Math.round((Date.now() - date.getTime()) / 1000));
   if (seconds < 120) return `${seconds} s ago`;
   if (seconds < 7_200) return `${Math.floor(seconds / 60)} min ago`;
   if (seconds < 172_800) return `${Math.floor(seconds / 3_600)} h ago`;
@@ -54,7 +55,7 @@ function age(date) {
 // Ages go on while a page is open.
 export function grow() {
   for (const shown of document.querySelectorAll("time.age")) {
-    const words = age(new Date(shown.dateTime));
+    const words = age(new Date(shown.getAttribute("datetime")));
     if (shown.textContent !== words) shown.textContent = words;
   }
 }
