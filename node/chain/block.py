@@ -16,22 +16,22 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 EMPTY_OMMERS_HASH = keccak256(rlp.encode([]))
 EMPTY_REQUESTS_HASH = Hash32(
-    # sha256 of nothing, EIP-7685
+    # This is the SHA-256 of the empty string (EIP-7685).
     bytes.fromhex("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855")
 )
 PARENT_BEACON_BLOCK_ROOT = ZERO_HASH
-"""There is no beacon chain here: the root that EIP-4788 stores is zero."""
+"""The beacon root that EIP-4788 stores. It is zero, as there is no beacon chain."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Header:
-    """The block header of the Prague fork, in standard Ethereum encoding; `digest` is
-    the block hash. Integers are unsigned. What is fixed here need not be given.
+    """A Prague block header in standard Ethereum encoding; `digest` is the block hash.
 
-    Fixed on this chain: difficulty 0, nonce 0, no ommers, no withdrawals, an empty list
-    of requests, and no blobs but on a dev chain. `extra_data` is the hash of the
-    validator set that signs the next height; `prev_randao` is derived from parent hash
-    and height (`prev_randao_of`).
+    Integers are unsigned. Fields that are constant on this chain have defaults: the
+    difficulty and nonce are 0, and there are no ommers, withdrawals or requests. Only a
+    dev chain has blobs. `extra_data` is the hash of the validator set that signs the
+    next height. `prev_randao` is derived from the parent hash and the height
+    (`prev_randao_of`).
 
     Sources: execution-specs (Prague), EIP-4399, 4788, 4844, 4895, 7685.
     """
@@ -69,14 +69,15 @@ class Header:
 
     @classmethod
     def decode(cls, data: bytes) -> "Header":
-        """Parse canonical RLP of exactly 21 fields. Raises RlpError."""
+        """Decode a header from canonical RLP with 21 fields. Raises RlpError."""
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
         raw = rlp.to_list(rlp.decode(data), len(NAMES))
-        kind: Any = cls  # mypyc cannot call the `__new__` of a class that it knows
+        kind: Any = cls  # mypyc cannot call `__new__` on a class that it compiles.
         header: Header = kind.__new__(cls)
         for name, item, size in zip(NAMES, raw, SIZES, strict=True):
-            is_right = type(item) is bytes and len(item) == size  # most are hashes
+            # Most fields are hashes.
+            is_right = type(item) is bytes and len(item) == size
             value = item if is_right else _from_rlp(item, size)
             object.__setattr__(header, name, value)
         # The encoding is canonical, so it can be kept instead of encoding again.
@@ -85,14 +86,17 @@ class Header:
 
 
 NAMES = tuple(f.name for f in fields(Header) if f.init)
-# Length of each field in bytes; None is an integer of at most 32 bytes, -1 any bytes.
+# The length of each header field in bytes. None marks an integer of at most 32 bytes,
+# and -1 a byte string of variable length.
 SIZES: tuple[int | None, ...] = (
     *(32, 32, 20, 32, 32, 32, 256, None, None, None, None, None, -1, 32, 8),
     *(None, 32, None, None, 32, 32),
 )
 MAX_EXTRA_DATA_BYTES = 32
 MAX_HEADER_BYTES = 1_024
-"""More than any 21 fields take; whatever is longer is not looked into."""
+"""Maximum size of an encoded header. No valid header reaches it, so longer input is
+rejected without being parsed.
+"""
 
 
 def _to_rlp(value: bytes | int) -> bytes:
@@ -109,9 +113,10 @@ def _from_rlp(item: rlp.Decoded, size: int | None) -> bytes | int:
 
 
 def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
-    """The prevRandao of block `number`: deterministic and predictable.
+    """Return the prevRandao of block `number`.
 
-    Contracts must not use it as randomness; eth_call sees the same value.
+    The value is predictable, so contracts must not use it as randomness. eth_call sees
+    the same value.
     """
     return keccak256(parent_hash + number.to_bytes(8, "big"))
 
@@ -119,28 +124,30 @@ def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
 ELASTICITY = 2
 BASE_FEE_CHANGE_DENOMINATOR = 8
 LOWEST_BASE_FEE = BASE_FEE_CHANGE_DENOMINATOR - 1
-"""Wei per gas: the formula takes an eighth away, rounded down."""
+"""The floor of the EIP-1559 base fee in wei per gas. A decrease is at most an eighth,
+rounded down, so it is zero at this fee.
+"""
 
 
 class HeaderInvalid(ValueError):
-    """A header violates a rule; the message names it."""
+    """A block header violates a validation rule, which the message names."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeaderRules:
-    """Validates headers as far as possible without execution.
+    """The header checks that need no execution.
 
-    Checked are the parent's hash and number, the timestamp (not below the parent's;
-    above it, at most the drift limit ahead of local time), gas limit, base fee,
-    prevRandao and constant fields. The proposer is checked by consensus, roots and gas
-    by the executor.
+    They cover the parent hash, number, timestamp, gas limit, base fee, prevRandao and
+    constant fields. The timestamp may not be below the parent's, and may be at most the
+    drift limit ahead of local time. Consensus checks the proposer, and the executor
+    checks the roots and the gas used.
 
-    A block with its parent's timestamp is acceptable whatever the clock says: the
-    parent is final, so such a block moves the chain's time nowhere. Without this, a
-    chain made while all clocks were an hour ahead would stand still for an hour after
-    they were corrected. This way it goes on at the time it has reached until true time
-    is there. The first block is held to the clock in any case: founders agree on a
-    genesis time, and start earlier.
+    A block with its parent's timestamp is exempt from the drift limit, because it does
+    not advance the chain's time. Otherwise a chain whose clocks all ran an hour fast
+    would halt for an hour once they were corrected. With the exemption, it keeps
+    producing blocks with the same timestamp until real time catches up. Block 1 is
+    never exempt, because the founders may start their nodes before the agreed genesis
+    time.
     """
 
     gas_limit: int
@@ -148,8 +155,10 @@ class HeaderRules:
     max_clock_drift_s: int
 
     def base_fee_after(self, parent: Header) -> int:
-        """EIP-1559, or always 0 on a free-gas network (the formula would raise 0 to
-        1)."""
+        """Return the EIP-1559 base fee of the block after `parent`.
+
+        On a free-gas network it is always 0, although the formula could raise 0 to 1.
+        """
         if self.zero_base_fee:
             return 0
         target = parent.gas_limit // ELASTICITY
@@ -163,12 +172,14 @@ class HeaderRules:
         return fee - delta
 
     def excess_blob_gas_after(self, parent: Header) -> int:
-        """EIP-4844; always 0 where no transaction has blobs."""
+        """Return the next block's excess blob gas (EIP-4844): 0 without blobs."""
         return 0
 
     def validate(self, header: Header, parent: Header, now_s: int | None) -> None:
-        """Raise HeaderInvalid. `now_s` is None for a certified block, whose drift is
-        not checked."""
+        """Raise HeaderInvalid unless `header` is a valid child of `parent`.
+
+        Pass None for `now_s` to skip the clock drift check, as for a certified block.
+        """
         if header.parent_hash != parent.digest:
             raise HeaderInvalid("parent hash is not the parent's")
         if header.number != parent.number + 1:
@@ -215,13 +226,13 @@ def _validate_constants(header: Header) -> None:
 
 EMPTY_LIST = b"\xc0"
 MAX_TRANSACTIONS = 131_072
-"""The most in one block, whoever made it: decoding takes time for each."""
+"""Maximum number of transactions in any block, which bounds the time to decode it."""
 PARTS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Header and raw transactions; ommers and withdrawals are always empty."""
+    """A header and its raw transactions. Ommers and withdrawals are always empty."""
 
     header: Header
     transactions: tuple[bytes, ...]
@@ -232,7 +243,7 @@ class Block:
         return self.header.digest
 
     def encode(self) -> bytes:
-        """RLP [header, transactions, ommers, withdrawals]."""
+        """Return the RLP of [header, transactions, ommers, withdrawals]."""
         # A legacy transaction is already a list; a typed one becomes a byte string.
         items = [t if t >= EMPTY_LIST else rlp.encode(t) for t in self.transactions]
         return rlp.encode_list(
@@ -241,7 +252,7 @@ class Block:
 
     @classmethod
     def decode(cls, data: bytes) -> "Block":
-        """Parse what `encode` makes. Raises RlpError."""
+        """Decode a block from its RLP encoding. Raises RlpError."""
         parts = rlp.split_list(data, PARTS + 1)
         header, transactions, ommers, withdrawals = _four(parts)
         if ommers != EMPTY_LIST or withdrawals != EMPTY_LIST:
@@ -251,7 +262,7 @@ class Block:
         return cls(Header.decode(header), raws)
 
     def transaction_hashes(self) -> list[Hash32]:
-        """Hash of each transaction, in order."""
+        """Return the transaction hashes in block order."""
         return [keccak256(raw) for raw in self.transactions]
 
 
@@ -271,7 +282,7 @@ CACHED_BITS = 20_000
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """One event of a contract."""
+    """An event that a contract emitted."""
 
     address: Address
     topics: tuple[Hash32, ...]
@@ -280,8 +291,10 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The result of a transaction; `cumulative_gas` includes all earlier ones of the
-    block."""
+    """The result of a transaction.
+
+    `cumulative_gas` includes the gas of all earlier transactions in the block.
+    """
 
     type: int
     succeeded: bool
@@ -291,7 +304,7 @@ class Receipt:
 
 
 def decode_receipt(raw: bytes) -> Receipt:
-    """Parse one receipt. Raises RlpError."""
+    """Decode a receipt from its consensus encoding. Raises RlpError."""
     if not raw:
         raise rlp.RlpError("a receipt is empty")
     kind, body = (0, raw) if raw[:1] >= b"\xc0" else (raw[0], raw[1:])
@@ -306,12 +319,12 @@ def decode_receipt(raw: bytes) -> Receipt:
 
 
 def cumulative_gas(raw: bytes) -> int:
-    """The block's gas up to and including this receipt. Raises RlpError."""
+    """Return the cumulative gas of an encoded receipt. Raises RlpError."""
     return rlp.to_int(rlp.decode(_parts(raw)[1]), 8)
 
 
 def log_count(raw: bytes) -> int:
-    """How many logs a receipt holds. Raises RlpError."""
+    """Return the number of logs in an encoded receipt. Raises RlpError."""
     return len(rlp.split_list(_parts(raw)[3]))
 
 
@@ -320,7 +333,7 @@ def _parts(raw: bytes) -> list[bytes]:
 
 
 def encode_receipt(receipt: Receipt) -> bytes:
-    """What `decode_receipt` reads."""
+    """Return the consensus encoding of a receipt."""
     logs: list[rlp.Item] = [[log.address, log.topics, log.data] for log in receipt.logs]
     status = b"\x01" if receipt.succeeded else b""
     gas = rlp.from_int(receipt.cumulative_gas)
@@ -329,7 +342,7 @@ def encode_receipt(receipt: Receipt) -> bytes:
 
 
 def bloom_bits(logs: Sequence[Log]) -> int:
-    """The logs' bloom filter as a number of 2,048 bits (yellow paper, 4.4.1)."""
+    """Return the logs' bloom filter as a 2,048-bit integer (yellow paper, 4.4.1)."""
     bloom = 0
     for log in logs:
         bloom |= bits_of(log.address)
@@ -340,7 +353,7 @@ def bloom_bits(logs: Sequence[Log]) -> int:
 
 @lru_cache(CACHED_BITS)
 def bits_of(value: bytes) -> int:
-    """The three bits of an address or topic."""
+    """Return the three bloom filter bits of an address or topic, as a mask."""
     digest = keccak256(value)
     bits = 0
     for at in (0, 2, 4):
@@ -349,7 +362,7 @@ def bits_of(value: bytes) -> int:
 
 
 def gas_used_each(receipts: Sequence[Receipt]) -> list[int]:
-    """Gas of each transaction of a block, from the cumulative figures."""
+    """Return the gas used by each transaction, given all receipts of a block."""
     before = 0
     used = []
     for receipt in receipts:

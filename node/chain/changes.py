@@ -1,9 +1,9 @@
-"""Settings that a running chain changes at a height.
+"""Settings that a running chain changes at a scheduled height.
 
-The validators vote in the contract `contract/Changes.vy`, which holds the schedule. The
-settings of height h + 1 are read from the state after h, slot by slot, so that every
-node has the same ones, whenever it joined and however it follows. Nobody needs the
-contract before the first vote: its address follows from its code (CREATE2).
+Validators vote in the contract `contract/Changes.vy`, which stores the schedule. The
+settings for height h + 1 are read from its storage slots in the state after block h, so
+all nodes agree on them, however and whenever they joined. The contract need not exist
+before the first vote, because CREATE2 derives its address from its code.
 
     schedule = Schedule(genesis.consensus, read_changes(view))
     schedule.at(height)              # ConsensusConfig
@@ -19,7 +19,9 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
 DEPLOYER = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c"))
-"""In every genesis: makes a contract of a salt and its code, at an address of both."""
+"""The CREATE2 deployer in every genesis state. It deploys a contract at an address
+derived from a salt and the contract's code.
+"""
 SALT = bytes(32)
 CHANGES_CONTRACT = Address(bytes.fromhex("bc0cd7e6d69f69d05b3d0daad4408d30e47d3313"))
 CODE_HASH = bytes.fromhex(
@@ -27,25 +29,26 @@ CODE_HASH = bytes.fromhex(
 )
 MAX_CHANGES = 1_024
 NOTICE = 20
-"""Blocks between the deciding vote and the change, at least."""
+"""Minimum number of blocks between the deciding vote and the change."""
 CHANGE_FIELD_BITS = 40
 """Width of each field in a packed settings change."""
 
 
 SINCE_WIRE = {"prague": 4, "osaka": 5}
-"""The wire version of the first release that can follow a change to each fork. Who adds
-one raises `node.transport.handshake.NEWEST_WIRE`, so that others can tell, and teaches
-it both executors."""
+"""The wire version of the first release that supports a switch to each fork. When you
+add a fork, implement it in both executors and raise
+`node.transport.handshake.NEWEST_WIRE`, so that peers can detect the support.
+"""
 
 
 class ReleaseTooOld(Exception):
-    """The chain goes on by rules that this release does not know."""
+    """The chain has switched to rules that this release does not implement."""
 
     exit_code = 3
 
     @classmethod
     def to_run(cls, fork: ForkAt, what: str) -> "ReleaseTooOld":
-        """`what` does not know the fork that has begun."""
+        """Return the error for an active `fork` that the component `what` lacks."""
         return cls(
             f"from block {fork.height} on this chain runs {fork.fork}, which {what} "
             "does not know: install a newer one and start again"
@@ -53,26 +56,29 @@ class ReleaseTooOld(Exception):
 
 
 class StateReader(Protocol):
-    """What is read of a `node.execution.executor.StateView`."""
+    """The subset of `node.execution.executor.StateView` that this module needs."""
 
     def code(self, account: Address) -> bytes: ...
     def slot(self, account: Address, slot: int) -> int: ...
 
 
 class Change(NamedTuple):
-    """All settings that can change, from a height on; in the order of their bits."""
+    """The values of all changeable settings from `height` on.
+
+    The fields are in the order of their bits in the contract's storage word.
+    """
 
     round_timeout_ms: int
     min_block_interval_ms: int
     empty_block_period_ms: int
     gas_limit: int
     fork: int
-    """A `Hardfork`, or one that only later releases know."""
+    """A `Hardfork` value, or the number of a fork that only a later release knows."""
     height: int
 
     @classmethod
     def of(cls, consensus: ConsensusConfig, height: int) -> "Change":
-        """What leaves everything as it is."""
+        """Return a change at `height` that keeps the current settings."""
         return cls(
             round_timeout_ms=consensus.round_timeout_ms,
             min_block_interval_ms=consensus.min_block_interval_ms,
@@ -84,7 +90,7 @@ class Change(NamedTuple):
 
     @classmethod
     def decode(cls, word: int) -> "Change":
-        """From the contract's form."""
+        """Unpack a change from the contract's storage word."""
         return cls(
             *(
                 word >> CHANGE_FIELD_BITS * at & (1 << CHANGE_FIELD_BITS) - 1
@@ -94,19 +100,19 @@ class Change(NamedTuple):
 
     @classmethod
     def of_json(cls, told: Mapping[str, Any]) -> "Change":
-        """From `to_json`."""
+        """Parse the output of `to_json`."""
         names = {fork.label: int(fork) for fork in Hardfork}
         name = str(told["fork"])
         number = names[name] if name in names else int(name.split()[-1])
         return cls(**{**{field: told[field] for field in cls._fields}, "fork": number})
 
     def to_json(self) -> dict[str, Any]:
-        """For `qbft_status`."""
+        """Return the change as `qbft_status` reports it."""
         return {**self._asdict(), "fork": self.fork_name}
 
     @property
     def word(self) -> int:
-        """As the contract has it. Raises ValueError for a number without room."""
+        """The change packed into a storage word. Raises ValueError on overflow."""
         if not all(0 <= value < 1 << CHANGE_FIELD_BITS for value in self):
             raise ValueError(
                 f"each setting is a number of at most {CHANGE_FIELD_BITS} bits"
@@ -115,19 +121,18 @@ class Change(NamedTuple):
 
     @property
     def fork_name(self) -> str:
-        """As genesis files spell it; a number where this release has no name."""
+        """The fork's name as in genesis files, or "fork N" if it is unknown."""
         known = {int(fork): fork.label for fork in Hardfork}
         return known.get(self.fork, f"fork {self.fork}")
 
     def is_followed_by(self, wire_version: int | None) -> bool:
-        """Whether a node of a release with this wire version goes on over the
-        height."""
+        """Return whether a release with `wire_version` supports this change's fork."""
         since = SINCE_WIRE.get(self.fork_name)
         return since is not None and (wire_version or 0) >= since
 
     @property
     def hardfork(self) -> Hardfork:
-        """The fork from the height on. Raises ReleaseTooOld."""
+        """The fork in effect from `height` on. Raises ReleaseTooOld if unknown."""
         try:
             return Hardfork(self.fork)
         except ValueError:
@@ -135,11 +140,11 @@ class Change(NamedTuple):
             raise ReleaseTooOld.to_run(begun, "this release") from None
 
     def applied_to(self, genesis: ConsensusConfig) -> ConsensusConfig:
-        """The settings from the height on. Raises ReleaseTooOld."""
+        """Return `genesis` with this change applied. Raises ReleaseTooOld."""
         forks = genesis.fork_schedule
         if self.hardfork != genesis.rules.fork:
             forks = (ForkAt(self.height, self.fork_name),)
-        # Building keeps its part of a round.
+        # The build time limit scales with the round timeout.
         build_ms = genesis.build_time_ms * self.round_timeout_ms
         return replace(
             genesis,
@@ -154,24 +159,24 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The settings of every height, as far as it is decided."""
+    """The genesis settings and all changes that have been decided so far."""
 
     genesis: ConsensusConfig
     changes: tuple[Change, ...] = ()
-    """By height."""
+    """The decided changes, in ascending order of height."""
 
     def at(self, height: int) -> ConsensusConfig:
-        """What holds for the block of this height. Raises ReleaseTooOld."""
+        """Return the settings for the block at `height`. Raises ReleaseTooOld."""
         begun = [change for change in self.changes if change.height <= height]
         return begun[-1].applied_to(self.genesis) if begun else self.genesis
 
     def after(self, height: int) -> Change | None:
-        """The change that waits at this height, if there is one."""
+        """Return the first change that takes effect after `height`, if any."""
         return next((c for c in self.changes if c.height > height), None)
 
     @property
     def forks(self) -> tuple[ForkAt, ...]:
-        """The hard forks so far and to come, each from its first block on."""
+        """The past and scheduled hard forks, each with its activation height."""
         found = [self.genesis.fork_schedule[0]]
         for change in self.changes:
             if change.fork_name != found[-1].fork:
@@ -180,22 +185,28 @@ class Schedule:
 
 
 def read_changes(state: StateReader) -> tuple[Change, ...]:
-    """The schedule after a block; empty where nobody has voted yet."""
+    """Return the changes stored in `state`; there are none before the first vote."""
     if keccak256(state.code(CHANGES_CONTRACT)) != CODE_HASH:
         return ()
     return changes_in(lambda slot: state.slot(CHANGES_CONTRACT, slot))
 
 
 def changes_in(slot: Callable[[int], int]) -> tuple[Change, ...]:
-    """`schedule: DynArray[uint256, MAX_CHANGES]`: its length, then its words."""
+    """Read the changes from the contract's storage, given a slot reader.
+
+    The variable `schedule: DynArray[uint256, MAX_CHANGES]` has its length in slot 0 and
+    its elements in the following slots.
+    """
     count = min(slot(0), MAX_CHANGES)
     return tuple(Change.decode(slot(at)) for at in range(1, count + 1))
 
 
 def fork_in(slot: Callable[[int], int], height: int) -> Hardfork | None:
-    """The hard fork of a block by the contract's storage after its parent; None: still
-    that of the genesis. Only the newest change can wait, so few slots are read. Raises
-    ReleaseTooOld."""
+    """Return the fork at `height`, from the contract's storage after the parent block.
+
+    None means that the genesis fork still applies. Few slots are read, because only the
+    latest change can be pending. Raises ReleaseTooOld.
+    """
     for at in range(min(slot(0), MAX_CHANGES), 0, -1):
         change = Change.decode(slot(at))
         if change.height <= height:

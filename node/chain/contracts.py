@@ -1,8 +1,8 @@
-"""Contracts that every chain has: their code, and the validators in one's storage.
+"""Loads the system contracts' code, and reads the validator set from storage.
 
-In the genesis state are the EIPs' system contracts, the CREATE2 deployer, and the
-validator contract; the first vote about settings deploys the one that counts them.
-The data files and their sources are in `node/chain/contract`.
+The genesis state contains the EIPs' system contracts, the CREATE2 deployer and the
+validator contract. The first vote on settings deploys the contract that counts such
+votes. The artifacts and sources are in `node/chain/contract`.
 """
 
 import json
@@ -25,7 +25,7 @@ class Predeploy(NamedTuple):
 
 @cache
 def predeploys() -> tuple[Predeploy, ...]:
-    """EIP-4788, 2935, 7002, 7251, and the deployer of deterministic addresses."""
+    """Return the contracts of EIP-4788, 2935, 7002, 7251 and the CREATE2 deployer."""
     return tuple(
         Predeploy(
             address(_bytes(entry["address"])), entry["nonce"], _bytes(entry["code"])
@@ -36,24 +36,24 @@ def predeploys() -> tuple[Predeploy, ...]:
 
 @cache
 def validators_artifact() -> dict[str, Any]:
-    """abi, bytecode, deployed_bytecode, storage_layout, compiler of Validators.vy."""
+    """Return the artifact of Validators.vy: its ABI, bytecode and storage layout."""
     artifact: dict[str, Any] = json.loads(_read("Validators.json"))
     return artifact
 
 
 def validators_code() -> bytes:
-    """The code of the validator contract."""
+    """Return the runtime code of the validator contract."""
     return _bytes(validators_artifact()["deployed_bytecode"])
 
 
 def changes_initcode() -> bytes:
-    """What creates the contract of `node.chain.changes`."""
+    """Return the creation code of the settings contract (`node.chain.changes`)."""
     return _bytes(json.loads(_read("Changes.json"))["bytecode"])
 
 
 @cache
 def changes_code() -> bytes:
-    """Its code."""
+    """Return the runtime code of the settings contract (`node.chain.changes`)."""
     return _bytes(json.loads(_read("Changes.json"))["deployed_bytecode"])
 
 
@@ -68,18 +68,19 @@ def _bytes(text: str) -> bytes:
 VALIDATOR_CONTRACT = Address(bytes.fromhex("0000000000000000000000000000000000007101"))
 MAX_VALIDATORS = 64
 CANDIDATES_SLOT = 67
-"""Where `candidates: DynArray[address, MAX_VALIDATORS]` begins, in the order of
-proposal."""
+"""The first storage slot of `candidates: DynArray[address, MAX_VALIDATORS]`, which
+lists the candidates in the order in which they were proposed.
+"""
 
 
 def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
-    """The members in ascending order; None if the storage is malformed.
+    """Return the validators in ascending order, or None if the storage is malformed.
 
-    The set of height h + 1 is read from the state after h, slot by slot instead of by a
-    call, so that all executors give the same result without gas. The contract's first
-    variable is `validators: DynArray[address, MAX_VALIDATORS]`: its length is in slot
-    0, and the members, ascending, in the slots from 1 on. If the storage is malformed,
-    the set stays unchanged. Source: contract/Validators.vy.
+    The set for height h + 1 is read from the state after block h. Reading slots instead
+    of calling the contract needs no gas and gives the same result in every executor.
+    The contract's first variable is `validators: DynArray[address, MAX_VALIDATORS]`,
+    with its length in slot 0 and its sorted members from slot 1 on. If the storage is
+    malformed, the chain keeps its current set. Source: contract/Validators.vy.
     """
     length = slot(0)
     if not 1 <= length <= MAX_VALIDATORS:
@@ -92,7 +93,7 @@ def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
 
 
 def read_candidates(slot: Callable[[int], int]) -> tuple[Address, ...]:
-    """Who waits for votes or for accepting."""
+    """Return the candidates that still need votes or have yet to accept."""
     length = min(slot(CANDIDATES_SLOT), MAX_VALIDATORS)
     words = [slot(CANDIDATES_SLOT + position) for position in range(1, length + 1)]
     return tuple(Address(word.to_bytes(32, "big")[12:]) for word in words)

@@ -1,11 +1,11 @@
 """The genesis file: the configuration that all nodes of a network share.
 
-The JSON is a superset of geth's genesis: `config.chainId`, `alloc`, `gasLimit`,
-`baseFeePerGas`, `timestamp`, and in addition `config.qbft`, the consensus
-configuration. Its canonical encoding is hashed into the genesis header's prevRandao, so
-that the genesis hash covers timers, fork schedule and limits. `extraData` is the hash
-of the validator set that signs height 1, which is read from the validator contract's
-storage in `alloc` (`node.chain.validator_contract`).
+The JSON is a superset of geth's genesis format. It has `config.chainId`, `alloc`,
+`gasLimit`, `baseFeePerGas` and `timestamp`, and adds the consensus configuration as
+`config.qbft`. The hash of that configuration is the genesis header's prevRandao, so the
+genesis hash covers the timers, the fork schedule and the limits. `extraData` is the
+hash of the validator set that signs height 1, which is read from the validator
+contract's storage in `alloc` (`node.chain.contracts`).
 """
 
 import json
@@ -39,28 +39,33 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 logger = logging.getLogger(__name__)
 
 MAX_BLOCK_BYTES = 7_000_000
-"""A block and its certificate must fit one frame between peers."""
+"""Upper bound on the block size setting. A block and its certificate must fit in one
+peer-to-peer frame.
+"""
 MAX_FILE_BYTES = 64 * 1024 * 1024
 EXACT_MAX = 2**53
-"""Up to here JSON numbers with a point keep all their digits."""
+"""The limit up to which a JSON floating-point number represents integers exactly."""
 _NUMBER = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
 
 
 class GenesisError(ValueError):
-    """The genesis file is invalid; says where, and what is expected."""
+    """The genesis file is invalid. The message names the field and what it expects."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusConfig:
-    """The consensus configuration, bound by the genesis hash."""
+    """The consensus configuration, which the genesis hash covers."""
 
     gathering_ms: int = 40
-    """From the first executable transaction to the proposal, where the interval was
-    chosen."""
+    """The delay from the first executable transaction to the proposal. It applies only
+    if `min_block_interval_ms` is not the default.
+    """
     min_block_interval_ms: int = 100
-    """This default stands for as needed (`node/driver/pacing.py`)."""
+    """Minimum time between blocks. The default value selects on-demand block production
+    (`node/driver/pacing.py`).
+    """
     empty_block_period_ms: int = 5_000
     round_timeout_ms: int = 2_000
     round_timeout_cap_factor: int = 8
@@ -72,23 +77,27 @@ class ConsensusConfig:
     min_validators: int = 1
     fork_schedule: tuple[ForkAt, ...] = (ForkAt(0, "prague"),)
     allow_unprotected_txs: bool = False
-    """Also legacy transactions without a chain id, which anybody may repeat on every
-    chain: some contracts have one address everywhere because of such a one."""
+    """Whether to accept legacy transactions without a chain id, which anyone can replay
+    on any chain. Some contracts rely on them to get the same address on every chain.
+    """
     open_to_followers: bool = False
-    """Anybody may connect a node that follows; otherwise only who is invited."""
+    """Whether anyone may connect a follower node, rather than invited nodes only."""
     chain_id: int = 0
-    """If set, `config.chainId` again: the genesis hash covers it only from here."""
+    """An optional copy of `config.chainId`. The genesis hash covers only this copy."""
     max_code_bytes: int = 0
-    """The longest code of a contract; 0 stands for EIP-170's limit."""
+    """Maximum size of a contract's code; 0 selects the limit of EIP-170."""
 
     def canonical(self) -> bytes:
-        """Sorted compact JSON, the canonical form for hashing."""
+        """Return the canonical form for hashing: compact JSON with sorted keys."""
         table = self.to_json()
         return json.dumps(table, sort_keys=True, separators=(",", ":")).encode()
 
     def to_json(self) -> dict[str, Any]:
-        """`config.qbft`. Newer fields are omitted if unused, so that files and hashes
-        of existing networks do not change."""
+        """Return the `config.qbft` object.
+
+        Newer fields are omitted when unused, so that the genesis files and hashes of
+        existing networks do not change.
+        """
         table = asdict(self)
         newer = ("allow_unprotected_txs", "open_to_followers", "chain_id")
         for name in (*newer, "max_code_bytes"):
@@ -98,7 +107,7 @@ class ConsensusConfig:
 
     @property
     def rules(self) -> Rules:
-        """Those of the machine, from the first block on."""
+        """The EVM rules of the first entry in the fork schedule."""
         return rules_of(self.fork_schedule, self.max_code_bytes)
 
     @property
@@ -128,7 +137,7 @@ class Genesis:
     base_fee_per_gas: int
     continued: tuple[Continuation, ...] = ()
     accepted: frozenset[Hash32] = frozenset()
-    """Hashes of further records, which whoever verifies the chain was told."""
+    """Hashes of further continuation records that the verifier has chosen to trust."""
     header: Header = field(init=False, repr=False)
     validators: ValidatorSet = field(init=False, repr=False)
 
@@ -164,7 +173,7 @@ class Genesis:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """What `parse_genesis` reads."""
+        """Return the content of the genesis file, as `parse_genesis` reads it."""
         return {
             "config": self._config_json(),
             "timestamp": hex(self.timestamp),
@@ -191,8 +200,10 @@ class Genesis:
 def parse_genesis(
     text: str | bytes, name: str = "genesis file", forks: Iterable[str] = FORKS
 ) -> Genesis:
-    """Parse and validate a genesis file with one of these forks; `name` is used in
-    errors. Raises GenesisError."""
+    """Parse and validate a genesis file. Raises GenesisError.
+
+    `name` identifies the file in error messages, and `forks` lists the allowed forks.
+    """
     try:
         data = parse_json(text, name)
     except Unreadable as error:
@@ -216,7 +227,7 @@ def parse_genesis(
 def _continued(
     config: Mapping[str, Any], genesis_hash: Hash32
 ) -> tuple[Continuation, ...]:
-    """The records of `config.continued`. Raises ValueError."""
+    """Parse the continuation records in `config.continued`. Raises ValueError."""
     found = []
     for record in config.get("continued", ()):
         try:
@@ -240,7 +251,7 @@ def _addresses(texts: Sequence[str]) -> list[Address]:
 
 
 def load_genesis(directory: Path) -> Genesis:
-    """The genesis of a node's or network's directory. Raises GenesisError."""
+    """Load genesis.json from a node or network directory. Raises GenesisError."""
     path = directory / "genesis.json"
     if not path.exists():
         raise GenesisError(
@@ -253,7 +264,7 @@ def load_genesis(directory: Path) -> Genesis:
 
 
 def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -> None:
-    """What no single field can show wrong. Raises ValueError."""
+    """Raise ValueError if the fields of the genesis file are inconsistent."""
     schedule = genesis.consensus.fork_schedule
     heights = [entry.height for entry in schedule]
     if not heights or heights[0] != 0 or heights != sorted(set(heights)):
@@ -277,15 +288,14 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
         )
     limit = genesis.consensus.gas_limit
     if _int(data.get("gasLimit", limit), "gasLimit") != limit:
-        # Only a warning, because existing networks use such files.
+        # This is only a warning, because existing networks use such files.
         logger.warning("gasLimit is ignored: that of config.qbft holds, %d", limit)
     if genesis.consensus.max_block_bytes > MAX_BLOCK_BYTES:
         raise ValueError(f"max_block_bytes is above {MAX_BLOCK_BYTES}")
 
 
 def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`config`, if it is from this program; otherwise ValueError says what the file
-    is."""
+    """Return the `config` object. Raises ValueError if chandlery did not write it."""
     config = data.get("config")
     config = config if isinstance(config, dict) else {}
     qbft = config.get("qbft")
@@ -300,7 +310,7 @@ def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def state_root_of(alloc: Mapping[Address, GenesisAccount]) -> Hash32:
-    """Root of the secure trie of the accounts."""
+    """Return the state root of the accounts in `alloc`."""
     leaves: dict[bytes, bytes] = {}
     for at, account in alloc.items():
         fields = (
@@ -324,7 +334,7 @@ def _storage_root(storage: Mapping[int, int]) -> Hash32:
 
 
 def _consensus(table: Mapping[str, Any]) -> ConsensusConfig:
-    """Whole numbers and one flag, as they are hashed."""
+    """Parse `config.qbft` into a ConsensusConfig. Raises ValueError."""
     known: dict[str, Any] = {f.name: f.default for f in fields(ConsensusConfig)}
     _check_names(table, known, "config.qbft")
     schedule = _field(table, "fork_schedule")
@@ -415,11 +425,11 @@ def _check_names(table: Iterable[str], known: Iterable[str], place: str) -> None
 
 
 def _int(value: object, place: str) -> int:
-    """A whole number of at most 256 bits: from JSON, or decimal or 0x as text."""
+    """Parse a uint256 from a JSON number or a decimal or hex string."""
     if isinstance(value, str) and _NUMBER.fullmatch(value):
         value = int(value, 16 if "x" in value.lower() else 10)
     if isinstance(value, float) and value.is_integer() and value <= EXACT_MAX:
-        value = int(value)  # some tools write 7.0
+        value = int(value)  # Some tools write 7 as 7.0.
     if type(value) is not int or not 0 <= value < 2**256:
         raise ValueError(f'{place}: a whole number is needed, such as 7 or "0x7"')
     return value
@@ -443,10 +453,10 @@ def make_genesis(
     consensus: ConsensusConfig,
     timestamp: int,
 ) -> Genesis:
-    """A genesis with these balances (wei), the validator contract and the predeployed
-    contracts; the timestamp is in seconds. Raises GenesisError.
+    """Return a genesis with the given balances and the system contracts.
 
-    Equal arguments give an equal genesis hash. `Genesis.to_json` writes the result.
+    Balances are in wei and the timestamp is in seconds. Equal arguments give the same
+    genesis hash. Use `Genesis.to_json` to save the result. Raises GenesisError.
     """
     alloc = {at: GenesisAccount(balance=wei) for at, wei in balances.items()}
     placed = {
@@ -476,7 +486,7 @@ def make_genesis(
 def validator_storage(
     validators: Iterable[Address], minimum_size: int
 ) -> dict[int, int]:
-    """The contract's initial storage. Raises GenesisError."""
+    """Return the validator contract's initial storage. Raises GenesisError."""
     members = sorted(validators)
     if not 1 <= len(members) <= MAX_VALIDATORS:
         raise GenesisError(f"a network has 1 to {MAX_VALIDATORS} validators")

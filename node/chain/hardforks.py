@@ -1,8 +1,8 @@
-"""The hard forks of Ethereum whose rules a chain may have, and the sizes of code.
+"""The Ethereum hard forks that a chain can run, and the limits that they set.
 
-A network begins with prague, whose system contracts it needs, and goes on to a later
-one at a height that its validators agree on (`node.chain.changes`). A dev chain may
-have any, for contracts that will be deployed elsewhere.
+A network starts with Prague, whose system contracts it needs, and can switch to a later
+fork at a height that its validators vote for (`node.chain.changes`). A dev chain can
+run any of the forks, to test contracts that will be deployed elsewhere.
 """
 
 from collections.abc import Sequence
@@ -11,18 +11,18 @@ from enum import IntEnum
 from typing import NamedTuple
 
 MAX_CODE_BYTES = 24_576
-"""EIP-170."""
+"""Maximum size of a contract's runtime code (EIP-170)."""
 MAX_INITCODE_BYTES = 2 * MAX_CODE_BYTES
-"""EIP-3860."""
+"""Maximum size of a contract's creation code (EIP-3860)."""
 MAX_TRANSACTION_GAS = 1 << 24
-"""EIP-7825."""
+"""Maximum gas limit of a transaction from Osaka on (EIP-7825)."""
 UNLIMITED = 2**64
 GAS_PER_BLOB = 2**17
-"""EIP-4844."""
+"""The blob gas that one blob uses (EIP-4844)."""
 
 
 class Hardfork(IntEnum):
-    """In their order, so that `fork >= Hardfork.SHANGHAI` reads as it is meant."""
+    """The forks in chronological order, so that `fork >= Hardfork.SHANGHAI` works."""
 
     LONDON = 0
     PARIS = 1
@@ -33,13 +33,14 @@ class Hardfork(IntEnum):
 
     @property
     def label(self) -> str:
-        """As genesis files and options spell it."""
+        """The fork's name in genesis files and command-line options."""
         return self.name.lower()
 
 
 class BlobRules(NamedTuple):
-    """How many blobs a block should have, and may have, and how slowly their price
-    moves."""
+    """The target and maximum number of blobs per block, and the update fraction of the
+    blob base fee.
+    """
 
     target: int
     most: int
@@ -47,14 +48,16 @@ class BlobRules(NamedTuple):
 
     @classmethod
     def of(cls, fork: Hardfork) -> "BlobRules":
-        """EIP-4844, and from prague on EIP-7691."""
+        """Return the blob parameters of EIP-4844, or of EIP-7691 from Prague on."""
         if fork < Hardfork.PRAGUE:
             return cls(3, 6, 3_338_477)
         return cls(6, 9, 5_007_716)
 
     def base_fee(self, excess_gas: int) -> int:
-        """What a unit of blob gas costs, in wei: e ** (excess / fraction), in whole
-        numbers."""
+        """Return the blob base fee in wei per blob gas.
+
+        It approximates e ** (excess_gas / fraction) in integer arithmetic.
+        """
         total, term, step = 0, self.fraction, 1
         while term > 0:
             total += term
@@ -64,52 +67,55 @@ class BlobRules(NamedTuple):
 
 
 FORKS = (Hardfork.PRAGUE.label,)
-"""What a network may begin with."""
+"""The forks that a network may start with."""
 HARDFORKS = tuple(fork.label for fork in Hardfork)
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What a chain says of the machine."""
+    """The EVM rules of a chain: its fork and its limits."""
 
     fork: Hardfork = Hardfork.PRAGUE
     max_code_bytes: int = MAX_CODE_BYTES
     has_blobs: bool = False
-    """Whether transactions may have blobs (EIP-4844): those of a dev chain."""
+    """Whether blob transactions (EIP-4844) are allowed, as they are on a dev chain."""
 
     @property
     def max_initcode_bytes(self) -> int:
-        """Twice the code's, as in EIP-3860."""
+        """Maximum size of creation code: twice the code size limit (EIP-3860)."""
         if self.fork < Hardfork.SHANGHAI:
             return UNLIMITED
         return MAX_INITCODE_BYTES * self.max_code_bytes // MAX_CODE_BYTES
 
     @property
     def max_gas(self) -> int:
-        """How much gas a transaction may ask for."""
+        """Maximum gas limit of a transaction."""
         return MAX_TRANSACTION_GAS if self.fork >= Hardfork.OSAKA else UNLIMITED
 
     @property
     def max_blobs_at_once(self) -> int:
-        """How many blobs one transaction may bring (EIP-7594)."""
+        """Maximum number of blobs in one transaction (EIP-7594)."""
         return 6 if self.fork >= Hardfork.OSAKA else BlobRules.of(self.fork).most
 
 
 @dataclass(frozen=True, slots=True)
 class ForkAt:
-    """A fork's rules, valid from this height on."""
+    """A fork and the height at which it activates."""
 
     height: int
     fork: str
 
 
 def rules_of(schedule: Sequence[ForkAt], max_code_bytes: int) -> Rules:
-    """Those of the first fork that is named; 0 bytes are the usual."""
+    """Return the rules of the first fork in `schedule`.
+
+    A `max_code_bytes` of 0 selects the limit of EIP-170.
+    """
     fork = Hardfork[schedule[0].fork.upper()]
     return Rules(fork, max_code_bytes or MAX_CODE_BYTES)
 
 
 def fork_at(schedule: Sequence[ForkAt], height: int) -> Hardfork:
-    """The fork of a block that is made, or could be now."""
+    """Return the fork at `height`, which must be an existing block or the next one."""
     begun = [entry for entry in schedule if entry.height <= height]
     return Hardfork[begun[-1].fork.upper()]

@@ -1,4 +1,4 @@
-"""Proofs for who holds only the genesis file: of final headers, receipts and orders."""
+"""Proofs of finality, receipts and orders, verifiable with only the genesis file."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,11 +26,13 @@ from chandlery.node.primitives.types import Address, hex_data
 
 
 class ProofInvalid(ValueError):
-    """The proof is invalid; the message names the part and the reason."""
+    """The proof is invalid. The message names the faulty part and the reason."""
 
 
 class NotAccepted(ProofInvalid):
-    """The chain went on without a quorum, and the verifier has not accepted that."""
+    """The chain was continued without a quorum, and the verifier has not accepted the
+    continuation record.
+    """
 
     def __init__(self, record: Continuation) -> None:
         left, lost = len(record.validators), len(record.lost)
@@ -45,7 +47,7 @@ class NotAccepted(ProofInvalid):
 
 @dataclass(frozen=True, slots=True)
 class CertifiedHeader:
-    """A header with the signatures that made it final, not yet verified."""
+    """A header with its commit certificate, which has not been verified yet."""
 
     header: Header
     certificate: CommitCertificate
@@ -53,7 +55,7 @@ class CertifiedHeader:
 
 @dataclass(frozen=True, slots=True)
 class SetChange:
-    """A block after which other validators sign, and the new set."""
+    """A block after which the validator set changes, and the new set."""
 
     block: CertifiedHeader
     validators: tuple[Address, ...]
@@ -62,21 +64,20 @@ class SetChange:
 def verify_finality(
     block: CertifiedHeader, changes: Sequence[SetChange], genesis: Genesis
 ) -> ValidatorSet:
-    """Verify, starting from genesis, that a block is final; returns the set that signed
-    it. Raises ProofInvalid.
+    """Verify that a block is final, and return the validator set that signed it.
 
-    The proof contains the header, its commit certificate, and every block at which the
-    validator set changed since genesis, each with its certificate and the new members.
-    Other blocks are not needed.
+    The proof consists of the header, its commit certificate, and every block at which
+    the validator set changed since genesis, each with its certificate and the new
+    members. No other blocks are needed. Raises ProofInvalid.
 
-    Where those who were left went on without a quorum (`node.chain.validators`), no
-    signature can vouch for them: the change after that block counts if the verifier has
-    accepted its record, by a genesis file that has it or by its hash.
+    If the remaining validators continued the chain without a quorum
+    (`node.chain.validators.Continuation`), no signature proves that change. It counts
+    only if the verifier has accepted its record, either in the genesis file or by hash.
 
-    It assumes that of each of these sets more than two thirds stayed honest, even after
-    they had left. Former validators who sell their keys could sign another history,
-    which a node following the chain would notice, but the verifier of a single file
-    would not.
+    The proof assumes that more than two thirds of each set stayed honest, even after
+    leaving it. Former validators who sell their keys enable a long-range attack: a
+    forged history that a node following the chain would notice, but the verifier of a
+    single file would not.
     """
     domain = SigningDomain(genesis.chain_id, genesis.digest)
     signers = genesis.validators
@@ -101,11 +102,11 @@ def verify_finality(
 
 
 def set_changes(digest_after: Callable[[int], bytes], number: int) -> list[int]:
-    """Heights of the set changes that a proof of block `number` needs, ascending.
+    """Return the heights of the set changes needed to prove block `number`, ascending.
 
-    `digest_after` gives the hash of the set that signs after a height (the header's
-    extra data, unless others went on from there). A change that was reverted before
-    `number` may be omitted.
+    `digest_after` returns the hash of the validator set that signs after a height. This
+    is the header's extra data, unless the chain was continued there without a quorum. A
+    change that was reverted before `number` may be omitted.
     """
     found = []
     height = 0
@@ -161,7 +162,7 @@ def _verify_block(
 
 
 def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]:
-    """The encoded trie nodes from the receipts root to one receipt of a block."""
+    """Return the encoded trie nodes from the receipts root to one receipt."""
     nodes: dict[bytes, trie.Node] = {}
     leaves = {_key(at): receipt for at, receipt in enumerate(receipts)}
     root = trie.update(nodes.__getitem__, trie.EMPTY_TRIE_ROOT, leaves, nodes)
@@ -169,9 +170,9 @@ def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]
 
 
 def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Receipt:
-    """The receipt at a position of a block. Raises ProofInvalid.
+    """Verify a Merkle proof and return the receipt at `position` in the block.
 
-    The proof must contain exactly the nodes on the path, in order.
+    The proof must contain exactly the nodes on the path, in order. Raises ProofInvalid.
     """
     what = f"block {header.number}, transaction {position}"
     nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
@@ -204,7 +205,7 @@ def _key(position: int) -> bytes:
 
 
 FORMAT = "chandlery order receipt 1"
-MAX_PROOFS = 32  # an order has at most five transactions
+MAX_PROOFS = 32  # An order has at most five transactions.
 MAX_CHANGES = 1_024
 MAX_NODES = 16
 STATUSES = (
@@ -229,8 +230,11 @@ _PROOF_KEYS = ("header", "certificate", "changes", "transactionIndex", "proof")
 
 @dataclass(frozen=True, slots=True)
 class ProvenOrder:
-    """The content of a verified receipt. `events` are as in the document, oldest first;
-    `signatures` are (signed, of how many) for the newest event's block."""
+    """The content of a verified order receipt.
+
+    `events` are those in the document, oldest first. `signatures` is the number of
+    seals and the number of validators for the block of the latest event.
+    """
 
     shop: Address
     order_id: int
@@ -239,18 +243,18 @@ class ProvenOrder:
 
 
 def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
-    """Verify an order's receipt, a JSON document that proves the order offline, against
-    a trusted genesis. Raises ProofInvalid.
+    """Verify an order receipt offline against a trusted genesis. Raises ProofInvalid.
 
-    It contains readable `events` and, for each transaction that changed the order, a
-    proof in `proofs`: header, commit certificate, changes of the validator set since
-    genesis, and the transaction's receipt in the receipts trie. All readable fields are
-    derived again from the proofs and compared, so that no change goes unnoticed.
+    The receipt is a JSON document with readable `events`, and one entry in `proofs` for
+    each transaction that changed the order. An entry holds the header, the commit
+    certificate, the validator set changes since genesis, and a Merkle proof of the
+    transaction's receipt. All readable fields are recomputed from the proofs and
+    compared, so any edit is detected.
 
-    It proves that these events happened, not that nothing happened afterwards: a
+    The receipt proves that these events happened, not that they are the latest: a
     receipt from before a cancellation stays valid.
 
-    The events' signatures are those of the shop's contract; a test compares them.
+    The event signatures are those of the shop contract; a test checks that they match.
     """
     top = _fields(document, (*_TOP_KEYS, "events", "proofs"), "the receipt")
     if top["format"] != FORMAT:
@@ -279,7 +283,7 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
 
 
 def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
-    """An order's event as in receipts; None for other logs."""
+    """Return an order event in the receipt's format, or None for any other log."""
     at = {"block": header.number, "time": header.timestamp}
     words = [int.from_bytes(log.data[i : i + 32], "big") for i in _word_places(log)]
     if log.topics[0] == _PLACED_TOPIC and (len(log.topics), len(words)) == (4, 7):
@@ -302,8 +306,11 @@ def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
 def _verify_proof(
     raw: Any, subject: tuple[Address, int], genesis: Genesis
 ) -> tuple[list[dict[str, Any]], tuple[int, int], tuple[int, int]]:
-    """The order's events in one transaction, its position, and the number of
-    signatures."""
+    """Verify one transaction's proof.
+
+    Return the order's events, (block number, transaction index) and (number of seals,
+    number of validators).
+    """
     fields = _fields(raw, _PROOF_KEYS, "a proof")
     block = _certified(fields)
     changes = [_change(c) for c in _list(fields["changes"], "changes", MAX_CHANGES)]
@@ -386,7 +393,7 @@ def _list(raw: Any, name: str, most: int) -> list[Any]:
 
 
 def _bytes(text: Any, name: str, length: int | None = None) -> bytes:
-    """Lower-case hexadecimal digits only: one value has one spelling."""
+    """Parse a hex string. Only lower case is accepted, so each value has one form."""
     if not isinstance(text, str) or not text.startswith("0x"):
         raise ProofInvalid(f"{name}: expected bytes as 0x and lower-case digits")
     try:

@@ -1,8 +1,8 @@
 """Decodes transactions: legacy (EIP-155), EIP-2930, EIP-1559, EIP-4844 and EIP-7702.
 
-`decode_transaction` requires the canonical encoding and checks field sizes; the
-executor decides whether a transaction may be in a block. Blobs themselves, which come
-along when a transaction is sent, are no part of it.
+`decode_transaction` requires the canonical encoding and checks field sizes. The
+executor decides whether a transaction is valid in a block. The blob sidecar that
+accompanies a submitted transaction is not part of this encoding.
 """
 
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ class UnsupportedType(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Authorization:
-    """EIP-7702: an account's permission to run another contract's code."""
+    """An EIP-7702 authorization, which delegates an account to a contract's code."""
 
     chain_id: int
     address: Address
@@ -35,11 +35,12 @@ class Authorization:
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """All fields of one transaction; amounts in wei. `to` is None for a creation.
+    """A decoded transaction. Amounts are in wei; `to` is None for contract creation.
 
-    Legacy and 2930 transactions have max fee = priority fee = gas price. `chain_id` is
-    None for a legacy transaction without replay protection; `v` is as encoded (legacy:
-    27, 28 or 35 + 2 * chain id + parity; others: the parity).
+    For legacy and EIP-2930 transactions, the max fee and the priority fee both equal
+    the gas price. `chain_id` is None for a legacy transaction without replay
+    protection. `v` is as encoded: 27, 28 or 35 + 2 * chain id + parity for a legacy
+    transaction, and the parity for all others.
     """
 
     type: int
@@ -58,37 +59,37 @@ class Transaction:
     s: int
     hash: Hash32
     blob_fee: int = 0
-    """The most that a unit of blob gas may cost."""
+    """The maximum fee per unit of blob gas."""
     blob_hashes: tuple[Hash32, ...] = ()
-    """Versioned hashes of its blobs."""
+    """The versioned hashes of the transaction's blobs."""
 
     @property
     def y_parity(self) -> int:
-        """0 or 1 (for a valid v)."""
+        """The signature's recovery id, which is 0 or 1 if `v` is valid."""
         if self.type != LEGACY:
             return self.v
         return (self.v - 27 if self.chain_id is None else self.v - 35) & 1
 
     @property
     def has_gas_price(self) -> bool:
-        """True if it has a single gas price instead of two fees."""
+        """Whether the transaction has a gas price instead of EIP-1559 fees."""
         return self.type in (LEGACY, ACCESS_LIST)
 
     @property
     def blob_gas(self) -> int:
-        """What it uses for its blobs."""
+        """The blob gas that the transaction's blobs use."""
         return GAS_PER_BLOB * len(self.blob_hashes)
 
     def effective_gas_price(self, base_fee: int) -> int:
-        """The price per gas in a block with this base fee."""
+        """Return the price per gas that the transaction pays at `base_fee`."""
         return min(self.max_fee, base_fee + self.priority_fee)
 
 
 class TxInfo(NamedTuple):
-    """The data that a pool needs of one transaction, besides its raw bytes.
+    """The fields of a transaction that the pool needs in addition to its raw bytes.
 
-    `max_cost` is value + gas limit * max fee, in wei. Legacy transactions have max fee
-    = priority fee = gas price.
+    `max_cost` is value + gas limit * max fee, in wei. For a legacy transaction, the max
+    fee and the priority fee both equal the gas price.
     """
 
     hash: Hash32
@@ -178,7 +179,7 @@ def _access(raw: rlp.Decoded) -> tuple[Address, tuple[Hash32, ...]]:
 
 
 def decode_authorization(raw: rlp.Decoded) -> Authorization:
-    """[chain id, address, nonce, y parity, r, s] of EIP-7702. Raises RlpError."""
+    """Decode an EIP-7702 authorization from its six RLP items. Raises RlpError."""
     chain_id, at, nonce, parity, r, s = rlp.to_list(raw, 6)
     return Authorization(
         rlp.to_int(chain_id),

@@ -1,5 +1,6 @@
-"""Who signs blocks: the chain of a signature, sets of validators, certificates, and who
-goes on when the keys of a quorum are lost."""
+"""Validator sets, signing domains and commit certificates, and the records that
+continue a chain after the keys of a quorum are lost.
+"""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
@@ -15,23 +16,23 @@ from chandlery.node.primitives.types import Address, Hash32, Signature, hash32
 
 
 def faulty_max(n: int) -> int:
-    """How many of n validators may lie."""
+    """Return f, the number of Byzantine validators that a set of `n` tolerates."""
     return (n - 1) // 3
 
 
 def quorum(n: int) -> int:
-    """How many of n validators decide."""
+    """Return the quorum size for `n` validators: two thirds, rounded up."""
     return -(-2 * n // 3)
 
 
 def digest_of(addresses: Iterable[Address]) -> Hash32:
-    """The keccak of the joined addresses."""
+    """Return the Keccak-256 hash of the concatenated addresses."""
     return keccak256(b"".join(addresses))
 
 
 @dataclass(frozen=True, slots=True)
 class ValidatorSet:
-    """Addresses in ascending order, without duplicates; never empty."""
+    """A non-empty set of validator addresses, in ascending order."""
 
     addresses: tuple[Address, ...]
     members: frozenset[Address] = field(init=False, repr=False, compare=False)
@@ -48,7 +49,7 @@ class ValidatorSet:
 
     @classmethod
     def of(cls, addresses: "list[Address] | tuple[Address, ...]") -> "ValidatorSet":
-        """Sort and check."""
+        """Return the set of `addresses`. Raises ValueError if empty or duplicated."""
         return cls(tuple(sorted(addresses)))
 
     def __len__(self) -> int:
@@ -64,14 +65,15 @@ class ValidatorSet:
 
     @property
     def digest(self) -> Hash32:
-        """The hash in the parent's `extra_data`."""
+        """The hash of the set, which the parent block's `extra_data` holds."""
         return digest_of(self.addresses)
 
     def proposer(self, parent_coinbase: Address, round_: int) -> Address:
-        """The proposer of a round: the one after the parent's coinbase, plus `round_`
-        positions.
+        """Return the proposer of `round_` at the height after `parent_coinbase`'s
+        block.
 
-        If that coinbase has left the set, the next higher address follows it.
+        Round 0 goes to the next higher address after that coinbase, even if the
+        coinbase has left the set. Each later round moves one position further.
         """
         at = bisect_left(self.addresses, parent_coinbase)
         if parent_coinbase in self.members:
@@ -83,8 +85,7 @@ DOMAIN = b"chandlery/qbft/1"
 
 
 class MessageCode(IntEnum):
-    """Kinds of signed payloads; the numbers are part of the protocol and never
-    change."""
+    """The types of signed payloads. The numbers are part of the wire protocol."""
 
     PROPOSAL = 0
     PREPARE = 1
@@ -105,24 +106,24 @@ class SigningDomain:
     chain_id: int
     genesis_hash: Hash32
     _head: bytes = field(init=False, repr=False, compare=False)
-    """The items that are the same in everything that is signed for this chain."""
+    """The encoded prefix that every signed message on this chain shares."""
 
     def __post_init__(self) -> None:
         parts = [DOMAIN, rlp.from_int(self.chain_id), self.genesis_hash]
         object.__setattr__(self, "_head", b"".join(map(rlp.encode, parts)))
 
     def digest(self, code: MessageCode, payload: bytes) -> Hash32:
-        """The hash to sign for an RLP payload."""
+        """Return the hash to sign for an RLP-encoded payload of type `code`."""
         items = self._head, rlp.encode_int(code), payload
         return keccak256(rlp.encode_list(items))
 
 
 class Signer(Protocol):
-    """Holds one validator's key. In simulations a cheap keyed hash stands in."""
+    """Signs with one validator's key. Simulations use a cheap keyed hash instead."""
 
     @property
     def address(self) -> Address:
-        """The validator that signs."""
+        """The address of the signing validator."""
         ...
 
     def sign(self, digest: Hash32) -> Signature:
@@ -131,26 +132,26 @@ class Signer(Protocol):
 
 
 class Verifier(Protocol):
-    """Recovers signers."""
+    """Recovers the address that made a signature."""
 
     def recover(self, digest: Hash32, signature: bytes) -> Address:
-        """The signer. Raises node.primitives.secp256k1.SignatureError."""
+        """Return the signer. Raises node.primitives.secp256k1.SignatureError."""
         ...
 
 
 class Secp256k1Verifier:
-    """The verifier for real signatures, quicker for those of one that is expected."""
+    """A verifier for secp256k1 signatures, with a fast path for a `likely` signer."""
 
     def __init__(self, likely: Address | None = None) -> None:
         self._likely = likely
 
     def recover(self, digest: Hash32, signature: bytes) -> Address:
-        """The signer. Raises SignatureError."""
+        """Return the address that signed `digest`. Raises SignatureError."""
         return recover(digest, signature, self._likely)
 
 
 def signer_of(secret: bytes) -> Signer:
-    """A signer with a real key. Raises ValueError for an invalid key."""
+    """Return a secp256k1 signer for `secret`. Raises ValueError for an invalid key."""
     return PrivateKey(secret)
 
 
@@ -159,7 +160,7 @@ MAX_CERTIFICATE_BYTES = 128 + 67 * MAX_SEALS
 
 
 class CertificateError(ValueError):
-    """The certificate does not prove that the block is final; says why."""
+    """The certificate does not prove that the block is final."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +179,7 @@ class CommitCertificate:
     seals: tuple[Signature, ...]
 
     def encode(self) -> bytes:
-        """RLP [height, round, digest, [seal, ...]]."""
+        """Return the RLP of [height, round, digest, [seal, ...]]."""
         return rlp.encode(
             [
                 rlp.from_int(self.height),
@@ -190,7 +191,7 @@ class CommitCertificate:
 
     @classmethod
     def decode(cls, data: bytes) -> "CommitCertificate":
-        """Parse what `encode` makes. Raises RlpError."""
+        """Decode a certificate without verifying its seals. Raises RlpError."""
         if len(data) > MAX_CERTIFICATE_BYTES:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")
         height, round_, digest, seals = rlp.to_list(rlp.decode(data), 4)
@@ -206,14 +207,14 @@ class CommitCertificate:
 
 
 def commit_payload(height: int, round_: int, digest: Hash32) -> bytes:
-    """The RLP payload that a COMMIT signs."""
+    """Return the RLP payload that a COMMIT signs."""
     return rlp.encode([rlp.from_int(height), rlp.from_int(round_), digest])
 
 
 def signers_of(
     certificate: CommitCertificate, domain: SigningDomain, verifier: Verifier
 ) -> list[Address]:
-    """The signers, in the order of the seals. Raises CertificateError."""
+    """Return the signer of each seal, in order. Raises CertificateError."""
     payload = commit_payload(certificate.height, certificate.round, certificate.digest)
     signed = domain.digest(MessageCode.COMMIT, payload)
     try:
@@ -228,8 +229,10 @@ def validate_certificate(
     domain: SigningDomain,
     verifier: Verifier,
 ) -> list[Address]:
-    """Check that a quorum of the validators signed, and return who did. Raises
-    CertificateError."""
+    """Return the certificate's signers if they are a quorum of `validators`.
+
+    Raises CertificateError otherwise.
+    """
     if len(certificate.seals) > len(validators):
         raise CertificateError("more seals than validators")
     signers = signers_of(certificate, domain, verifier)
@@ -251,53 +254,53 @@ def _strangers(signers: Iterable[Address], validators: ValidatorSet) -> list[Add
 
 CONTINUED = b"chandlery/continued/1"
 MINIMUM_SLOT = 65
-"""`minimum_size` in the validator contract: the set may be smaller from now on."""
+"""The validator contract's slot for `minimum_size`, which a continuation resets to 1.
+"""
 RECORD_SLOT = int.from_bytes(keccak256(CONTINUED), "big")
-"""The hash of the newest record."""
+"""The validator contract's slot for the hash of the latest continuation record."""
 
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """How a chain goes on when the keys of its quorum are lost for ever.
+    """A record that continues a chain after the keys of a quorum are lost for good.
 
-    Those who are left found it anew from its newest block: each writes the same record
-    into its genesis file, and compares its hash with the others. The block after that
-    one is signed by the remaining validators alone, and begins with their set in the
-    validator contract, beside the record's hash. Whoever does not have the record
-    refuses that block.
+    The remaining validators restart the chain from its latest block. Each writes the
+    same record into its genesis file and compares the record's hash with the others.
+    They alone sign the next block, which starts by writing their set and the record's
+    hash into the validator contract. A node without the record rejects that block.
 
         "config": {"continued": [{"block": 7, "hash": "0x...", "validators": ["0x..."],
                                   "lost": ["0x..."], "storage": {"0x0": "0x2", ...}}]}
 
-    `storage` follows from the rest; the native executor reads it (`continuation.rs`).
-    `genesis_hash` binds the record to its chain.
+    `storage` is derived from the other fields, for the native executor to read
+    (`continuation.rs`). `genesis_hash` binds the record to its chain.
     """
 
     genesis_hash: Hash32
     height: int
-    """The newest block that those who are left have."""
+    """The number of the latest block that the remaining validators have."""
     parent: Hash32
-    """Its hash."""
+    """The hash of the block at `height`."""
     validators: ValidatorSet
     lost: tuple[Address, ...]
 
     @property
     def digest(self) -> Hash32:
-        """What everybody compares."""
+        """The record's hash, which the operators compare with each other."""
         block = [self.genesis_hash, rlp.from_int(self.height), self.parent]
         members = [*self.validators.addresses, b"", *self.lost]
         return keccak256(rlp.encode([CONTINUED, *block, *members]))
 
     @property
     def storage(self) -> dict[int, int]:
-        """Words of the validator contract from the next block on."""
+        """The validator contract's storage slots that the next block overwrites."""
         members = [int.from_bytes(who, "big") for who in self.validators.addresses]
         words = [len(members), *members, *(0 for _ in self.lost)]
         record = int.from_bytes(self.digest, "big")
         return {**dict(enumerate(words)), MINIMUM_SLOT: 1, RECORD_SLOT: record}
 
     def to_json(self) -> dict[str, Any]:
-        """For the genesis file."""
+        """Return the record as it appears in the genesis file."""
         return {
             "block": self.height,
             "hash": f"0x{self.parent.hex()}",
@@ -310,9 +313,12 @@ class Continuation:
 def continuation_after(
     genesis_hash: Hash32, block: Header, members: ValidatorSet, left: ValidatorSet
 ) -> Continuation | None:
-    """The record with which `left` went on after a block without a quorum of its
-    `members`; None if that is not what happened. The page has the same rule
-    (storefront/pages/static/chain/finality.js)."""
+    """Return the record with which `left` continued the chain after `block`.
+
+    Return None unless `members` is the block's validator set and `left` is a subset of
+    it below the quorum. The storefront implements the same rule in
+    storefront/pages/static/chain/finality.js.
+    """
     lost = tuple(who for who in members.addresses if who not in left)
     is_rest = len(left) + len(lost) == len(members) and len(left) < members.quorum
     if block.extra_data != members.digest or not is_rest:
@@ -323,7 +329,7 @@ def continuation_after(
 def successors(
     continued: Sequence[Continuation], height: int, digest: Hash32
 ) -> ValidatorSet | None:
-    """Who signs the block after this one instead of its own validators."""
+    """Return the validators that continued the chain after the given block, if any."""
     for one in continued:
         if (one.height, one.parent) == (height, digest):
             return one.validators
@@ -333,7 +339,10 @@ def successors(
 def signers_between(
     continued: Sequence[Continuation], above: int, number: int, signers: ValidatorSet
 ) -> ValidatorSet:
-    """Who signs block `number`, where `signers` were the validators after `above`."""
+    """Return the validator set that signs block `number`.
+
+    It is `signers`, the set after block `above`, unless a continuation replaced it.
+    """
     for one in continued:
         if above <= one.height < number:
             signers = one.validators

@@ -1,2 +1,1 @@
-"""The node's own Python, compiled to machine code: an option, as the native executor
-is."""
+"""Optional compilation of the node's Python modules to machine code with mypyc."""

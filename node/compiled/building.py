@@ -1,6 +1,6 @@
-"""Compiles the node's modules: to C by mypyc, and that by the machine's C compiler.
+"""Compiles the node's modules with mypyc and the system's C compiler.
 
-The result appears whole or not at all, and only after a process has imported it.
+The output directory appears atomically, and only after a test process has imported it.
 """
 
 import json
@@ -31,7 +31,7 @@ from chandlery.node.compiled.preparing import prepared
 CHECKING = (
     "--config-file=",
     "--follow-imports=silent",
-    # Other packages' types are left unknown: the code fits every version of them.
+    # Other packages' types stay unknown, so the code works with any version of them.
     "--no-site-packages",
     "--ignore-missing-imports",
 )
@@ -59,19 +59,21 @@ COMPILING = (
 )
 LINKING = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
 MAX_COMPILERS = 8
-"""At a time; each takes some hundred megabytes."""
+"""Maximum number of parallel C compilers. Each needs a few hundred megabytes."""
 TOLD_TIMES = 4
 
 
 class NotCompiled(Exception):
-    """Says why, and what to do."""
+    """Compilation failed. The message gives the cause and, if known, the fix."""
 
 
 def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> bool:
-    """Make the folder from these sources, and remove those of others beside it; True if
-    it was there already. Raises NotCompiled and OSError."""
+    """Compile `files` into the directory `place`, and delete builds of other sources.
+
+    Return True if a working build already existed. Raises NotCompiled or OSError.
+    """
     if place.is_dir():
-        with suppress(NotCompiled):  # damaged: it is made again
+        with suppress(NotCompiled):  # A damaged build is replaced.
             _try(place)
             return True
     compiler = _compiler()
@@ -103,7 +105,7 @@ def _try(place: Path) -> None:
 
 
 def _compiler() -> list[str]:
-    """Its command, if all else is there too."""
+    """Return the C compiler's command. Raises NotCompiled if a tool is missing."""
     if not all(map(find_spec, ("mypyc", "setuptools"))):
         raise NotCompiled(f"mypyc is needed: {how_to_get_extras('compile')}")
     mypy = f"mypy=={version('mypy')}"
@@ -126,7 +128,7 @@ def _compiler() -> list[str]:
 def _translate(
     files: dict[str, bytes], work: Path
 ) -> tuple[list[str], dict[str, list[str]]]:
-    """Folders of headers, and the C files of each module."""
+    """Run mypyc, and return the include directories and each module's C files."""
     for name, content in {**files, "__init__.py": b""}.items():
         file = work / "chandlery" / name
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -163,7 +165,7 @@ def _compile(
 
 
 def _run(command: Sequence[str], folder: Path) -> str:
-    """What it printed. Raises NotCompiled with the line that says most."""
+    """Run a command and return its output. Raises NotCompiled with its first error."""
     ended = subprocess.run(
         command, cwd=folder, capture_output=True, text=True, errors="replace"
     )

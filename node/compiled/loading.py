@@ -1,12 +1,11 @@
-"""Lets a process run the compiled modules that `chandlery compile` made.
+"""Loads the compiled modules that `chandlery compile` built.
 
-They are found by a digest of all of the node's sources and of the interpreter. After
-any change there are none, and Python runs the sources: never code that is not there to
-be read.
+A build is looked up by a hash of the node's sources and the interpreter version. After
+any change no build matches and Python runs the sources, so stale code never runs.
 
-Compiled classes cannot be subclassed or patched, and compiled functions refuse what
-their annotations do not allow. So only processes that run nobody else's code ask for
-them; whoever imports `chandlery` gets the sources.
+Compiled classes cannot be subclassed or patched, and compiled functions reject
+arguments that violate their annotations. Therefore only processes that run no user code
+load the build; a program that imports `chandlery` gets the sources.
 """
 
 import hashlib
@@ -25,10 +24,10 @@ import chandlery
 PACKAGE = Path(chandlery.__file__).parent
 FOLDER = Path(sys.prefix) / "compiled"
 SWITCH = "CHANDLERY_INTERPRETED"
-"""If it is set and not empty, Python runs the sources."""
+"""The environment variable that, if set and not empty, disables compiled modules."""
 GROUP = "chandlery_node"
 LIBRARY = f"{GROUP}__mypyc"
-"""Has all the code; the files of the modules only lead there."""
+"""The shared library with all compiled code. The per-module files are only shims."""
 CHECKSUM = "crc32"
 ROOMS = {
     "common": "timing",
@@ -44,15 +43,17 @@ ROOMS = {
     "node.transport": "frames mesh peer",
     "node.txpool": "pool queues",
 }
-"""What every block or transaction goes through. The stores and logs on disk are
-interpreted, and so is what answers clients, here as on the centralized ladder."""
+"""The modules to compile, by package: those that every block or transaction passes
+through. The on-disk stores and logs stay interpreted. So does request handling, as in
+the centralized baseline.
+"""
 MODULES = tuple(
     f"chandlery.{room}.{name}" for room in ROOMS for name in ROOMS[room].split()
 )
 
 
 def sources(package: Path = PACKAGE) -> dict[str, bytes]:
-    """The files that may decide what is compiled, by their paths in the package."""
+    """Return the sources that can affect the build, keyed by their relative path."""
     found = {}
     for room in ("common", "node"):
         for folder, below, names in os.walk(package / room):
@@ -65,7 +66,7 @@ def sources(package: Path = PACKAGE) -> dict[str, bytes]:
 
 
 def place_of(files: dict[str, bytes]) -> Path:
-    """The folder of what these sources become for this interpreter."""
+    """Return the build directory for these sources and this interpreter."""
     digest = hashlib.sha256(sys.version.encode())
     for name, content in sorted(files.items()):
         digest.update(f"\0{name}\0".encode() + content)
@@ -73,12 +74,12 @@ def place_of(files: dict[str, bytes]) -> Path:
 
 
 def file_of(module: str, place: Path) -> Path:
-    """Where a module is, or LIBRARY."""
+    """Return the path of the extension file for `module`, which may be LIBRARY."""
     return place / f"{module}{EXTENSION_SUFFIXES[0]}"
 
 
 def checksum_of(place: Path) -> bytes:
-    """Of all that was compiled. Raises OSError."""
+    """Return the CRC-32 of all extension files in a build. Raises OSError."""
     crc = 0
     for name in (LIBRARY, *MODULES):
         crc = zlib.crc32(file_of(name, place).read_bytes(), crc)
@@ -86,7 +87,10 @@ def checksum_of(place: Path) -> bytes:
 
 
 def is_whole(place: Path) -> bool:
-    """Whether its files are as they were made: one that was cut kills who loads it."""
+    """Return whether a build matches its checksum.
+
+    Loading a truncated extension file would crash the process.
+    """
     try:
         return (place / CHECKSUM).read_bytes() == checksum_of(place)
     except OSError:
@@ -94,7 +98,7 @@ def is_whole(place: Path) -> bool:
 
 
 class CompiledModules:
-    """Finds them for the import system."""
+    """An import finder for the compiled modules of one build."""
 
     def __init__(self, place: Path) -> None:
         self.files = {name: file_of(name, place) for name in (LIBRARY, *MODULES)}
@@ -105,32 +109,35 @@ class CompiledModules:
         path: Sequence[str] | None = None,
         target: ModuleType | None = None,
     ) -> ModuleSpec | None:
-        """As the import system asks."""
+        """Return the spec of a compiled module, or None for any other module."""
         file = self.files.get(fullname)
         return spec_from_file_location(fullname, file) if file else None
 
 
 def use_compiled() -> bool:
-    """Import the compiled modules from now on, if there are any; whether there are.
+    """Enable the compiled modules if a build exists, and return whether they are used.
 
-    All or none: once one of them was imported from its source, the others are too.
+    Compiled and interpreted modules are never mixed: if one has already been imported
+    from source, the others are too.
     """
     if os.environ.get(SWITCH) or any(name in sys.modules for name in MODULES):
         return is_compiled()
     try:
         if FOLDER.is_dir():
             load(place_of(sources()))
-    except (OSError, ImportError):  # none, another user's, or another machine's
+    # The build is missing, unreadable or for another machine.
+    except (OSError, ImportError):
         return False
     return is_compiled()
 
 
 def load(place: Path) -> None:
-    """Use those of a folder. Raises ImportError, and changes nothing."""
+    """Enable the build in `place`. Raises ImportError, without side effects."""
     finder = CompiledModules(place)
     if not is_whole(place):
         raise ImportError(f"{place} is missing or damaged")
-    import_module("mypy_extensions")  # as they do; it may have left with the compiler
+    # The compiled modules need this package, which may be uninstalled.
+    import_module("mypy_extensions")
     sys.meta_path.insert(0, finder)
     try:
         import_module(LIBRARY)
@@ -140,5 +147,5 @@ def load(place: Path) -> None:
 
 
 def is_compiled() -> bool:
-    """Whether this process runs them."""
+    """Return whether this process runs the compiled modules."""
     return LIBRARY in sys.modules

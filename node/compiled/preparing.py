@@ -1,18 +1,18 @@
-"""Prepares a copy of a module for mypyc, so that it means what its source means. Pure.
+"""Rewrites a module's source so that it behaves the same after mypyc compiles it.
 
-- Coroutines stay interpreted, and compiled code calls them. Those of mypyc 2.4 share
-  the exception that is being handled: after an `await` in a `finally`, one loses its
-  own or raises another's.
-- Dataclasses always become C structs; otherwise `==` would compare their identities.
-  Plain ones get their `__init__` spelt out, which would be left to the interpreter, and
-  are not frozen at run time: mypy has seen in the source that nobody assigns to them.
-- Names in capitals are `Final`, so that compiled code does not look them up; but
-  not decimal numbers, the limits that tests lower.
-- Other classes with a base (errors, enums, protocols) stay Python's own.
-- The bounds of a slice may call nothing that has an effect: some are evaluated twice,
-  and `rest[os.write(file, rest) :]` would write twice.
+- Coroutines stay interpreted, and compiled code calls them. Coroutines compiled by
+  mypyc 2.4 share the exception that is being handled, so after an `await` in a
+  `finally` block, one may lose its own exception or raise another's.
+- Dataclasses always become C structs; otherwise `==` would compare identities. Plain
+  dataclasses get an explicit `__init__`, because the generated one would be
+  interpreted. They are not frozen at run time; mypy has already ruled out assignments.
+- Upper-case names become `Final`, so that compiled code need not look them up. Decimal
+  literals are exempt, because they are the limits that tests lower.
+- Other classes with a base class (errors, enums, protocols) stay Python classes.
+- Slice bounds may not call functions with side effects, because some bounds are
+  evaluated twice: `rest[os.write(file, rest) :]` would write twice.
 
-No line moves: tracebacks name those of the source.
+Line numbers are preserved, so tracebacks match the source. This module does no I/O.
 """
 
 import ast
@@ -22,7 +22,7 @@ IMPORTS = "import typing; from mypy_extensions import mypyc_attr"
 PYTHONS = "@mypyc_attr(native_class=False)"
 OPEN = "@mypyc_attr(allow_interpreted_subclasses=True)"
 SUBCLASSED = "BlockAndReceipts", "HeaderRules"
-"""By modules that are not compiled."""
+"""The compiled classes that interpreted modules subclass."""
 WITH_OWN_INIT = {
     "dataclass(frozen=True, slots=True)": "dataclass(init=False, unsafe_hash=True)",
     "dataclass(slots=True)": "dataclass(init=False)",
@@ -33,8 +33,11 @@ WITHOUT_EFFECT = "len", "max", "min"
 
 
 def prepared(source: str, path: str) -> str:
-    """The text that is compiled. Raises ValueError for what cannot be, and if an empty
-    line is missing that `ruff format` puts around classes and after a docstring."""
+    """Return the source text to give to mypyc.
+
+    Raises ValueError for unsupported code, or if a blank line that `ruff format` puts
+    around classes and after the module docstring is missing.
+    """
     tree, copy = ast.parse(source), _Copy(source)
     copy.fill(_after(tree.body[0]), IMPORTS)
     for item in tree.body:
@@ -51,7 +54,7 @@ def prepared(source: str, path: str) -> str:
 
 
 class _Copy:
-    """The lines that are compiled and those that are not, each by its number."""
+    """A module split into compiled and interpreted lines, indexed by line number."""
 
     def __init__(self, source: str) -> None:
         self.lines = ["", *source.split("\n")]
@@ -74,7 +77,8 @@ class _Copy:
             raise ValueError(f"the class {item.name} has another decorator")
         if item.name in SUBCLASSED:
             self.fill(item.lineno - 1 - len(item.decorator_list), OPEN)
-            slots = tuple(_annotated(item, is_shared=False))  # or a subclass hides them
+            # Without `__slots__`, a subclass would hide these fields.
+            slots = tuple(_annotated(item, is_shared=False))
             self.lines.append(f"setattr({item.name}, '__slots__', {slots})")
         elif bases - {"Generic"}:
             if not decorator:
@@ -92,11 +96,11 @@ class _Copy:
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
         self.fill(_after(item), f"    def __init__({parameters}) -> None: {body}")
         self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
-        if item.bases:  # mypyc's own way to make a dataclass fails with Generic
+        if item.bases:  # mypyc's own dataclass support fails with Generic.
             names = dict.fromkeys(fields)
             self.lines.append(f"setattr({name}, '__annotations__', {names})")
             self.lines.append(f"{decorator}({name})")
-        for shared in _annotated(item, is_shared=True):  # it takes these for fields
+        for shared in _annotated(item, is_shared=True):  # mypyc treats these as fields.
             self.lines.append(f"del vars({name})['__dataclass_fields__'][{shared!r}]")
 
     def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
@@ -137,7 +141,7 @@ def _is_plain(item: ast.ClassDef) -> bool:
 
 
 def _annotated(item: ast.ClassDef, is_shared: bool) -> dict[str, str]:
-    """The statements of its fields, or of its class variables, by name."""
+    """Return a class's field declarations by name, or its ClassVars if `is_shared`."""
     return {
         ast.unparse(part.target): ast.unparse(part)
         for part in item.body

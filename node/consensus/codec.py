@@ -4,15 +4,16 @@ A message is the canonical RLP of
 
     [code, payload, signature]                                  PREPARE, COMMIT
     [0, payload, signature, header, [transaction hash, ...],
-        [[payload, signature], ...], [[payload, signature], ...]]   PROPOSAL
+     [[payload, signature], ...], [[payload, signature], ...]]   PROPOSAL
     [3, payload, signature, [[payload, signature], ...]]        ROUND_CHANGE
 
-(the pairs are the signed ROUND_CHANGEs and PREPAREs of a justification; payloads are in
-`node.consensus.messages`). `decode_message` recovers every signature, so that an author
-is a fact from there on, and refuses what `encode_message` would spell differently.
-What a node writes to its own disk (`*_safety_record`, `*_certificate`, `*_evidence`)
-carries authors beside signatures and is read without recovering; `verify_evidence`
-proves evidence to a third party.
+The pairs are the signed ROUND_CHANGEs and PREPAREs of a justification. The payloads are
+defined in `node.consensus.messages`. `decode_message` recovers the author of every
+signature and rejects non-canonical encodings.
+
+Records that a node writes to its own disk (`*_safety_record`, `*_certificate`,
+`*_evidence`) store the author with each signature, so reading them needs no signature
+recovery. A third party checks evidence with `verify_evidence`.
 """
 
 import struct
@@ -50,35 +51,37 @@ from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 
 WIRE_VERSION = 2
-"""Changes with any change of these encodings; peers of another version are refused."""
+"""Version of these encodings. Increase it whenever one changes; peers with a different
+version are rejected.
+"""
 MAX_NUMBER_BYTES = 8
-"""Heights and rounds."""
+"""Maximum size of an encoded height or round number."""
 MAX_PROPOSAL_TRANSACTIONS = 32_768
-"""Transaction hashes in one PROPOSAL; a block builder stops there."""
+"""Maximum number of transaction hashes in a PROPOSAL, and so in a proposed block."""
 MAX_JUSTIFICATION = MAX_VALIDATORS
-"""Signed ROUND_CHANGEs, and signed PREPAREs, in one message."""
+"""Maximum number of signed ROUND_CHANGEs in one message; also the limit on PREPAREs."""
 MAX_MESSAGE_BYTES = 1_250_000
 KNOWN_VOTES = 16
-"""PREPAREs and COMMITs that are recognised whoever signs them."""
+"""Maximum number of PREPARE and COMMIT payloads that `VoteDecoder` caches."""
 MAX_PARTS = 7
 MAX_PAYLOAD_BYTES = 128
 SIGNATURE_BYTES = 67
-"""Encoded."""
+"""Length of a 65-byte signature after RLP encoding."""
 NO_SIGNATURE = rlp.encode(bytes(65))
 HASH_PREFIX, HASH_BYTES = b"\xa0", 33
-"""How each hash of a list begins, and its length with that."""
+"""The RLP prefix of a 32-byte hash, and the length of the hash with that prefix."""
 
 
 class MessageInvalid(ValueError):
-    """The bytes are no consensus message; the text says why."""
+    """The bytes are not a valid consensus message."""
 
 
 class EvidenceInvalid(ValueError):
-    """The evidence proves nothing; the text says why."""
+    """The evidence does not prove that a validator signed conflicting messages."""
 
 
 def encode_payload(payload: Payload) -> bytes:
-    """What is signed: see `node.consensus.messages`."""
+    """Return the RLP encoding of `payload`, which its signature covers."""
     height, round_ = rlp.encode_int(payload.height), rlp.encode_int(payload.round)
     if not isinstance(payload, RoundChange):
         return rlp.encode_list((height, round_, rlp.encode(payload.digest)))
@@ -92,7 +95,7 @@ def encode_payload(payload: Payload) -> bytes:
 
 
 def encode_message(message: Message) -> bytes:
-    """The wire form; `decode_message` reads it."""
+    """Return the wire encoding of `message`."""
     signed = message.signed
     parts = [
         rlp.encode_int(signed.payload.code),
@@ -110,7 +113,10 @@ def encode_message(message: Message) -> bytes:
 
 
 def decode_message(data: bytes, domain: SigningDomain, verifier: Verifier) -> Message:
-    """Parse, bound and recover. Raises MessageInvalid."""
+    """Decode a message, check its size limits and recover its signers.
+
+    Raises MessageInvalid.
+    """
     if len(data) > MAX_MESSAGE_BYTES:
         raise MessageInvalid(f"longer than {MAX_MESSAGE_BYTES} bytes")
     try:
@@ -124,22 +130,24 @@ def decode_message(data: bytes, domain: SigningDomain, verifier: Verifier) -> Me
 
 
 class VoteDecoder:
-    """`decode_message` for one chain, quicker for what several validators send.
+    """A message decoder for one chain, with a fast path for votes.
 
-    Their PREPAREs and COMMITs for a block differ in nothing but the signature, which
-    comes last. So once the block was proposed, or one has voted for it, they are
-    recognised by the bytes before it.
+    The PREPAREs (or COMMITs) of different validators for one block differ only in the
+    trailing signature. After the block's PROPOSAL or first vote has been decoded, later
+    votes are looked up by the bytes before the signature instead of being parsed.
     """
 
     def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
         self._domain = domain
         self._verifier = verifier
         self._known: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
-        """Payload and signed digest by all bytes before the signature."""
+        """Maps a vote's bytes before the signature to its payload and signed digest."""
 
     def decode(self, data: bytes, verifier: Verifier | None = None) -> Message:
-        """Parse, bound and recover, by another verifier if one is given. Raises
-        MessageInvalid."""
+        """Decode a message and recover its signers, with `verifier` if one is given.
+
+        Raises MessageInvalid.
+        """
         verifier = verifier or self._verifier
         known = self._known.get(data[:-65])
         if known is None:
@@ -161,7 +169,7 @@ class VoteDecoder:
         return CommitMessage(Signed(payload, author, seal))
 
     def expect(self, proposal: Proposal) -> None:
-        """Votes for it are about to come."""
+        """Cache the PREPARE and COMMIT payloads that will follow `proposal`."""
         place = proposal.height, proposal.round, proposal.digest
         self._keep(Prepare(*place))
         self._keep(Commit(*place))
@@ -176,7 +184,7 @@ class VoteDecoder:
 
 
 def sign_draft(draft: Draft, domain: SigningDomain, signer: Signer) -> Message:
-    """The message that a draft becomes."""
+    """Sign `draft` and return the resulting message."""
     match draft:
         case ProposalDraft(payload, block, round_changes, prepares):
             signed = _sign(payload, domain, signer)
@@ -190,7 +198,7 @@ def sign_draft(draft: Draft, domain: SigningDomain, signer: Signer) -> Message:
 
 
 def encode_certificate(certificate: PreparedCertificate) -> bytes:
-    """RLP [height, round, digest, [[author, signature], ...]]."""
+    """Return the RLP of [height, round, digest, [[author, signature], ...]]."""
     prepares = [[signed.author, signed.signature] for signed in certificate.prepares]
     return rlp.encode(
         [
@@ -203,12 +211,15 @@ def encode_certificate(certificate: PreparedCertificate) -> bytes:
 
 
 def decode_certificate(data: bytes) -> PreparedCertificate:
-    """Read back what this node wrote. Raises RlpError."""
+    """Decode a stored prepared certificate without checking it. Raises RlpError."""
     return _certificate(rlp.decode(data))
 
 
 def encode_safety_record(record: SafetyRecord) -> bytes:
-    """RLP [height, round, code, digest or empty, prepared certificate or empty]."""
+    """Return the RLP of [height, round, code, digest, prepared certificate].
+
+    A missing digest or certificate is encoded as the empty string.
+    """
     prepared = record.prepared
     return rlp.encode_list(
         [
@@ -222,7 +233,7 @@ def encode_safety_record(record: SafetyRecord) -> bytes:
 
 
 def decode_safety_record(data: bytes) -> SafetyRecord:
-    """Read back what this node wrote. Raises RlpError."""
+    """Decode a record from this node's safety log. Raises RlpError."""
     height, round_, code, digest, prepared = rlp.to_list(rlp.decode(data), 5)
     return SafetyRecord(
         height=_number(height),
@@ -234,7 +245,7 @@ def decode_safety_record(data: bytes) -> SafetyRecord:
 
 
 def encode_evidence(evidence: Evidence) -> bytes:
-    """RLP [code, author, payload, signature, payload, signature]."""
+    """Return the RLP of [code, author, payload, signature, payload, signature]."""
     first, second = evidence.first, evidence.second
     return rlp.encode_list(
         [
@@ -249,7 +260,7 @@ def encode_evidence(evidence: Evidence) -> bytes:
 
 
 def decode_evidence(data: bytes) -> Evidence:
-    """Read what `encode_evidence` made, proven by `verify_evidence` only.
+    """Decode evidence without checking its signatures (see `verify_evidence`).
 
     Raises RlpError.
     """
@@ -266,8 +277,9 @@ def decode_evidence(data: bytes) -> Evidence:
 def verify_evidence(
     evidence: Evidence, domain: SigningDomain, verifier: Verifier
 ) -> None:
-    """Check that one author signed two different payloads of one kind for one height
-    and round. Raises EvidenceInvalid."""
+    """Raise EvidenceInvalid unless one author signed two different payloads of the same
+    type for the same height and round.
+    """
     first, second = evidence.first.payload, evidence.second.payload
     if first.code != second.code:
         raise EvidenceInvalid("the payloads are of two kinds")
@@ -314,7 +326,7 @@ def _encode_hashes(hashes: Sequence[Hash32]) -> bytes:
 
 
 def _decode_hashes(data: bytes) -> tuple[Hash32, ...]:
-    """All have one length, so thousands are cut out without a look at each."""
+    """Decode an RLP list of hashes by slicing it, since all items have one length."""
     items = rlp.payload_of_list(data)
     count, rest = divmod(len(items), HASH_BYTES)
     if count > MAX_PROPOSAL_TRANSACTIONS:
@@ -325,7 +337,7 @@ def _decode_hashes(data: bytes) -> tuple[Hash32, ...]:
 
 
 class _Decoder:
-    """Decodes for one chain: every signature it meets is recovered."""
+    """A message decoder for one chain that recovers the author of every signature."""
 
     def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
         self._domain = domain
@@ -360,7 +372,7 @@ class _Decoder:
     def _signed(
         self, payload_of: Callable[[rlp.Decoded], P], payload: bytes, signature: bytes
     ) -> Signed[P]:
-        # Before any of it is looked into: decoding takes time for each item.
+        # Check the lengths first, because decoding takes time for every RLP item.
         if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > SIGNATURE_BYTES:
             raise MessageInvalid("a payload or a signature is longer than any can be")
         parsed = payload_of(rlp.decode(payload))

@@ -1,8 +1,8 @@
-"""The effects that the consensus engine returns, performed by the driver in order.
+"""The effects that the consensus engine returns and the driver performs.
 
-Effects that persist data share one fsync per drain of events, and nothing is signed or
-sent before it, so the order of the list matters. A signed message of our own comes back
-as MessageReceived(peer=None) before any other event.
+The order of effects matters: all writes from one batch of events share one fsync, and
+nothing is signed or sent before that fsync. The driver delivers the node's own signed
+message back to the engine as MessageReceived(peer=None), before any other event.
 """
 
 from dataclasses import dataclass
@@ -17,14 +17,14 @@ from chandlery.node.primitives.types import Address, Hash32
 
 @dataclass(frozen=True, slots=True)
 class PersistSafetyRecord:
-    """Append to the safety log, durably."""
+    """Durably append a record to the safety log."""
 
     record: SafetyRecord
 
 
 @dataclass(frozen=True, slots=True)
 class PersistBody:
-    """Make the whole body of a prepared block durable (it was validated before)."""
+    """Durably store the body of a prepared block, which has already been validated."""
 
     height: int
     digest: Hash32
@@ -32,21 +32,21 @@ class PersistBody:
 
 @dataclass(frozen=True, slots=True)
 class SignAndBroadcast:
-    """Sign, deliver to ourselves, send to every validator."""
+    """Sign a draft, deliver the message to this node and send it to all validators."""
 
     draft: Draft
 
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """Send a message signed earlier to every validator once more."""
+    """Retransmit an already signed message to all validators."""
 
     message: Message
 
 
 @dataclass(frozen=True, slots=True)
 class SendTo:
-    """Send a message signed earlier to one peer."""
+    """Send an already signed message to one peer."""
 
     peer: Address
     message: Message
@@ -54,7 +54,7 @@ class SendTo:
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """(Re)place the timer of this kind; it fires at `deadline_ms`."""
+    """Set or replace the timer of this kind, so that it fires at `deadline_ms`."""
 
     kind: TimerKind
     deadline_ms: int
@@ -64,48 +64,62 @@ class SetTimer:
 
 @dataclass(frozen=True, slots=True)
 class CancelTimer:
-    """Drop the timer of this kind, if set."""
+    """Cancel the timer of this kind if it is set."""
 
     kind: TimerKind
 
 
 @dataclass(frozen=True, slots=True)
 class BuildBlock:
-    """Build a fresh block on the head. -> BlockBuilt"""
+    """Build a new block on the chain head. The driver replies with BlockBuilt."""
 
     height: int
     round: int
     halvings: int = 0
-    """How often to halve the usual limits (gas, bytes, time): the engine asks for less
-    in later rounds and of a proposer whose turn is expected to be short."""
+    """Number of times to halve the block's gas, size and build time limits. The engine
+    asks for smaller blocks in later rounds, and when the proposer's timeout is likely
+    to be short.
+    """
     patience: int = 0
-    """How often to double the time alone, as the round's timer is: a busy machine gets
-    less done in it, and many small blocks would keep it busier."""
+    """Number of times to double the build time limit, matching the round timeout's
+    backoff. An overloaded machine needs more time per block, and many small blocks
+    would add to its load.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ValidateBlock:
-    """Fetch the body, check the header rules, execute. -> BlockValidated
+    """Fetch a block's body, check its header and execute it.
 
-    A body that nobody has gives no answer: the round's timer does.
+    The driver replies with BlockValidated. If no peer has the body, there is no reply
+    and the round times out.
     """
 
     height: int
     round: int
     block: BlockReference
     proposer: Address
-    """Who to ask for the body first: whoever passed the PROPOSAL on has it soonest."""
+    """The peer to ask for the body first. The peer that delivered the PROPOSAL is
+    likely to have the body soonest.
+    """
     certified: bool = False
-    """A quorum committed it: no clock drift rule, and the answer repeats the flag."""
+    """Whether a quorum committed the block. If so, the clock drift check is skipped.
+    The reply repeats this flag.
+    """
     prepared: bool = False
-    """A quorum prepared it in an earlier round and judged its time then: no clock drift
-    rule either. Nothing else may be proposed, so refusing it would stop the height."""
+    """Whether a quorum prepared the block in an earlier round, and so accepted its
+    timestamp. If so, the clock drift check is skipped: no other block may be proposed,
+    so rejecting this one would stall the height.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ObtainBlock:
-    """Fetch a block known only by its digest (prepared or committed by others), from
-    the own store of prepared bodies or from peers. -> BlockObtained"""
+    """Fetch by its digest a block that other validators prepared or committed.
+
+    The driver looks among the stored prepared bodies or asks peers, and replies with
+    BlockObtained.
+    """
 
     height: int
     digest: Hash32
@@ -113,9 +127,9 @@ class ObtainBlock:
 
 @dataclass(frozen=True, slots=True)
 class CommitBlock:
-    """The block is final: store it with its certificate. -> NewHeight
+    """Store a validated, final block with its commit certificate.
 
-    It has been validated (BlockValidated) before.
+    The driver replies with NewHeight.
     """
 
     certificate: CommitCertificate
@@ -123,17 +137,18 @@ class CommitBlock:
 
 @dataclass(frozen=True, slots=True)
 class RecordEvidence:
-    """Keep evidence of a double signature, durably."""
+    """Durably store evidence that a validator signed conflicting messages."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
 class ForbidSigning:
-    """Durably: sign nothing up to `height` (`SafetyLog.forbid`).
+    """Durably forbid signing up to and including `height` (`SafetyLog.forbid`).
 
-    A peer delivered a signature of ours that the log lacks: the key is in use
-    elsewhere, or the log is an older copy. The engine itself signs no more already.
+    A peer delivered a signature by this validator that is missing from the safety log,
+    so either the key is in use elsewhere or the log is an old copy. The engine has
+    already stopped signing.
     """
 
     height: int
@@ -142,14 +157,17 @@ class ForbidSigning:
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """Stop the node (exit code 3): more than f validators lie, or ours is broken."""
+    """Stop the node with exit code 3.
+
+    Either more than f validators are Byzantine, or this node is faulty.
+    """
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReportPeer:
-    """A peer sent what no honest node sends; `reason` is for the log and its score."""
+    """Report a protocol violation by a peer, to be logged and scored against it."""
 
     peer: Address
     reason: str

@@ -1,11 +1,11 @@
-"""The consensus engine: processes events, and keeps the state that outlives a height.
+"""The consensus engine: processes events and keeps the state that outlives a height.
 
     effects = engine.step(event)
 
-`step` only returns effects: it uses no clock (events carry `at_ms`), disk, network or
-randomness, and its result does not depend on hashing order. The reference is the QBFT
-specification of the Enterprise Ethereum Alliance (its Dafny model); handlers cite its
-predicates, and the package's docstring lists the differences.
+`step` only returns effects. It uses no clock (events carry `at_ms`), disk, network or
+randomness, and its result does not depend on hash order. Handlers cite the predicates
+of the Enterprise Ethereum Alliance's QBFT specification (its Dafny model). The
+package's docstring lists the differences.
 """
 
 from collections import deque
@@ -44,11 +44,11 @@ from chandlery.node.primitives.types import Address, Hash32
 
 @dataclass(frozen=True, slots=True)
 class EngineStatus:
-    """What `status` and `doctor` show; all times are those of the events.
+    """A snapshot of the engine for `chandlery status` and `chandlery doctor`.
 
-    Lists of validators are in ascending order of address. A validator is `present`
-    when it was heard at this height within the last two round timeouts; in the waiting
-    phase nobody has anything to say.
+    Times use the events' monotonic clock. Validators are listed in ascending order of
+    address. A validator is `present` if it sent a message at this height within the
+    last two round timeouts. No messages are sent in the waiting phase.
     """
 
     height: int
@@ -58,38 +58,43 @@ class EngineStatus:
     validators: tuple[Address, ...]
     quorum: int
     proposed: bool
-    """A justified PROPOSAL of this round was accepted."""
+    """Whether a justified PROPOSAL was accepted in this round."""
     prepared_by: tuple[Address, ...]
     committed_by: tuple[Address, ...]
     round_changes_by: tuple[Address, ...]
-    """Whose latest ROUND_CHANGE is for exactly this round."""
+    """The validators whose latest ROUND_CHANGE is for exactly this round."""
     reached: tuple[tuple[Address, int], ...]
-    """The latest round each validator was heard in, if it was heard."""
+    """The highest round of each validator that sent a message at this height."""
     present: tuple[Address, ...]
     prepared_round: int | None
     next_timer_ms: int | None
-    """Deadline of the round, or of its start; None when nothing is waited for."""
+    """When the round times out or is due to start; None if neither timer is set."""
     may_sign: bool
     refusal: str
-    """Why nothing is signed at this height; empty when it is."""
+    """The reason why this node may not sign at this height; empty if it may."""
 
 
 class Engine:
-    """One validator's, or observer's, consensus. Idle until the first NewHeight."""
+    """The QBFT state machine of one validator or observer.
+
+    It is idle until the first NewHeight event.
+    """
 
     def __init__(self, config: EngineConfig, safety: SafetyState) -> None:
-        """Continue where the safety log ends."""
+        """Resume from the state recorded in the safety log."""
         self._config = config
         self._guard = SigningGuard(safety)
         self._out = Outbox(self._guard)
         self._future = FutureWindow()
         self._turns = Turns()
         self._finals: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
-        """The newest blocks, newest first: all since anybody's last turn."""
+        """Hashes of the latest final blocks, newest first, covering a full proposer
+        rotation.
+        """
         self._height: Height | None = None
 
     def step(self, event: Event) -> list[Effect]:
-        """Take in one event; the effects are to be performed in their order."""
+        """Process one event and return the effects to perform, in order."""
         self._out.now_ms = event.at_ms
         match event:
             case MessageReceived():
@@ -116,7 +121,7 @@ class Engine:
             case TimerFired() | BlockBuilt() | BlockValidated() | BlockObtained() if (
                 event.height != height.state.height
             ):
-                pass  # an answer that came too late
+                pass  # The event belongs to an earlier height.
             case TimerFired():
                 height.rounds.on_timer(event)
             case BlockBuilt():
@@ -127,7 +132,7 @@ class Engine:
                 height.on_block_obtained(event)
 
     def _on_new_height(self, event: NewHeight) -> None:
-        """UponNewBlock: begin the height after the head, whoever made it final."""
+        """Start the height after the new chain head (QBFT's UponNewBlock)."""
         number = event.parent.number + 1
         if self._height is not None and number <= self._height.state.height:
             return
@@ -160,10 +165,11 @@ class Engine:
             self._height.on_message(peer, message)
 
     def _patience(self, event: NewHeight) -> int:
-        """On a machine that is too busy for its timers, rounds would fail for ever.
+        """Return how many times to double the timeouts at the new height.
 
-        One doubling a block: a single late one had waited for absent validators, and
-        the next dead proposer would cost the cap.
+        Without this backoff, every round would fail on an overloaded machine. It grows
+        by at most one per block: a single slow block may only have waited for absent
+        validators, and the next crashed proposer should not cost the maximum timeout.
         """
         last = self._height.state if self._height is not None else None
         if last is None or last.accepted is None:
@@ -174,7 +180,7 @@ class Engine:
         return min(needed, last.patience + 1)
 
     def _note_turn(self, parent: Header) -> None:
-        """Whether the proposer of round 0 took its turn at the height that ended."""
+        """Record whether the round 0 proposer took its turn at the finished height."""
         last = self._height.state if self._height is not None else None
         if last is None or last.height != parent.number:
             return
@@ -187,7 +193,9 @@ class Engine:
             self._turns.on_taken(proposer, took_ms)
 
     def _on_routes(self, routes: dict[Address, tuple[Address, ...]]) -> None:
-        """Who lost its link with an author may have missed what that said last."""
+        """Update the relay routes, and resend an author's latest messages to each peer
+        that just lost its link to that author.
+        """
         known, self._out.relay.routes = self._out.relay.routes, routes
         news = {
             author: [peer for peer in peers if peer not in known.get(author, ())]
@@ -197,7 +205,7 @@ class Engine:
             self._height.rounds.pass_on_again(news)
 
     def _refusal(self, number: int, event: NewHeight) -> str:
-        """Why this node signs nothing at this height; empty when it does."""
+        """Return why this node may not sign at height `number`, or "" if it may."""
         if self._config.own is None:
             return "an observer has no validator key"
         if self._config.own not in event.validators:
@@ -217,7 +225,10 @@ class Engine:
             self._future.add(peer, message)
 
     def _takes_part(self, signed: AnySigned, state: HeightState) -> bool:
-        """Whether it shows a validator at work: votes for unknown blocks do not."""
+        """Return whether `signed` shows that a validator is participating.
+
+        Votes for unknown blocks do not count.
+        """
         payload = signed.payload
         return signed.author in state.validators.members and (
             not isinstance(payload, Prepare | Commit)
@@ -226,7 +237,11 @@ class Engine:
         )
 
     def _on_own_from_peer(self, signed: AnySigned) -> None:
-        """A signature of ours that we do not know: a clone signs, or our log is old."""
+        """Stop signing if a peer delivers a signature of ours that the safety log
+        lacks.
+
+        In that case another node uses the same key, or the log is outdated.
+        """
         forbidden = signed.payload.height + 1
         if self._guard.lacks(signed.payload) and self._guard.forbid(forbidden):
             reason = "a peer delivered a signature of this validator that its log lacks"
@@ -234,7 +249,7 @@ class Engine:
             self._stop_signing()
 
     def _stop_signing(self) -> None:
-        """From a validator to a follower, if the ban concerns this height."""
+        """Become a follower if signing is now forbidden at the current height."""
         if self._height is None or not self._height.state.active:
             return
         state = self._height.state
@@ -244,7 +259,7 @@ class Engine:
             self._out.cancel_all()
 
     def status(self) -> EngineStatus | None:
-        """Where the engine stands; None before the first NewHeight."""
+        """Return a snapshot of the engine, or None before the first NewHeight."""
         if self._height is None:
             return None
         state, deadlines = self._height.state, self._out.deadlines

@@ -1,5 +1,6 @@
-"""The events that the consensus engine processes. All carry `at_ms`, monotonic
-milliseconds.
+"""The events that the consensus engine processes.
+
+Every event carries `at_ms`, its time in milliseconds on a monotonic clock.
 """
 
 from dataclasses import dataclass
@@ -13,23 +14,24 @@ from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.primitives.types import Address, Hash32
 
 RECENT_COINBASES = 64
-"""How many coinbases a NewHeight carries, or fewer near the genesis."""
+"""Maximum number of recent block coinbases that a NewHeight event carries."""
 
 
 class TimerKind(StrEnum):
-    """The engine's timers; at most one of a kind is set."""
+    """The engine's timers. At most one timer of each kind is set at a time."""
 
-    START = "start"  # round 0 of a height may begin
-    ROUND = "round"  # the round took too long
-    RESEND = "resend"  # send the latest ROUND_CHANGE again
+    START = "start"  # Round 0 of a height may begin.
+    ROUND = "round"  # The round has timed out.
+    RESEND = "resend"  # This round's messages are due for retransmission.
 
 
 @dataclass(frozen=True, slots=True)
 class NewHeight:
-    """The chain's head is `parent`: work on the height after it.
+    """The chain head is now `parent`, so consensus on the next height can begin.
 
-    Sent at start and after every commit, by consensus or by sync. `recent_coinbases`
-    are those of the newest blocks, oldest first, the parent's last.
+    The driver sends this event at startup and after every block that consensus or sync
+    commits. `recent_coinbases` lists the coinbases of the latest blocks, oldest first
+    and ending with the parent's.
     """
 
     at_ms: int
@@ -37,21 +39,21 @@ class NewHeight:
     validators: ValidatorSet
     recent_coinbases: tuple[Address, ...]
     pending: bool
-    """Whether an executable transaction waits in the pool."""
+    """Whether the transaction pool contains an executable transaction."""
     config: EngineConfig | None = None
-    """The timers from this height on; None keeps those of the height before."""
+    """The timer settings from this height on; None keeps the previous settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionsPending:
-    """The pool went from nothing executable to something."""
+    """The transaction pool had no executable transactions and now has at least one."""
 
     at_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """A decoded message; `peer` is the validator it came from, None for our own."""
+    """A decoded message arrived from `peer`, or from this node if `peer` is None."""
 
     at_ms: int
     peer: Address | None
@@ -60,7 +62,7 @@ class MessageReceived:
 
 @dataclass(frozen=True, slots=True)
 class TimerFired:
-    """A timer that was set has come; `height` and `round` are those it was set for."""
+    """A timer that was set for the given `height` and `round` has expired."""
 
     at_ms: int
     kind: TimerKind
@@ -70,7 +72,7 @@ class TimerFired:
 
 @dataclass(frozen=True, slots=True)
 class BlockBuilt:
-    """Answer to BuildBlock; `block` is None when building failed (reason says why)."""
+    """The reply to BuildBlock. On failure, `block` is None and `reason` is set."""
 
     at_ms: int
     height: int
@@ -81,7 +83,11 @@ class BlockBuilt:
 
 @dataclass(frozen=True, slots=True)
 class BlockValidated:
-    """Answer to ValidateBlock: body held, header rules and execution agree, or not."""
+    """The reply to ValidateBlock.
+
+    A block is valid if its header follows the rules and matches the result of executing
+    its body.
+    """
 
     at_ms: int
     height: int
@@ -89,14 +95,16 @@ class BlockValidated:
     valid: bool
     reason: str = ""
     certified: bool = False
-    """The flag of the ValidateBlock this answers."""
+    """The `certified` flag of the ValidateBlock request."""
     depends_on_clock: bool = False
-    """Refused by the local clock alone: the proposer is not to blame."""
+    """Whether the block failed only the local clock check, for which the proposer is
+    not blamed.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class BlockObtained:
-    """Answer to ObtainBlock, once a peer or the own store had the whole block."""
+    """The reply to ObtainBlock, sent once the whole block is available."""
 
     at_ms: int
     height: int
@@ -105,7 +113,7 @@ class BlockObtained:
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected:
-    """A peer (re)connected: it may have missed our latest messages."""
+    """A peer connected or reconnected, and may have missed this node's messages."""
 
     at_ms: int
     peer: Address
@@ -113,17 +121,20 @@ class PeerConnected:
 
 @dataclass(frozen=True, slots=True)
 class RoutesChanged:
-    """Links broke or came back: from now on, each of these authors' messages are passed
-    on to these peers, which have no link with it."""
+    """The relay routes changed because links between peers failed or recovered."""
 
     at_ms: int
     routes: tuple[tuple[Address, tuple[Address, ...]], ...]
-    """(author, peers)"""
+    """Pairs of an author and the peers that have no link to it. This node relays the
+    author's messages to those peers.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SigningForbidden:
-    """Peers hold signatures of ours that the log lacks: up to `height` sign nothing."""
+    """Signing is forbidden up to and including `height`, because peers hold signatures
+    by this validator that its safety log lacks.
+    """
 
     at_ms: int
     height: int

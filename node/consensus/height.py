@@ -1,17 +1,17 @@
-"""Consensus on the block of one height: handles PROPOSAL, PREPARE, COMMIT and
-ROUND_CHANGE.
+"""Consensus at one height: handles PROPOSAL, PREPARE, COMMIT and ROUND_CHANGE.
 
-A message is first stored or rejected (`_take`), then the node follows validators in
-later rounds (`Rounds.follow`), then it does whatever the stored messages allow
-(`_advance`).
+Each message is first stored or rejected (`_take`). The node then catches up with
+validators in later rounds (`Rounds.follow`) and takes every step that the stored
+messages allow (`_advance`).
 
-Round 0 begins with a transaction or after the empty block period; later rounds with a
-timeout, with f+1 validators that are further, or with a justified PROPOSAL.
+Round 0 begins when a transaction arrives or the empty block period ends. A later round
+begins on a timeout, when f+1 validators have reached it, or with a justified PROPOSAL.
 
-A PROPOSAL of round 0 needs no justification. One of a later round shows a quorum of
-ROUND_CHANGEs for exactly its round. If none of them prepared anything, any fresh block
-will do, its coinbase the proposer of this round. Else the block must be the one of the
-highest prepared round, proven by a quorum of PREPAREs: it may be final somewhere.
+A PROPOSAL in round 0 needs no justification. In a later round it must include a quorum
+of ROUND_CHANGEs for exactly that round. If none of them reports a prepared block, the
+proposer may propose any new block with itself as coinbase. Otherwise it must propose
+the block of the highest prepared round and include a quorum of PREPAREs for it, because
+that block may already be final on another node.
 
 Source: EEA QBFT, `UponProposal`, `UponPrepare`, `UponCommit`, `UponBlockTimeout`,
 `UponRoundTimeout`, `UponRoundChange`, `isProposalJustification`, `validRoundChange`,
@@ -77,7 +77,7 @@ from chandlery.node.primitives.types import Address
 
 
 def is_quorum(signed: Sequence[AnySigned], validators: ValidatorSet) -> bool:
-    """Distinct validators signed, and a quorum of them."""
+    """Return whether the authors are distinct validators and form a quorum."""
     authors = dict.fromkeys(s.author for s in signed)
     if len(authors) != len(signed) or len(authors) < validators.quorum:
         return False
@@ -87,13 +87,13 @@ def is_quorum(signed: Sequence[AnySigned], validators: ValidatorSet) -> bool:
 def is_prepared(
     prepares: Sequence[Signed[Prepare]], expected: Prepare, validators: ValidatorSet
 ) -> bool:
-    """A quorum of PREPAREs for exactly this height, round and digest."""
+    """Return whether `prepares` is a quorum of PREPAREs that all equal `expected`."""
     same = all(signed.payload == expected for signed in prepares)
     return same and is_quorum(prepares, validators)
 
 
 def prepare_of(claim: RoundChange) -> Prepare | None:
-    """The PREPARE that a quorum sent, as the ROUND_CHANGE claims; None: unprepared."""
+    """Return the PREPARE for which `claim` reports a quorum, or None if it has none."""
     if claim.prepared_round is None or claim.prepared_digest is None:
         return None
     return Prepare(claim.height, claim.prepared_round, claim.prepared_digest)
@@ -102,7 +102,9 @@ def prepare_of(claim: RoundChange) -> Prepare | None:
 def is_justified_round_change(
     message: RoundChangeMessage, validators: ValidatorSet
 ) -> bool:
-    """What it says was prepared was prepared, in a round before; or it says nothing."""
+    """Return whether a ROUND_CHANGE either reports no prepared block or proves one from
+    an earlier round.
+    """
     claim = message.signed.payload
     if claim.round == 0:
         return False
@@ -117,7 +119,7 @@ def is_justified_round_change(
 def highest_prepared(
     round_changes: Sequence[Signed[RoundChange]],
 ) -> Signed[RoundChange] | None:
-    """The one with the highest prepared round; None when all are unprepared."""
+    """Return the ROUND_CHANGE with the highest prepared round, if any has one."""
     highest: Signed[RoundChange] | None = None
     highest_round = -1
     for signed in round_changes:
@@ -128,7 +130,7 @@ def highest_prepared(
 
 
 def is_bound_to(message: ProposalMessage, parent: Header) -> bool:
-    """The block is the one signed for and follows the parent."""
+    """Return whether the proposed block has the signed digest and extends `parent`."""
     payload, header = message.signed.payload, message.block.header
     follows = header.parent_hash == parent.digest and header.number == payload.height
     return follows and header.digest == payload.digest
@@ -137,9 +139,10 @@ def is_bound_to(message: ProposalMessage, parent: Header) -> bool:
 def is_justified_proposal(
     message: ProposalMessage, validators: ValidatorSet, parent: Header
 ) -> bool:
-    """`isProposalJustification`: the block may be proposed in this round.
+    """Return whether the block may be proposed in this round.
 
-    That the author is the round's proposer is for the caller to check.
+    This is QBFT's `isProposalJustification`. The caller must check that the author is
+    the round's proposer.
     """
     proposal = message.signed.payload
     proposer = validators.proposer(parent.coinbase, proposal.round)
@@ -151,8 +154,8 @@ def is_justified_proposal(
     highest = highest_prepared(message.round_changes)
     if highest is None:
         return fresh
-    # Two may claim the same highest round with different digests, one of them a lie:
-    # the PREPAREs tell which.
+    # A Byzantine validator may claim the same highest round as an honest one, with a
+    # different digest. The PREPAREs show which claim is true.
     expected = Prepare(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
@@ -163,8 +166,9 @@ def is_justified_proposal(
 
 
 def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> bool:
-    """A quorum of ROUND_CHANGEs for the proposal's height and round, all prepared
-    before it."""
+    """Return whether the proposal has a quorum of ROUND_CHANGEs for its height and
+    round, whose prepared rounds are all earlier.
+    """
     proposal = message.signed.payload
     for signed in message.round_changes:
         claim = signed.payload
@@ -176,10 +180,9 @@ def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> 
 
 
 class Rounds:
-    """When the rounds of one height start and end, and what their proposers propose."""
+    """Starts and ends the rounds of one height, and makes this node's proposals."""
 
     def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
-        """Waiting for `begin`."""
         self._config = config
         self._state = state
         self._out = out
@@ -187,7 +190,7 @@ class Rounds:
     # --- round 0 ---
 
     def begin(self, pending: bool) -> None:
-        """Wait for a reason to propose; after a crash, take up the logged round."""
+        """Schedule round 0, or resume the round in the safety log after a restart."""
         state, guard = self._state, self._out.guard
         if not state.active:
             return
@@ -201,7 +204,7 @@ class Rounds:
         self._start_in(max(idle_ms, self._config.min_block_interval_ms))
 
     def on_transactions_pending(self) -> None:
-        """Round 0 begins after the gathering time, unless it would begin sooner."""
+        """Start round 0 after the batching delay, unless it is due sooner anyway."""
         deadline_ms = self._out.deadlines.get(TimerKind.START)
         if deadline_ms is None:
             return
@@ -219,7 +222,7 @@ class Rounds:
             self._on_start()
 
     def _on_start(self) -> None:
-        """UponBlockTimeout: the proposer of round 0 builds, the others expect it."""
+        """Start round 0, and build a block if this node proposes (UponBlockTimeout)."""
         state = self._state
         state.enter(0)
         state.begun_ms = self._out.now_ms
@@ -230,12 +233,12 @@ class Rounds:
     # --- timers ---
 
     def on_timer(self, event: TimerFired) -> None:
-        """A timer of this height; one that was replaced or dropped is nothing."""
+        """Handle an expired timer. Replaced and cancelled timers are ignored."""
         state, kind = self._state, event.kind
         deadline_ms = self._out.deadlines.get(kind)
         if deadline_ms is None or event.round != state.round:
             return
-        if event.at_ms < deadline_ms:  # it was moved while it fired
+        if event.at_ms < deadline_ms:  # The deadline was extended meanwhile.
             self._out.rearm(kind, state)
             return
         del self._out.deadlines[kind]
@@ -249,11 +252,13 @@ class Rounds:
             self._resend()
 
     def _next_round(self) -> int:
-        """One further, or as far as a quorum of those present has to come anyway.
+        """Return the round to enter after a timeout.
 
-        Who is still two rounds behind does not come: it lies, or it is dead and others
-        pass on what it said last. And where round after round fails with those who do
-        come, one of them may only pretend to: then those ahead are needed after all.
+        This is the next round, or the lowest later round in which the live validators
+        can form a quorum. A validator that is two or more rounds behind is not counted:
+        it is Byzantine, or it has crashed and peers are relaying its last messages. If
+        round after round fails, one of the counted validators may only pretend to
+        participate, so the node jumps to the highest round of any live validator.
         """
         state = self._state
         coming = [r for r in self._rounds_of_present() if r >= state.round - 1]
@@ -272,7 +277,7 @@ class Rounds:
         return TURNS_IN_VAIN * len(self._state.validators)
 
     def _resend(self) -> None:
-        """What this node said in the waiting round may have been lost."""
+        """Retransmit this round's messages, in case they were lost."""
         for message in self._state.own.values():
             if message.signed.payload.round == self._state.round:
                 self._out.emit(Broadcast(message))
@@ -288,7 +293,7 @@ class Rounds:
         return self._out.now_ms - self._config.alive_ms
 
     def pass_on_again(self, routes: Mapping[Address, Sequence[Address]]) -> None:
-        """Give these peers what each author said last."""
+        """Relay each author's latest messages to the peers in `routes`."""
         justified = self._state.justified
         for author, peers in routes.items():
             messages = self._state.log.newest_of(author)
@@ -298,10 +303,10 @@ class Rounds:
                 for peer in peers:
                     self._out.emit(SendTo(peer, message))
 
-    # --- moving on ---
+    # --- round changes ---
 
     def enter(self, round_: int) -> None:
-        """Be in this round, with its full time."""
+        """Enter `round_` and start its timers."""
         self._state.enter(round_)
         self._out.cancel(TimerKind.START)
         if self._state.active and round_ > 0:
@@ -309,36 +314,39 @@ class Rounds:
         self._wait(round_)
 
     def on_accepted(self) -> None:
-        """The PROPOSAL did come: the full time from here on, to check and to vote."""
+        """Restart the round timer on a PROPOSAL, to allow time to validate and vote."""
         self._wait(self._state.doublings)
 
     def _wait(self, doublings: int) -> None:
-        """Give the round so much time from now on; a follower waits for nobody."""
+        """Restart the round timer with the given backoff. Followers set no timers."""
         state, config = self._state, self._config
         state.doublings = doublings
         if not state.active:
             return
         wait_ms = config.timeout_ms(state.patience + doublings)
         self._out.set_timer(TimerKind.ROUND, wait_ms, state)
-        # Round 0 sends nothing again, unless patience makes it as long as later ones.
+        # Round 0 retransmits only if backoff has made it as long as a later round.
         is_long = wait_ms > config.round_timeout_ms
         if is_long and TimerKind.RESEND not in self._out.deadlines:
             self._out.set_timer(TimerKind.RESEND, config.round_timeout_ms, state)
 
     def follow(self) -> None:
-        """UponRoundChange, f+1: one honest validator at least is that far."""
+        """Jump to a round that f+1 other validators have reached (UponRoundChange).
+
+        At least one of those validators is honest.
+        """
         if self._state.log.highest <= self._state.round:
-            return  # nobody is
+            return  # No validator is in a later round.
         needed = self._state.validators.faulty_max + 1
         target = self._state.log.round_reached_by(needed, self._config.own)
         if target > self._state.round:
             self._change(target)
 
     def _change(self, round_: int) -> None:
-        """Move up and say so, with what was prepared before."""
+        """Enter `round_` and broadcast a ROUND_CHANGE with the prepared certificate."""
         state, prepared = self._state, self._state.prepared
         if round_ - state.round >= self._rounds_to_try:
-            state.in_vain = 0  # it is among others now
+            state.in_vain = 0  # The long jump has reached other validators.
         self.enter(round_)
         if prepared is None:
             self._out.sign(RoundChangeDraft(RoundChange(state.height, round_)), state)
@@ -347,9 +355,11 @@ class Rounds:
         self._out.sign(RoundChangeDraft(change, prepared.prepares), state)
 
     def on_presence(self) -> None:
-        """A quorum is in this round: its timer starts anew, once a round.
+        """Adjust the round timer to the rounds that the live validators are in.
 
-        If it takes some that are above, the wait ends soon: they do not come back.
+        The timer restarts, once per round, when a quorum is in this round. It is
+        shortened if a quorum needs validators in later rounds, because they will not
+        come back to this one.
         """
         state, quorum = self._state, self._state.validators.quorum
         if state.round == 0 or not state.active:
@@ -361,17 +371,20 @@ class Rounds:
         elif sum(r >= state.round for r in rounds) >= quorum:
             full_ms = self._config.timeout_ms(state.patience + state.doublings)
             if not state.accepted:
-                # Not at once: a liar above would outrun those whose messages take long.
+                # Do not leave immediately, or a Byzantine validator in a later round
+                # could outrun honest validators with slow links.
                 self._out.hasten(TimerKind.ROUND, full_ms // HASTE, state)
             elif full_ms == self._config.timeout_cap_ms:
-                # Timers grow no more: one that is a whole timer ahead would leave each
-                # round as the others come. Any block is executed in half of the cap.
+                # Timeouts have reached the cap, so a validator that is one timeout
+                # ahead would leave each round just as the others enter it. The shorter
+                # wait is enough, since any block executes in half of the cap.
                 self._out.hasten(TimerKind.ROUND, full_ms - full_ms // HASTE, state)
 
     def _on_quorum(self) -> None:
-        """The round can succeed: as long as the failures before it suggest.
+        """Restart the timer now that a quorum is present in this round.
 
-        A proposer that is not heard gets no longer for them: it is away.
+        The timeout doubles for each preceding round that failed with a quorum, unless
+        the proposer appears to be offline.
         """
         state, config = self._state, self._config
         state.is_live = True
@@ -384,14 +397,14 @@ class Rounds:
     # --- proposing ---
 
     def _is_proposer(self) -> bool:
-        """It is our turn, and no PROPOSAL or later message of the round is signed."""
+        """Return whether this node is the round's proposer and may still propose."""
         state = self._state
         if not state.active or state.proposer(state.round) != self._config.own:
             return False
         return self._out.guard.may_propose(state.height, state.round)
 
     def propose_if_justified(self) -> None:
-        """UponRoundChange, quorum: the proposer of a later round proposes."""
+        """Propose once the round has a quorum of ROUND_CHANGEs (UponRoundChange)."""
         state = self._state
         if state.round == 0 or state.justification is not None:
             return
@@ -421,7 +434,7 @@ class Rounds:
         self._out.emit(effect)
 
     def on_block_built(self, event: BlockBuilt) -> None:
-        """A block that could not be built, or came too late, costs the round."""
+        """Propose the new block. If it failed or is late, the round will time out."""
         justification = self._expected_justification()
         if event.block is None or event.round != self._state.round:
             return
@@ -429,19 +442,19 @@ class Rounds:
             self._propose(event.block, justification)
 
     def on_block_obtained(self, block: BlockReference) -> None:
-        """The block that this round's proposer must propose again."""
+        """Propose a fetched block if this round's justification requires that block."""
         justification = self._expected_justification()
         if justification is not None and justification.digest == block.digest:
             self._state.remember(block)
             self._propose(block, justification)
 
     def _expected_justification(self) -> Justification | None:
-        """What justifies our proposal in the making; None when we make none."""
+        """Return the justification of this node's pending proposal, if there is one."""
         state = self._state
         return state.justification if state.phase is Phase.PROPOSAL else None
 
     def _propose(self, block: BlockReference, justification: Justification) -> None:
-        """Send it; it comes back and is validated here like anyone's."""
+        """Sign and send a PROPOSAL, which this node then validates like any other."""
         state = self._state
         proposal = Proposal(state.height, state.round, block.digest)
         changes, prepares = justification.round_changes, justification.prepares
@@ -452,17 +465,16 @@ class Height:
     """Consensus on the block of one height."""
 
     def __init__(self, config: EngineConfig, state: HeightState, out: Outbox) -> None:
-        """Waiting for `rounds.begin`."""
         self.state = state
         self.rounds = Rounds(config, state, out)
         self._own = config.own
         self._out = out
 
     def on_message(self, peer: Address | None, message: Message) -> None:
-        """A message of this height, by anyone."""
+        """Process a message for this height."""
         state, signed = self.state, message.signed
         if signed.author not in state.validators.members:
-            return  # one of an older set, perhaps: no offence
+            return  # The author may be a former validator, so it is not reported.
         if signed.author == self._own:
             self._keep_own(message)
         if state.phase is Phase.FINAL or not self._take(peer, message):
@@ -473,23 +485,27 @@ class Height:
         self._advance()
 
     def _pass_on(self, source: Address | None, message: Message) -> None:
-        """To peers without a link to the author; a PROPOSAL only if it was checked."""
+        """Relay a message to the peers that have no link to its author.
+
+        A PROPOSAL is relayed only if it is justified.
+        """
         if isinstance(message, ProposalMessage) and message is not self.state.justified:
             return
         for peer in self._out.relay.peers_for(source, message):
             self._out.emit(SendTo(peer, message))
 
     def _keep_own(self, message: Message) -> None:
-        """Our latest of each kind is sent again to whoever may have missed it."""
+        """Keep this node's latest message of each type for retransmission."""
         payload = message.signed.payload
         kept = self.state.own.get(payload.code)
         if kept is None or payload.round >= kept.signed.payload.round:
             self.state.own[payload.code] = message
 
     def _take(self, peer: Address | None, message: Message) -> bool:
-        """Keep the message; False: it counts for nothing.
+        """Store a message and return whether it counts.
 
-        The first of two different payloads counts, both are evidence.
+        If a validator sends two conflicting payloads, the first counts and both are
+        recorded as evidence.
         """
         log = self.state.log
         known: AnySigned | None
@@ -515,16 +531,17 @@ class Height:
         if evidence is not None:
             self._out.emit(RecordEvidence(evidence))
             if message.signed.author != self._own:
-                # Its key may be in use on two hosts: one of them lacks this signature.
+                # The author's key may be in use on two hosts. Sending the message back
+                # lets the host that did not sign it notice.
                 self._out.emit(SendTo(message.signed.author, message))
         return False
 
     def _advance(self) -> None:
-        """Whatever the messages held allow by now."""
+        """Take every step that the stored messages now allow."""
         state = self.state
         if state.phase is Phase.FINAL:
             return
-        if state.round or state.log.highest:  # most heights end in round 0
+        if state.round or state.log.highest:  # Most heights end in round 0.
             self.rounds.follow()
             self.rounds.on_presence()
         if state.phase is Phase.PROPOSAL:
@@ -535,7 +552,10 @@ class Height:
     # --- PROPOSAL ---
 
     def _on_proposal(self, peer: Address | None, message: ProposalMessage) -> bool:
-        """UponProposal: the first justified one of this round or of a later one."""
+        """Accept the first justified PROPOSAL of this or a later round (UponProposal).
+
+        Return False if the PROPOSAL violates the protocol.
+        """
         state, proposal = self.state, message.signed.payload
         if message.signed.author != state.proposer(proposal.round):
             self._out.report(peer, "it proposed out of its turn")
@@ -554,8 +574,11 @@ class Height:
         return True
 
     def _on_late(self, message: ProposalMessage) -> None:
-        """Too late for this node's vote. COMMITs may still ask for the block, and the
-        round may be that of a quorum who hear each other only through this node."""
+        """Keep a PROPOSAL that arrived too late for this node to vote on.
+
+        A quorum may still commit its block, and validators in that round may depend on
+        this node to relay it.
+        """
         state, kept = self.state, self.state.justified
         state.remember(message.block)
         is_newer = not kept or kept.signed.payload.round < message.signed.payload.round
@@ -563,7 +586,7 @@ class Height:
             state.justified = message
 
     def _accept(self, peer: Address | None, message: ProposalMessage) -> None:
-        """Take the proposal as its round's, and have the block checked."""
+        """Accept the PROPOSAL for its round and request validation of its block."""
         state, round_ = self.state, message.signed.payload.round
         if round_ > state.round or state.phase is Phase.WAITING:
             self.rounds.enter(round_)
@@ -582,7 +605,7 @@ class Height:
         )
 
     def on_block_validated(self, event: BlockValidated) -> None:
-        """The verdict on an accepted proposal, or on a block with its certificate."""
+        """Handle the validation result for a proposed or committed block."""
         state, accepted = self.state, self.state.accepted
         if not event.valid:
             self._on_block_invalid(event)
@@ -602,7 +625,7 @@ class Height:
             self._advance()
 
     def _on_block_invalid(self, event: BlockValidated) -> None:
-        """Costs the proposer its round; what a quorum committed must be valid."""
+        """Report the proposer of an invalid block, or halt if a quorum committed it."""
         if event.certified:
             block = f"block {event.height} 0x{event.digest.hex()}"
             reason = f"a quorum committed {block}, invalid here: {event.reason}"
@@ -618,7 +641,7 @@ class Height:
     # --- PREPARE ---
 
     def _commit_if_prepared(self) -> None:
-        """UponPrepare: lock the prepared block, then commit to it."""
+        """Lock the block and send a COMMIT after a quorum of PREPAREs (UponPrepare)."""
         state = self.state
         if state.accepted is None:
             return
@@ -638,7 +661,10 @@ class Height:
     # --- COMMIT ---
 
     def _on_commit(self, commit: Commit) -> None:
-        """UponCommit: a quorum in one round, whatever this node thought of it."""
+        """Finalize a block that has a quorum of COMMITs in one round (UponCommit).
+
+        This applies whether or not this node voted for the block.
+        """
         state = self.state
         commits = state.log.commits(commit.round, commit.digest)
         if len(commits) < state.validators.quorum:
@@ -653,7 +679,7 @@ class Height:
         self._finalize(certificate)
 
     def _finalize(self, certificate: CommitCertificate) -> None:
-        """Store the block, or first get and check it."""
+        """Store the committed block, fetching and validating it first if necessary."""
         state, digest = self.state, certificate.digest
         if state.is_stored:
             return
@@ -672,7 +698,7 @@ class Height:
         )
 
     def on_block_obtained(self, event: BlockObtained) -> None:
-        """A block known only by its digest so far: committed, or to propose again."""
+        """Finalize or propose again a block that was fetched by its digest."""
         certificate = self.state.certificate
         if certificate is None:
             self.rounds.on_block_obtained(event.block)

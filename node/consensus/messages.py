@@ -1,19 +1,19 @@
 """The types of consensus messages, and their wire format.
 
-Past `decode_message` a message is typed, its fields are bounded and every signature in
-it has been recovered: `Signed.author` is a fact. Whether the author is a validator, and
-whether a justification holds, depends on the height and is the engine's to decide.
+After `decode_message`, a message is typed, its fields are within their limits, and
+`Signed.author` has been recovered from the signature. The engine decides whether the
+author is a validator and whether a justification holds, since both depend on height.
 
-A signature covers keccak(rlp([domain, chain id, genesis hash, code, payload]))
-(`node.chain.signing`). Payloads, each a canonical RLP list:
+A signature covers keccak(rlp([domain, chain id, genesis hash, code, payload])); see
+`node.chain.validators.SigningDomain`. Each payload is a canonical RLP list:
 
     PROPOSAL      [height, round, digest]
     PREPARE       [height, round, digest]
     COMMIT        [height, round, digest]        its signature is the commit seal
     ROUND_CHANGE  [height, round, []] or [height, round, [prepared round, digest]]
 
-A PROPOSAL travels with its block by reference (header and transaction hashes) and its
-justification; a ROUND_CHANGE with the PREPAREs of its prepared round.
+A PROPOSAL also carries the block's header, its transaction hashes and a justification.
+A ROUND_CHANGE also carries the PREPAREs of its prepared round.
 """
 
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ from chandlery.node.primitives.types import Address, Hash32, Signature
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """The proposer of (height, round) proposes the block `digest`."""
+    """The payload with which a round's proposer proposes the block `digest`."""
 
     height: int
     round: int
@@ -36,7 +36,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """The block was the first valid proposal of the round here."""
+    """A vote stating that the block was the first valid proposal seen in the round."""
 
     height: int
     round: int
@@ -46,7 +46,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """A quorum prepared the block; its body is durable here."""
+    """A vote stating that a quorum prepared the block and the sender has stored it."""
 
     height: int
     round: int
@@ -56,7 +56,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class RoundChange:
-    """This validator moved to `round`; what it had prepared before, if anything."""
+    """A validator's move to `round`, with the block that it last prepared, if any."""
 
     height: int
     round: int
@@ -85,7 +85,7 @@ AnySigned: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class BlockReference:
-    """A block without its body: header and transaction hashes in order."""
+    """A block without its body: the header and the ordered transaction hashes."""
 
     header: Header
     transaction_hashes: tuple[Hash32, ...]
@@ -98,7 +98,7 @@ class BlockReference:
 
 @dataclass(frozen=True, slots=True)
 class ProposalMessage:
-    """PROPOSAL with block and justification (both empty tuples in round 0)."""
+    """A PROPOSAL with its block and its justification, which is empty in round 0."""
 
     signed: Signed[Proposal]
     block: BlockReference
@@ -108,21 +108,21 @@ class ProposalMessage:
 
 @dataclass(frozen=True, slots=True)
 class PrepareMessage:
-    """PREPARE."""
+    """A signed PREPARE."""
 
     signed: Signed[Prepare]
 
 
 @dataclass(frozen=True, slots=True)
 class CommitMessage:
-    """COMMIT."""
+    """A signed COMMIT."""
 
     signed: Signed[Commit]
 
 
 @dataclass(frozen=True, slots=True)
 class RoundChangeMessage:
-    """ROUND_CHANGE with the quorum of PREPAREs for what it says was prepared."""
+    """A ROUND_CHANGE with the quorum of PREPAREs that proves its prepared block."""
 
     signed: Signed[RoundChange]
     prepares: tuple[Signed[Prepare], ...] = ()
@@ -170,7 +170,7 @@ Draft: TypeAlias = ProposalDraft | PrepareDraft | CommitDraft | RoundChangeDraft
 
 @dataclass(frozen=True, slots=True)
 class PreparedCertificate:
-    """A quorum of PREPAREs of one (height, round, digest)."""
+    """A quorum of PREPAREs for the same height, round and block digest."""
 
     height: int
     round: int
@@ -180,9 +180,10 @@ class PreparedCertificate:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Two different signed payloads of one kind for one (height, round) by one author.
+    """Proof of equivocation: two different payloads of the same type that one author
+    signed for the same height and round.
 
-    Verifiable offline: both signatures recover to the author.
+    It can be verified offline, because both signatures recover to the author.
     """
 
     first: AnySigned

@@ -1,14 +1,13 @@
-"""The engine's state for the current height: the messages it has heard, where the round
-stands, and its outgoing effects.
+"""The engine's state at the current height: received messages, round and effects.
 
-Messages are kept within limits. `MessageLog` has each validator's PROPOSALs, PREPAREs
-and COMMITs of its newest ROUNDS_KEPT rounds, and its latest ROUND_CHANGE. A second,
-different payload for the same (kind, round) is evidence and otherwise ignored. Messages
-for later heights are stored in a window per authenticated peer, so that a flooding peer
-only fills its own.
+Message storage is bounded. `MessageLog` keeps each validator's PROPOSALs, PREPAREs and
+COMMITs from its latest ROUNDS_KEPT rounds, and its latest ROUND_CHANGE. A second,
+different payload of the same type and round is recorded as evidence and otherwise
+ignored. Messages for later heights are buffered per authenticated peer, so a flooding
+peer fills only its own buffer.
 
-`Outbox.sign` is the only place where anything is signed: it refuses whatever the safety
-log forbids, and requests durability before the signature.
+Every signature is requested through `Outbox.sign`. It refuses whatever the safety log
+forbids, and has the safety record made durable before the message is signed.
 """
 
 from collections import deque
@@ -57,10 +56,9 @@ B = TypeVar("B", Prepare, Commit)
 
 
 class MessageLog:
-    """What the validators of one height said."""
+    """The messages received from the validators at one height."""
 
     def __init__(self, validators: ValidatorSet) -> None:
-        """Empty, for this set."""
         self._validators = validators
         self._proposals: dict[Address, dict[int, Signed[Proposal]]] = {}
         self._prepares: dict[Address, dict[int, Signed[Prepare]]] = {}
@@ -68,13 +66,13 @@ class MessageLog:
         self._round_changes: dict[Address, RoundChangeMessage] = {}
         self._accused: dict[tuple[Address, int], None] = {}
         self.reached: dict[Address, int] = {}
-        """The latest round each validator was heard in."""
+        """The highest round in which each validator has sent a message."""
         self.highest = 0
-        """The latest round of them all."""
+        """The highest round in which any validator has sent a message."""
         self._heard_ms: dict[Address, int] = {}
 
     def hear(self, author: Address, round_: int, at_ms: int) -> None:
-        """The validator is there, and in this round or a later one."""
+        """Record that `author` is live and has reached at least `round_`."""
         if round_ >= self.reached.get(author, 0):
             self.reached[author] = round_
         if round_ > self.highest:
@@ -82,19 +80,22 @@ class MessageLog:
         self._heard_ms[author] = at_ms
 
     def add_proposal(self, signed: Signed[Proposal]) -> AnySigned | None:
-        """Keep it; the different one kept before, if any."""
+        """Store a PROPOSAL, or return the stored one that conflicts with it."""
         return _keep(self._proposals.setdefault(signed.author, {}), signed)
 
     def add_prepare(self, signed: Signed[Prepare]) -> AnySigned | None:
-        """Keep it; the different one kept before, if any."""
+        """Store a PREPARE, or return the stored one that conflicts with it."""
         return _keep(self._prepares.setdefault(signed.author, {}), signed)
 
     def add_commit(self, signed: Signed[Commit]) -> AnySigned | None:
-        """Keep it; the different one kept before, if any."""
+        """Store a COMMIT, or return the stored one that conflicts with it."""
         return _keep(self._commits.setdefault(signed.author, {}), signed)
 
     def add_round_change(self, message: RoundChangeMessage) -> AnySigned | None:
-        """Keep it if it is the author's latest; the different one of the same round."""
+        """Store a ROUND_CHANGE if it is the author's latest.
+
+        Return the stored one instead if it is for the same round and conflicts.
+        """
         signed = message.signed
         latest = self._round_changes.get(signed.author)
         if latest is None or signed.payload.round > latest.signed.payload.round:
@@ -105,7 +106,11 @@ class MessageLog:
         return known if same_round and signed.payload != known.payload else None
 
     def accuse(self, first: AnySigned, second: AnySigned) -> Evidence | None:
-        """Evidence, once per validator, kind and height: a liar fills no disk."""
+        """Return evidence of equivocation, or None if it was already reported.
+
+        Evidence is limited to one per validator, message type and height, so that a
+        Byzantine validator cannot fill the disk.
+        """
         key = (second.author, second.payload.code)
         if key in self._accused:
             return None
@@ -113,20 +118,20 @@ class MessageLog:
         return Evidence(first, second)
 
     def prepares(self, round_: int, digest: Hash32) -> list[Signed[Prepare]]:
-        """PREPAREs of this round for this block, in the validators' order."""
+        """Return the PREPAREs for this round and block, in validator order."""
         return _matching(self._prepares, self._validators, round_, digest)
 
     def commits(self, round_: int, digest: Hash32) -> list[Signed[Commit]]:
-        """COMMITs of this round for this block, in the validators' order."""
+        """Return the COMMITs for this round and block, in validator order."""
         return _matching(self._commits, self._validators, round_, digest)
 
     def round_changes(self, round_: int) -> list[RoundChangeMessage]:
-        """The latest ROUND_CHANGEs that are for exactly this round, in order."""
+        """Return the stored ROUND_CHANGEs for exactly `round_`, in validator order."""
         latest = (self._round_changes.get(who) for who in self._validators.addresses)
         return [m for m in latest if m and m.signed.payload.round == round_]
 
     def newest_of(self, author: Address) -> list[Message]:
-        """The newest message of each kind but PROPOSAL, in the order of a round."""
+        """Return the author's latest ROUND_CHANGE, PREPARE and COMMIT, in order."""
         found: list[Message] = []
         if author in self._round_changes:
             found.append(self._round_changes[author])
@@ -137,7 +142,10 @@ class MessageLog:
         return found
 
     def authors_in(self, round_: int) -> tuple[tuple[Address, ...], ...]:
-        """Who sent a PROPOSAL, PREPARE, COMMIT, ROUND_CHANGE of this round."""
+        """Return the senders of each message type in `round_`.
+
+        The four tuples are for PROPOSAL, PREPARE, COMMIT and ROUND_CHANGE.
+        """
         kinds = (self._proposals, self._prepares, self._commits)
         order = self._validators.addresses
         authors = [tuple(w for w in order if round_ in k.get(w, {})) for k in kinds]
@@ -145,18 +153,18 @@ class MessageLog:
         return (*authors, changed)
 
     def is_heard_since(self, since_ms: int, who: Address) -> bool:
-        """Whether the validator said anything since then."""
+        """Return whether a message from validator `who` arrived since `since_ms`."""
         heard_ms = self._heard_ms.get(who)
         return heard_ms is not None and heard_ms >= since_ms
 
     def round_reached_by(self, count: int, apart_from: Address | None) -> int:
-        """The `count`-th largest of the other validators' latest rounds; 0 if fewer."""
+        """Return the highest round that `count` other validators have reached, or 0."""
         others = [r for who, r in self.reached.items() if who != apart_from]
         others.sort(reverse=True)
         return others[count - 1] if len(others) >= count else 0
 
     def rounds_of_present(self, since_ms: int, apart_from: Address | None) -> list[int]:
-        """Latest rounds of the other validators heard since then, ascending."""
+        """Return the sorted rounds of the other validators active since `since_ms`."""
         return sorted(
             round_
             for who, round_ in self.reached.items()
@@ -165,7 +173,10 @@ class MessageLog:
 
 
 def _keep(rounds: dict[int, Signed[P]], signed: Signed[P]) -> Signed[P] | None:
-    """Keep the newest rounds; the different one of the same round, if any."""
+    """Store `signed`, or return the stored payload of its round that conflicts.
+
+    Only the latest ROUNDS_KEPT rounds are kept.
+    """
     round_ = signed.payload.round
     known = rounds.get(round_)
     if known is not None:
@@ -192,19 +203,18 @@ def _matching(
 
 
 class FutureWindow:
-    """Messages of heights to come, a bounded number of each peer, the newest ones.
+    """A bounded buffer, per peer, of the latest messages for future heights.
 
-    A node so far behind that the window overflows catches up by sync, and then the
-    newest are the ones it needs.
+    A node that is far enough behind to overflow the buffer catches up by sync, and then
+    needs only the latest messages.
     """
 
     def __init__(self) -> None:
-        """Empty."""
         self._messages: dict[Address, deque[Message]] = {}
         self._proposals: dict[Address, deque[Message]] = {}
 
     def add(self, peer: Address, message: Message) -> None:
-        """Keep it; the peer's oldest makes room."""
+        """Buffer a message, evicting the peer's oldest one if its buffer is full."""
         is_proposal = isinstance(message, ProposalMessage)
         kept = self._proposals if is_proposal else self._messages
         if peer not in kept:
@@ -217,7 +227,10 @@ class FutureWindow:
         kept[peer].append(message)
 
     def take(self, height: int) -> list[tuple[Address, Message]]:
-        """The messages of this height, PROPOSALs first; older ones are forgotten."""
+        """Remove and return the messages for `height`, PROPOSALs first.
+
+        Messages for earlier heights are discarded.
+        """
         taken: list[tuple[Address, Message]] = []
         for kept in (self._proposals, self._messages):
             for peer in list(kept):
@@ -236,57 +249,59 @@ class FutureWindow:
 
 
 MAX_KNOWN_BLOCKS = 8
-"""Proposed blocks of one height, by reference; the oldest make room."""
+"""Maximum number of proposed blocks remembered per height. The oldest are evicted."""
 MAX_PASSED_ON = 16
-"""New messages of one validator that are passed on between two resends: an honest one
-sends four a round, a liar could go through rounds without end."""
+"""Maximum number of new messages relayed per validator and retransmission interval. An
+honest validator sends four per round; a Byzantine one could run through rounds without
+limit.
+"""
 
 
 class Phase(StrEnum):
-    """Where the round stands, seen from this node."""
+    """The progress of the current round on this node."""
 
-    WAITING = "waiting"  # round 0 has not begun: nothing to propose yet
-    PROPOSAL = "proposal"  # waiting for the round's PROPOSAL
-    VALIDATING = "validating"  # its block is being fetched and executed
-    PREPARE = "prepare"  # waiting for a quorum of PREPAREs
-    COMMIT = "commit"  # waiting for a quorum of COMMITs
-    FINAL = "final"  # a quorum committed: fetching, executing or storing the block
+    WAITING = "waiting"  # Round 0 has not begun; there is nothing to propose yet.
+    PROPOSAL = "proposal"  # The round's PROPOSAL has not arrived yet.
+    VALIDATING = "validating"  # The block is being fetched and executed.
+    PREPARE = "prepare"  # The node is waiting for a quorum of PREPAREs.
+    COMMIT = "commit"  # The node is waiting for a quorum of COMMITs.
+    FINAL = "final"  # A quorum committed; the block is not stored yet.
 
 
 @dataclass(frozen=True, slots=True)
 class Justification:
-    """Why this node may propose in a round, frozen when it began to.
+    """The messages that entitle this node to propose in a round.
 
-    What arrives later may not change it half-way: a late prepared ROUND_CHANGE would
-    forbid the fresh block that is being built.
+    They are fixed when the node starts its proposal. Otherwise a late ROUND_CHANGE with
+    a prepared block would invalidate the new block that is being built.
     """
 
     digest: Hash32 | None
-    """The block to propose again; None for a fresh one."""
+    """The digest of the block to propose again, or None for a new block."""
     round_changes: tuple[Signed[RoundChange], ...] = ()
     prepares: tuple[Signed[Prepare], ...] = ()
 
 
 @dataclass(slots=True)
 class HeightState:
-    """The state of one height; replaced as a whole by the next one's."""
+    """The consensus state of one height. Each height starts with a new instance."""
 
     parent: Header
     validators: ValidatorSet
     started_ms: int
     active: bool
-    """This node is one of the validators and may sign here; else it follows."""
+    """Whether this node may sign as a validator at this height, or only follows."""
     refusal: str
-    """Why it may not sign here; empty when it may."""
+    """The reason why this node may not sign at this height; empty if it may."""
     missed: int
-    """Turns that the proposer of round 0 let pass lately."""
+    """Number of consecutive recent turns that the round 0 proposer missed."""
     patience: int
-    """How often every timer is doubled, because the block before needed that time."""
+    """Number of times that every timeout is doubled because the last block was slow."""
     log: MessageLog
     proposal_wait_ms: int
-    """How long round 0 waits for its PROPOSAL."""
+    """The time that round 0 waits for its PROPOSAL."""
     begun_ms: int | None = None
-    """When round 0 began here, if it did before its PROPOSAL came."""
+    """When round 0 began on this node; None if the PROPOSAL arrived first."""
     height: int = field(init=False)
     round: int = 0
     phase: Phase = Phase.WAITING
@@ -296,31 +311,33 @@ class HeightState:
     prepared: PreparedCertificate | None = None
     certificate: CommitCertificate | None = None
     is_stored: bool = False
-    """CommitBlock was asked for."""
+    """Whether the CommitBlock effect has been emitted."""
     blocks: dict[Hash32, BlockReference] = field(default_factory=dict)
     valid: dict[Hash32, None] = field(default_factory=dict)
     own: dict[MessageCode, Message] = field(default_factory=dict)
-    """This node's latest message of each kind, to be sent again."""
+    """This node's latest message of each type, kept for retransmission."""
     is_live: bool = False
-    """A quorum was present in this round (`Rounds.on_presence`)."""
+    """Whether a quorum has been present in this round (`Rounds.on_presence`)."""
     failed_live: int = 0
-    """Rounds in a row that failed although a quorum was present, or the PROPOSAL."""
+    """Number of consecutive rounds that failed despite a quorum or a PROPOSAL."""
     doublings: int = 0
-    """How often this round's timeout is doubled, besides `patience`."""
+    """Number of times that this round's timeout is doubled, on top of `patience`."""
     in_vain: int = 0
-    """Timeouts in a row with enough validators in this round or near it, or ahead."""
+    """Number of consecutive timeouts at which a quorum of live validators was in the
+    previous round or a later one.
+    """
     justified: ProposalMessage | None = None
-    """The latest PROPOSAL that may be passed on, also when its round was left here."""
+    """The latest justified PROPOSAL, which is relayed even after its round ends."""
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1
 
     def proposer(self, round_: int) -> Address:
-        """Who proposes in a round of this height."""
+        """Return the proposer of `round_` at this height."""
         return self.validators.proposer(self.parent.coinbase, round_)
 
     def enter(self, round_: int) -> None:
-        """Forget what belonged to the round before."""
+        """Enter `round_` and reset the per-round state."""
         self.round = round_
         self.phase = Phase.PROPOSAL
         self.accepted = None
@@ -328,7 +345,7 @@ class HeightState:
         self.is_live = False
 
     def remember(self, block: BlockReference) -> None:
-        """Keep a proposed block by reference."""
+        """Remember a proposed block, evicting the oldest unneeded one at the limit."""
         self.blocks.setdefault(block.digest, block)
         if len(self.blocks) <= MAX_KNOWN_BLOCKS:
             return
@@ -343,31 +360,33 @@ class HeightState:
 
 
 class Relay:
-    """Finds the peers that hear a validator only through this node.
+    """Chooses the peers to relay a message to: those with no link to its author.
 
-    Each message is passed on once, so that it does not go round in circles: a
-    validator's messages only move forward (`SigningGuard`), and its newest tells which
-    are new.
+    Each message is relayed only once, to prevent loops. A validator signs in a fixed
+    order (`SigningGuard`), so a message is new if it comes after the last one relayed
+    for that validator.
     """
 
     def __init__(self) -> None:
-        """Every peer has a link with every validator."""
         self.routes: dict[Address, tuple[Address, ...]] = {}
-        """Peers by the author that they have no link with."""
+        """Maps each author to the peers that have no link to it."""
         self._newest: dict[Address, tuple[int, int]] = {}
         self._counts: dict[Address, int] = {}
 
     def begin_height(self) -> None:
-        """Nothing of the new height was passed on."""
+        """Forget which messages were relayed at the previous height."""
         self._newest.clear()
         self._counts.clear()
 
     def begin_interval(self) -> None:
-        """Everybody may send MAX_PASSED_ON messages again."""
+        """Reset every author's relay quota of MAX_PASSED_ON messages."""
         self._counts.clear()
 
     def peers_for(self, source: Address | None, message: Message) -> list[Address]:
-        """Who needs this message, which `source` delivered; nobody if it is old."""
+        """Return the peers to relay `message` to, excluding its `source`.
+
+        The list is empty if the message is not new or its author's quota is used up.
+        """
         author, payload = message.signed.author, message.signed.payload
         peers = self.routes.get(author)
         if not peers:
@@ -382,10 +401,9 @@ class Relay:
 
 
 class Outbox:
-    """Collects the effects of one step; remembers deadlines across steps."""
+    """Collects the effects of one engine step, and tracks timers across steps."""
 
     def __init__(self, guard: SigningGuard) -> None:
-        """Nothing asked for, no timer set."""
         self.guard = guard
         self.relay = Relay()
         self.now_ms = 0
@@ -394,16 +412,19 @@ class Outbox:
         self._effects: list[Effect] = []
 
     def take(self) -> list[Effect]:
-        """The effects so far, in order; the next ones begin a new list."""
+        """Return the collected effects in order, and clear the list."""
         effects, self._effects = self._effects, []
         return effects
 
     def emit(self, effect: Effect) -> None:
-        """Ask for an effect, after those before it."""
+        """Append an effect to the current step's list."""
         self._effects.append(effect)
 
     def sign(self, draft: Draft, state: HeightState) -> None:
-        """Persist, then sign and send; nothing that contradicts an older signature."""
+        """Emit the effects that log, sign and broadcast `draft`.
+
+        Nothing is emitted if the draft conflicts with an earlier signature.
+        """
         if not state.active:
             return
         permit = self.guard.permit(draft.payload)
@@ -415,31 +436,31 @@ class Outbox:
         self.emit(SignAndBroadcast(draft))
 
     def set_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
-        """(Re)place the timer of this kind, for the current round."""
+        """Set or replace the timer of this kind for the current round."""
         self.deadlines[kind] = self.now_ms + wait_ms
         self.rearm(kind, state)
 
     def rearm(self, kind: TimerKind, state: HeightState) -> None:
-        """Ask once more for a timer that is set."""
+        """Emit SetTimer again for a timer that is already set."""
         deadline_ms = self.deadlines[kind]
         self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
 
     def hasten(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
-        """Have the timer of this kind fire within so long; it never moves back."""
+        """Shorten a running timer so that it fires within `wait_ms`."""
         if self.deadlines.get(kind, 0) > self.now_ms + wait_ms:
             self.set_timer(kind, wait_ms, state)
 
     def cancel(self, kind: TimerKind) -> None:
-        """Drop the timer of this kind, if set."""
+        """Cancel the timer of this kind if it is set."""
         if self.deadlines.pop(kind, None) is not None:
             self.emit(CancelTimer(kind))
 
     def cancel_all(self) -> None:
-        """Drop every timer."""
+        """Cancel all timers."""
         for kind in TimerKind:
             self.cancel(kind)
 
     def report(self, peer: Address | None, reason: str) -> None:
-        """A peer sent what no honest node sends; our own messages are nobody's."""
+        """Report a protocol violation by `peer`; None (this node) is not reported."""
         if peer is not None:
             self.emit(ReportPeer(peer, reason))

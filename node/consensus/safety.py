@@ -1,14 +1,14 @@
-"""Ensures that a validator never contradicts its own signatures, also after a crash.
+"""Ensures that a validator never signs conflicting messages, even after a crash.
 
-A `SafetyRecord` is durable before the signature it announces is made; the log of them
-is an append-only file (`node.storage`), `SafetyState` what reading it back gives.
-Only the newest height matters: a validator never signs for an older one again.
+Before each signature, a `SafetyRecord` is made durable in an append-only file, the
+safety log (`node.storage`). Reading the log yields a `SafetyState`. Only the latest
+height matters, because a validator never signs for an earlier height again.
 
-`SigningGuard` decides what may be signed. Within a height signatures only move forward:
-by round, and within a round in the order ROUND_CHANGE, PROPOSAL, PREPARE, COMMIT, each
-once and all of one block. The same payload may be signed again (signing is
-deterministic: it is the same signature). The rule needs only the newest round, so that
-endless rounds cost no memory.
+`SigningGuard` decides what may be signed. Within a height, rounds only increase. Within
+a round, messages are signed in the order ROUND_CHANGE, PROPOSAL, PREPARE, COMMIT, each
+at most once and all for the same block. An identical payload may be signed again, since
+deterministic signing yields the same signature. The rule needs only the latest round,
+so memory does not grow with the number of rounds.
 """
 
 from collections.abc import Iterator
@@ -40,11 +40,11 @@ ORDER = (
 
 @dataclass(frozen=True, slots=True)
 class SafetyRecord:
-    """One signature about to be made.
+    """A safety log entry for a message that is about to be signed.
 
-    `digest` is the block hash; for a ROUND_CHANGE the prepared digest or None.
-    `prepared` is the certificate held at that moment: a ROUND_CHANGE after a crash
-    must still carry it.
+    `digest` is the block hash; for a ROUND_CHANGE it is the prepared digest or None.
+    `prepared` is the prepared certificate held at the time, which a ROUND_CHANGE must
+    still carry after a crash.
     """
 
     height: int
@@ -56,11 +56,11 @@ class SafetyRecord:
 
 @dataclass(frozen=True, slots=True)
 class SafetyState:
-    """What the log says: all records of its newest height, in order of writing.
+    """The content of the safety log: the records of its latest height, oldest first.
 
-    `sign_above` is the height up to and including which nothing may be signed (a
-    restored or cloned log was noticed); `can_sign` is False when the log is missing or
-    foreign: the node follows and never signs.
+    Nothing may be signed up to and including height `sign_above`, which is set when a
+    restored or cloned log is detected. `can_sign` is False if the log is missing or
+    belongs to another validator or chain; the node then only follows.
     """
 
     records: tuple[SafetyRecord, ...] = ()
@@ -69,30 +69,32 @@ class SafetyState:
 
     @property
     def height(self) -> int:
-        """The newest height signed for; 0 before the first."""
+        """The latest height with a signature, or 0 if nothing has been signed."""
         return self.records[-1].height if self.records else 0
 
     @property
     def prepared(self) -> PreparedCertificate | None:
-        """The prepared certificate of the latest round at that height; earlier
-        releases may have written it before one of an earlier round."""
+        """The prepared certificate with the highest round at the latest height.
+
+        It is not always the last one in the log, because earlier releases could write
+        certificates out of round order.
+        """
         held = [r.prepared for r in reversed(self.records) if r.height == self.height]
         return max(filter(None, held), key=lambda found: found.round, default=None)
 
 
 class Permit(Enum):
-    """May a payload be signed?"""
+    """The decision whether a payload may be signed."""
 
-    NEW = "new"  # after its record is durable
-    AGAIN = "again"  # it was signed before, and is in the log
+    NEW = "new"  # It may be signed once its safety record is durable.
+    AGAIN = "again"  # It is already in the safety log and may be signed again.
     NEVER = "never"
 
 
 class SigningGuard:
-    """The safety log's content as far as it matters."""
+    """Decides what may be signed, from the latest round in the safety log."""
 
     def __init__(self, safety: SafetyState) -> None:
-        """Take up what the log says."""
         self._can_sign = safety.can_sign
         self._sign_above = safety.sign_above
         self.height = safety.height
@@ -106,7 +108,7 @@ class SigningGuard:
         }
 
     def refusal(self, height: int) -> str:
-        """Why nothing may be signed at this height; empty when it may."""
+        """Return why signing is forbidden at `height`, or "" if it is allowed."""
         if not self._can_sign:
             return "the safety log is missing or foreign: run `chandlery recover`"
         if height <= self._sign_above:
@@ -119,13 +121,13 @@ class SigningGuard:
         return ""
 
     def forbid(self, height: int) -> bool:
-        """Sign nothing up to this height; whether that is news."""
+        """Forbid signing up to `height`, and return whether this extends the ban."""
         news = height > self._sign_above
         self._sign_above = max(self._sign_above, height)
         return news
 
     def permit(self, payload: Payload) -> Permit:
-        """Whether signing it contradicts anything signed before."""
+        """Decide whether `payload` may be signed, given the earlier signatures."""
         if self.refusal(payload.height):
             return Permit.NEVER
         if payload.height > self.height or payload.round > self.round:
@@ -142,7 +144,7 @@ class SigningGuard:
     def note(
         self, payload: Payload, prepared: PreparedCertificate | None
     ) -> SafetyRecord:
-        """Remember a NEW payload; the record to make durable before it is signed."""
+        """Register a new payload, and return the record to persist before signing."""
         if payload.height > self.height:
             self.prepared = None
         if (payload.height, payload.round) > (self.height, self.round):
@@ -161,11 +163,11 @@ class SigningGuard:
         )
 
     def has_signed_at(self, height: int) -> bool:
-        """Whether the log holds anything of this height."""
+        """Return whether `height` is the latest height with a signature."""
         return self.height == height and bool(self._payloads)
 
     def may_propose(self, height: int, round_: int) -> bool:
-        """Whether a PROPOSAL of a block yet unknown could be signed."""
+        """Return whether a PROPOSAL for a new block may be signed in this round."""
         if self.refusal(height) or height < self.height:
             return False
         if height > self.height or round_ > self.round:
@@ -174,7 +176,9 @@ class SigningGuard:
         return round_ == self.round and not blocking
 
     def lacks(self, payload: Payload) -> bool:
-        """Whether a signature of ours is newer than, or other than, what we know of."""
+        """Return whether `payload`, signed with this node's key, is newer than the
+        safety log or differs from the log's latest round.
+        """
         if not self._can_sign:
             return False
         mine, theirs = (self.height, self.round), (payload.height, payload.round)
@@ -183,10 +187,10 @@ class SigningGuard:
         return self._payloads.get(payload.code) != payload
 
     def drafts(self) -> Iterator[Draft]:
-        """What was signed in the newest round, to be signed and sent again.
+        """Yield the messages signed in the latest round, for resending after a restart.
 
-        A PROPOSAL is left out: its block was not made durable. So is a ROUND_CHANGE
-        whose PREPAREs a newer certificate has replaced.
+        A PROPOSAL is omitted because its block was not stored durably. A ROUND_CHANGE
+        is omitted if a newer certificate has replaced its PREPAREs.
         """
         for code in ORDER:
             payload = self._payloads.get(code)
@@ -201,7 +205,7 @@ class SigningGuard:
                 yield CommitDraft(payload)
 
     def _is_consistent(self, payload: Payload) -> bool:
-        """One block a round: what is proposed, prepared and committed is the same."""
+        """Return whether `payload` names the same block as this round's other votes."""
         if isinstance(payload, RoundChange):
             return True
         others = [p for p in self._payloads.values() if not isinstance(p, RoundChange)]
@@ -209,7 +213,7 @@ class SigningGuard:
 
 
 def _payload_of(record: SafetyRecord) -> Payload:
-    """The payload that a record announced."""
+    """Rebuild the payload that a safety record describes."""
     place = (record.height, record.round)
     if record.code is MessageCode.ROUND_CHANGE:
         held = record.prepared

@@ -1,8 +1,8 @@
-"""The engine's timeouts: for the start of a height, for rounds, for resending.
+"""The engine's timeouts: for the start of a height, for rounds and for retransmission.
 
-Round timeouts double from round to round up to a cap. The number of doublings is
-limited before shifting, because an overflowing timeout would expire at once and cause a
-storm of ROUND_CHANGEs.
+Round timeouts double from round to round, up to a cap. The number of doublings is
+limited before the shift, because a timeout that overflowed would expire immediately and
+cause a storm of ROUND_CHANGEs.
 """
 
 from collections.abc import Sequence
@@ -14,43 +14,49 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
 UNCHOSEN_INTERVAL_MS = 100
-"""The time between blocks of a chain whose founders and voters chose none."""
+"""The default `min_block_interval_ms`, which selects on-demand block production."""
 MAX_MISSED_TURNS = 3
-"""The wait for a proposer that missed its last turns is halved at most so often."""
+"""Maximum number of times that missed turns halve the wait for a proposer."""
 PROMPT_MARGIN_MS = 25
-"""What a silent proposer gets beyond one and a half times the wait for the others."""
+"""The margin in the timeout for a proposer that is presumed dead. It is added to 1.5
+times the longest observed PROPOSAL delay.
+"""
 MAX_HALVINGS = 4
-"""How small blocks of later rounds become: a sixteenth."""
+"""Maximum number of times that a block's limits are halved, down to a sixteenth."""
 ALIVE_TIMEOUTS = 2
-"""A validator heard within so many round timeouts counts as present."""
+"""A validator counts as present for this number of round timeouts after a message."""
 RESENDS_PER_TIMEOUT = 2
 HASTE = 4
-"""A round that needs validators above it has this part of its time left."""
+"""Divides the round timeout when a quorum needs validators in later rounds."""
 MAX_ROUNDS_A_STEP = 1_000
-"""How far one timeout may move up to validators ahead: a liar's claim of a round near
-the end of its range must not carry others there."""
+"""Maximum number of rounds that one timeout may skip. It keeps a Byzantine validator
+from pulling the others to the largest possible round number.
+"""
 TURNS_IN_VAIN = 2
-"""So often everybody may propose in vain before validators move up to the foremost."""
+"""After this many full proposer rotations fail with a quorum present, a validator jumps
+to the highest round of any live validator.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class EngineConfig:
-    """What the engine is told at start; the timers are those of the genesis file."""
+    """The engine's settings. The timer values come from the genesis file."""
 
     own: Address | None
-    """This node's validator; None for an observer."""
+    """This node's validator address, or None for an observer."""
     gathering_ms: int = 40
     min_block_interval_ms: int = 100
     empty_block_period_ms: int = 5_000
     round_timeout_ms: int = 2_000
     round_timeout_cap_factor: int = 8
     proposal_floor_ms: int = 0
-    """Round 0 waits at least so long for its PROPOSAL, also where the driver decides
-    when it begins."""
+    """Minimum time that round 0 waits for its PROPOSAL. It applies even when the driver
+    decides when the round begins.
+    """
 
     @classmethod
     def of(cls, own: Address | None, consensus: ConsensusConfig) -> "EngineConfig":
-        """The engine's part of the genesis configuration."""
+        """Return the engine settings for a chain's consensus configuration."""
         return cls(
             own=own,
             gathering_ms=consensus.gathering_ms,
@@ -61,12 +67,15 @@ class EngineConfig:
         )
 
     @classmethod
-    @lru_cache(16)  # asked at every height
+    @lru_cache(16)  # This method is called at every height.
     def following_need(
         cls, own: Address | None, consensus: ConsensusConfig
     ) -> "EngineConfig":
-        """As `of`; but where nobody chose the time between blocks, round 0 begins as
-        soon as the engine hears of transactions: its driver knows what they need."""
+        """Return the same settings as `of`, adjusted for on-demand block production.
+
+        If the chain has the default block interval, round 0 begins as soon as the
+        engine learns of pending transactions, and the driver does the batching.
+        """
         config = cls.of(own, consensus)
         if not follows_need(consensus):
             return config
@@ -78,14 +87,17 @@ class EngineConfig:
         )
 
     def timeout_ms(self, doublings: int) -> int:
-        """The base timeout, doubled so often, never above the cap."""
+        """Return the base round timeout doubled `doublings` times, up to the cap."""
         factor = self.round_timeout_cap_factor
         if doublings >= factor.bit_length():
             return self.round_timeout_ms * factor
         return self.round_timeout_ms * min(1 << doublings, factor)
 
     def proposal_timeout_ms(self, missed_turns: int, patience: int = 0) -> int:
-        """How long round 0 waits for the PROPOSAL; from there on the timer is full."""
+        """Return how long round 0 waits for its PROPOSAL.
+
+        Once the PROPOSAL arrives, the round timer restarts with the full timeout.
+        """
         gathered_ms = self.gathering_ms + self.min_block_interval_ms
         floor_ms = max(self.proposal_floor_ms, gathered_ms)
         full_ms = self.timeout_ms(patience)
@@ -93,8 +105,11 @@ class EngineConfig:
         return min(full_ms, max(short_ms, floor_ms))
 
     def patience_after(self, needed_ms: int) -> int:
-        """How often to double the timers after a block that needed so long from its
-        PROPOSAL to being final: its like shall fit in twice over."""
+        """Return the number of doublings that makes the timeout twice `needed_ms`.
+
+        `needed_ms` is the last block's time from PROPOSAL to finality. Doubling stops
+        at the cap.
+        """
         doublings = 0
         while self.timeout_ms(doublings) < min(2 * needed_ms, self.timeout_cap_ms):
             doublings += 1
@@ -102,32 +117,33 @@ class EngineConfig:
 
     @property
     def timeout_cap_ms(self) -> int:
-        """No round waits longer."""
+        """The maximum round timeout."""
         return self.round_timeout_ms * self.round_timeout_cap_factor
 
     @property
     def resend_ms(self) -> int:
-        """From one sending of a waiting round's messages to the next."""
+        """The interval between retransmissions of a stalled round's messages."""
         return max(1, self.round_timeout_ms // RESENDS_PER_TIMEOUT)
 
     @property
     def alive_ms(self) -> int:
-        """For how long a validator that was heard counts as present."""
+        """The time for which a validator counts as present after its last message."""
         return self.round_timeout_ms * ALIVE_TIMEOUTS
 
 
 def follows_need(consensus: ConsensusConfig) -> bool:
-    """True if neither founders nor voters chose the time between blocks."""
+    """Return whether blocks are produced on demand, as with the default interval."""
     return consensus.min_block_interval_ms == UNCHOSEN_INTERVAL_MS
 
 
 def missed_turns(
     recent_coinbases: Sequence[Address], validators: ValidatorSet, proposer: Address
 ) -> int:
-    """How many of its newest turns in a row this proposer let pass.
+    """Return how many of its latest turns in a row `proposer` missed.
 
-    A turn is a height whose round 0 was its own; passed, when another's block became
-    final there. Counted up to MAX_MISSED_TURNS; the coinbases are oldest first.
+    A turn is a height at which it proposes in round 0. The turn is missed if another
+    validator's block became final. The count stops at MAX_MISSED_TURNS.
+    `recent_coinbases` is ordered oldest first.
     """
     missed = 0
     for position in range(len(recent_coinbases) - 1, 0, -1):
@@ -142,47 +158,48 @@ def missed_turns(
 
 
 class Turns:
-    """How long to wait for a proposer in round 0, by what this validator saw of earlier
-    turns.
+    """Chooses the round 0 timeout for each proposer from its earlier turns.
 
-    Whoever let a turn pass and took no part since is taken for dead: it gets what the
-    PROPOSALs of the others took to come here, way and work together, and some more. If
-    it takes part again, it has the full time in its next turn. One that is there and
-    lets turns pass gets half the time after each.
+    A proposer that missed a turn and has been silent since is presumed dead. Its
+    timeout is the observed delay of other PROPOSALs (network and build time) plus a
+    margin. Once it participates again, it gets the full timeout in its next turn. The
+    timeout of a live proposer is halved for each turn that it misses.
     """
 
     def __init__(self) -> None:
-        """Nothing seen."""
         self._took_ms: dict[Address, int] = {}
-        """From the beginning of a round 0 to its PROPOSAL, by proposer."""
+        """The delay from the start of round 0 to the PROPOSAL, by proposer."""
         self._signed_at: dict[Address, int] = {}
-        """The newest height that each validator signed something for."""
+        """The latest height at which each validator signed a message."""
         self._passed: dict[Address, int] = {}
-        """The newest turn that each let pass."""
+        """The latest height at which each validator missed its turn."""
         self._ignored: dict[Address, int] = {}
-        """Turns in a row that each let pass although it was there."""
+        """The number of consecutive turns that each validator missed while live."""
 
     def on_signed(self, author: Address, height: int) -> None:
-        """A validator is there, perhaps too late to be counted."""
+        """Record that `author` signed at `height`, even if its vote came too late."""
         self._signed_at[author] = max(height, self._signed_at.get(author, 0))
 
     def on_taken(self, proposer: Address, took_ms: int | None) -> None:
-        """Its block of round 0 is final; the PROPOSAL came so long after the round
-        began here, if it did before."""
+        """Record that the block that `proposer` proposed in round 0 became final.
+
+        `took_ms` is the delay from the local start of the round to the PROPOSAL, or
+        None if the PROPOSAL arrived first.
+        """
         self._ignored.pop(proposer, None)
         if took_ms is not None:
             least_ms = self._took_ms.get(proposer, 0) * 7 // 8
             self._took_ms[proposer] = max(least_ms, took_ms)
 
     def on_passed(self, proposer: Address, height: int) -> None:
-        """Another's block became final in its turn."""
+        """Record that `proposer` missed its turn at `height`."""
         self._passed[proposer] = height
         self._took_ms[proposer] = self._took_ms.get(proposer, 0) // 2
         if self._signed_at.get(proposer, 0) >= height:
             self._ignored[proposer] = self._ignored.get(proposer, 0) + 1
 
     def keep(self, validators: ValidatorSet) -> None:
-        """Forget all others."""
+        """Forget every address that is not in `validators`."""
         for known in (self._took_ms, self._signed_at, self._passed, self._ignored):
             for address in [a for a in known if a not in validators.members]:
                 del known[address]
@@ -190,7 +207,7 @@ class Turns:
     def wait_ms(
         self, config: EngineConfig, proposer: Address, missed: int, patience: int
     ) -> int:
-        """How long round 0 waits for the PROPOSAL of who `missed` its newest turns."""
+        """Return how long round 0 waits for a proposer that has `missed` turns."""
         full_ms = config.proposal_timeout_ms(0, patience)
         longest_ms = max(self._took_ms.values(), default=0)
         prompt_ms = min(full_ms, 3 * longest_ms // 2 + PROMPT_MARGIN_MS)
@@ -204,9 +221,10 @@ class Turns:
 
 
 def block_halvings(round_: int, missed: int) -> int:
-    """How often to halve the limits of a fresh block.
+    """Return how many times to halve the limits of a new block.
 
-    Round 0 of a proposer whose turn is expected to be short, and rounds after the
-    first change: what did not get through must become smaller.
+    In round 0, a proposer that missed turns builds a smaller block because its timeout
+    is shorter. From round 2 on, blocks shrink in every round, in case their size caused
+    the failures.
     """
     return min(missed if round_ == 0 else round_ - 1, MAX_HALVINGS)

@@ -1,1 +1,1 @@
-"""A JSON-RPC endpoint of one's own, which verifies what other people's nodes say."""
+"""A light client: a JSON-RPC endpoint that verifies untrusted nodes' responses."""

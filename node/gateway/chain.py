@@ -1,8 +1,8 @@
-"""Blocks that are proven final, starting from the genesis file.
+"""Fetches blocks from untrusted nodes and verifies them, starting from the genesis.
 
-A header counts when a quorum of the validators of its height signed it; these are known
-from genesis on, through every change of the set (`node.chain.proofs.finality`).
-Transactions and receipts must give the roots in the header.
+A header is accepted if a quorum of its height's validators signed it. The validator set
+is tracked from genesis through every change (`node.chain.proofs.verify_finality`).
+Transactions and receipts must match the roots in the header.
 """
 
 import threading
@@ -42,9 +42,9 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 TRANSACTION_GAS = 21_000
-"""Gas of the smallest transaction."""
+"""The gas that the cheapest transaction uses."""
 KEPT = 1_024
-"""Headers, and of those that were read whole, blocks."""
+"""Maximum number of entries in each cache of headers, blocks and receipts."""
 FIELDS = {
     "parentHash": "parent_hash",
     "sha3Uncles": "ommers_hash",
@@ -73,10 +73,10 @@ NUMBERS = {
 
 
 class Recent(OrderedDict[K, V]):
-    """The newest KEPT values."""
+    """A cache of the KEPT most recently added values."""
 
     def keep(self, key: K, value: V) -> V:
-        """Store one; the oldest goes."""
+        """Store and return `value`, evicting the oldest entry at the limit."""
         self[key] = value
         if len(self) > KEPT:
             self.popitem(last=False)
@@ -84,18 +84,23 @@ class Recent(OrderedDict[K, V]):
 
 
 class ProvenChain:
-    """What was proven, and how to prove more. Methods block, but those that say so."""
+    """The verified part of the chain, extended on demand.
+
+    Methods block on network I/O unless they state otherwise.
+    """
 
     def __init__(self, genesis: Genesis, nodes: Nodes) -> None:
         self.genesis = genesis
         self.nodes = nodes
         self.head = genesis.header
         self.unaccepted = ""
-        """Why all nodes are on a chain that goes on from this one, and not on this."""
+        """The error message if the nodes follow a continuation of the chain that the
+        user has not accepted; empty otherwise.
+        """
         self._turn = threading.Lock()
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._spans: list[tuple[int, ValidatorSet]] = [(0, genesis.validators)]
-        """Who signs the heights above each."""
+        """Pairs of a height and the validator set that signs the blocks above it."""
         self.headers = Recent[int, Header]({0: genesis.header})
         self.numbers = Recent[Hash32, int]({genesis.digest: 0})
         self.blocks = Recent[int, Block]({0: Block(genesis.header, ())})
@@ -103,20 +108,22 @@ class ProvenChain:
         self.certificates = Recent[int, bytes]()
 
     def follow(self) -> bool:
-        """Look for a newer block on all nodes, so that one that stands still, or shows
-        an old state on purpose, delays nobody. True if there is one."""
+        """Verify the latest block that any node offers; return whether it is new.
+
+        All nodes are asked, so one that is stalled or withholds blocks causes no delay.
+        """
         before = self.head.number
         questions: list[Question] = [("eth_blockNumber", [])]
         told = {_height(found[0]) for found in self.nodes.each(questions)}
         unaccepted = ""
         for number in sorted(told - {0}, reverse=True):
             if number <= self.head.number:
-                unaccepted = ""  # somebody is where the proven chain is
+                unaccepted = ""  # Some node is on the verified chain.
                 break
             try:
                 self.header(number)
                 unaccepted = ""
-            except RemoteFailed as error:  # a number that nobody proves
+            except RemoteFailed as error:  # No node can prove this height.
                 if isinstance(error.__cause__, NotAccepted):
                     unaccepted = str(error)
         if unaccepted not in ("", self.unaccepted):
@@ -125,14 +132,14 @@ class ProvenChain:
         return self.head.number > before
 
     def is_shown(self) -> bool:
-        """Whether any node has this chain, if only its first block."""
+        """Return whether any node has this chain's genesis block."""
         question: Question = ("eth_getBlockByNumber", ["0x0", False])
         wanted = "0x" + self.genesis.digest.hex()
         told = [found[0] for found in self.nodes.each([question])]
         return any(isinstance(b, Mapping) and b.get("hash") == wanted for b in told)
 
     def header(self, number: int) -> Header:
-        """A final header. Raises RemoteFailed."""
+        """Return the verified header at `number`. Raises RemoteFailed."""
         known = self.headers.get(number) if number else self.genesis.header
         if known is not None:
             return known
@@ -144,12 +151,12 @@ class ProvenChain:
         self.numbers.keep(header.digest, number)
         with self._turn:
             if number > self.head.number:
-                # Who was shown a receipt reads the state after it.
+                # A client that has seen a receipt must read the state after it.
                 self.head = header
         return self.headers.keep(number, header)
 
     def signers(self, number: int) -> ValidatorSet:
-        """Who signs a height, as far as it is known. Does not block."""
+        """Return the validator set last known for height `number`. Does not block."""
         return [members for above, members in self._spans if above < max(1, number)][-1]
 
     def _certified(self, number: int, ask: Ask) -> tuple[Header, CommitCertificate]:
@@ -168,8 +175,9 @@ class ProvenChain:
             self._learn_signers(CertifiedHeader(header, certificate), ask)
 
     def _learn_signers(self, block: CertifiedHeader, ask: Ask) -> None:
-        """Follow the changes of the validator set up to a block, as the node that gave
-        the block tells them. Raises ProofInvalid."""
+        """Fetch and verify the validator set changes up to `block`, from the node that
+        supplied the block. Raises ProofInvalid.
+        """
 
         def digest_after(height: int) -> bytes:
             if not height:
@@ -186,7 +194,7 @@ class ProvenChain:
         self._spans = [(0, self.genesis.validators), *later]
 
     def block(self, number: int) -> Block:
-        """With its transactions. Raises RemoteFailed."""
+        """Return the verified block with its transactions. Raises RemoteFailed."""
         known = self.blocks.get(number)
         if known is not None:
             return known
@@ -204,7 +212,7 @@ class ProvenChain:
         return self.blocks.keep(number, self.nodes.first(prove))
 
     def receipts_of(self, number: int) -> tuple[bytes, ...]:
-        """RLP each. Raises RemoteFailed."""
+        """Return a block's verified, RLP-encoded receipts. Raises RemoteFailed."""
         known = self.receipts.get(number)
         if known is not None:
             return known
@@ -217,15 +225,17 @@ class ProvenChain:
         return self.receipts.keep(number, found)
 
     def certificate(self, number: int) -> bytes:
-        """The encoded certificate of a block above the genesis. Raises RemoteFailed."""
+        """Return a non-genesis block's encoded certificate. Raises RemoteFailed."""
         if number not in self.certificates:
             self.headers.pop(number, None)
             self.header(number)
         return self.certificates[number]
 
     def read_ahead(self, numbers: Sequence[int]) -> None:
-        """Fetch whole blocks in two rounds, for who reads them one after the other.
-        Raises RemoteFailed."""
+        """Prefetch blocks and receipts in two round trips, for sequential readers.
+
+        Raises RemoteFailed.
+        """
         for block, receipts in self.nodes.first(partial(self._read_all, numbers)):
             self.blocks.keep(block.header.number, block)
             self.receipts.keep(block.header.number, receipts)
@@ -252,8 +262,10 @@ class ProvenChain:
         ]
 
     def place_of(self, transaction: Hash32) -> tuple[int, int] | None:
-        """Height and position. That a transaction is in no block cannot be proven: it
-        takes every node to say so."""
+        """Return a transaction's verified block number and index, or None.
+
+        Absence cannot be proven, so None means that no node could prove inclusion.
+        """
         question: Question = ("eth_getTransactionReceipt", ["0x" + transaction.hex()])
         for found in self.nodes.each([question]):
             if not isinstance(found[0], Mapping):
@@ -264,11 +276,11 @@ class ProvenChain:
                 if self.block(number).transaction_hashes()[position] == transaction:
                     return number, position
             except (RemoteFailed, LookupError, ValueError, TypeError):
-                continue  # another may know better
+                continue  # Another node may have the correct answer.
         return None
 
     def number_of(self, digest: Hash32) -> int | None:
-        """The height of a block; None if no node knows it."""
+        """Return the number of the block with this hash, or None if no node has it."""
         known = self.numbers.get(digest)
         if known is not None:
             return known
@@ -283,7 +295,7 @@ class ProvenChain:
 
 
 def _height(text: Any) -> int:
-    """The height that a node names; 0 for what is none."""
+    """Parse a hex block number from a node; return 0 if it is malformed."""
     try:
         return int(text, 16)
     except (TypeError, ValueError):
@@ -330,7 +342,10 @@ def _change(height: int, answers: list[Any]) -> SetChange:
 
 
 def header_of(block: Mapping[str, Any]) -> Header:
-    """A header from JSON; its hash is computed. Raises KeyError, ValueError."""
+    """Build a header from a JSON-RPC block, computing its hash locally.
+
+    Raises KeyError or ValueError.
+    """
     fields: dict[str, Any] = {
         ours: bytes_of(block[name]) for name, ours in FIELDS.items()
     }
@@ -356,7 +371,7 @@ def _receipt(row: Mapping[str, Any]) -> Receipt:
 
 
 def bytes_of(text: str) -> bytes:
-    """DATA of JSON-RPC. Raises ValueError, also for what is no text."""
+    """Parse a JSON-RPC DATA string. Raises ValueError, also for a non-string."""
     if not isinstance(text, str):
         raise ValueError("hexadecimal digits are needed")
     return bytes.fromhex(text.removeprefix("0x"))

@@ -1,13 +1,13 @@
-"""A JSON-RPC endpoint on one's own machine that verifies what nodes answer.
+"""A local JSON-RPC endpoint that verifies the responses of untrusted nodes.
 
     gateway = await Gateway.open(genesis, urls, RpcConfig(port=8555))
     ...
     await gateway.close()
 
-Balances, nonces, code, storage, blocks, transactions, receipts and logs follow from
-signed headers: every account and slot is checked against the state root. Calls run
-here, by our own executor, on what was proven. A node that answers falsely is asked last
-from then on, and one that is gone is passed over.
+Balances, nonces, code, storage, blocks, transactions, receipts and logs are verified
+against signed headers; every account and slot is checked against the state root. Calls
+execute locally on the verified state. A node that gives a false response or does not
+respond moves to the end of the list of nodes to ask.
 """
 
 import asyncio
@@ -72,15 +72,16 @@ T = TypeVar("T")
 PERIOD_S = 0.5
 THREADS = 16
 STATES = 8
-"""States that are kept: of the newest blocks that were asked for."""
+"""Maximum number of cached block states. The oldest is evicted first."""
 KNOWN_ALREADY = "already known"
 AHEAD = 32
-"""Blocks that are fetched together for who reads one after the other."""
+"""Number of blocks to prefetch for a client that reads blocks in sequence."""
 TOLD_AT_ONCE = 64
-"""Blocks that listeners are told of after a pause; older ones are skipped."""
+"""Maximum backlog of blocks sent to subscribers after a pause; older ones are skipped.
+"""
 EMPTY_CODE_HASH = keccak256(b"")
 READS = ("balance", "nonce", "code", "slot", "accounts")
-"""They are the same by all rules."""
+"""The StateView methods whose results do not depend on the fork."""
 
 
 class Gateway:
@@ -96,7 +97,7 @@ class Gateway:
             {
                 name: partial(self._answer, handler)
                 for name, handler in handlers.items()
-                if name != "eth_sendRawTransaction"  # has no answer to prove
+                if name != "eth_sendRawTransaction"  # Its result needs no proof.
             }
         )
         self._following = asyncio.create_task(self._chain.follow(PERIOD_S))
@@ -105,7 +106,10 @@ class Gateway:
     async def open(
         cls, genesis: Genesis, urls: Sequence[str], config: RpcConfig
     ) -> "Gateway":
-        """Find the newest block and listen. Raises RemoteFailed, RpcAddressTaken."""
+        """Verify the latest block and start listening.
+
+        Raises RemoteFailed or RpcAddressTaken.
+        """
         chain = ProvenChain(genesis, Nodes(urls))
         try:
             await asyncio.to_thread(chain.follow)
@@ -132,7 +136,7 @@ class Gateway:
             raise server_error(str(error)) from None
 
     async def close(self) -> None:
-        """Stop answering."""
+        """Stop the server and close the connections to the nodes."""
         self._following.cancel()
         with suppress(asyncio.CancelledError):
             await self._following
@@ -142,7 +146,10 @@ class Gateway:
 
 
 class GatewayChain(Chain):
-    """The proven chain as JSON-RPC reads it: on threads, which wait for the nodes."""
+    """Adapts the verified chain to the JSON-RPC service.
+
+    Reads run on worker threads, because they wait for the upstream nodes.
+    """
 
     def __init__(self, proven: ProvenChain, executor: str = "auto") -> None:
         super().__init__()
@@ -152,17 +159,22 @@ class GatewayChain(Chain):
         genesis = proven.genesis
         self._by_fork = {genesis.consensus.rules.fork: genesis}
         self._decided: tuple[int, tuple[Change, ...]] = (0, ())
-        """Changes of the settings, and the first block whose state may have others."""
+        """The block number at which the cached settings changes expire, and those
+        changes.
+        """
         self._executor = self.open_executor(genesis.header, genesis.consensus)
         self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
-        """Empty: what waits elsewhere cannot be proven."""
+        """Always empty, because other nodes' pending transactions cannot be proven."""
         self._threads = ThreadPoolExecutor(THREADS, "gateway")
         self._states: dict[Hash32, ProvenState] = {}
 
     def open_executor(
         self, header: Header, consensus: ConsensusConfig
     ) -> ForkedExecutor:
-        """It knows nothing of the state yet: the root is zero, the hash stays."""
+        """Open an executor at `header` that has no state loaded yet.
+
+        Its copy of the header has a zero state root but keeps the real block hash.
+        """
         genesis = self._by_fork.get(consensus.rules.fork)
         if genesis is None:
             genesis = replace(self._proven.genesis, consensus=consensus)
@@ -172,20 +184,20 @@ class GatewayChain(Chain):
         return open_forked_executor(self._kind, genesis, first)
 
     def close(self) -> None:
-        """End reads under way."""
+        """Cancel queued reads, wait for running ones and close the executors."""
         self._threads.shutdown(wait=True, cancel_futures=True)
         for state in self._states.values():
             state.close()
         self._executor.close()
 
     async def follow(self, period_s: float) -> None:
-        """Keep up with the chain, and tell listeners of each block."""
+        """Poll for new blocks forever, and publish each one to the subscribers."""
         told = self._proven.head.number
         while True:
             await self.blocking(self._proven.follow)
             newest = self._proven.head.number
             first = max(told + 1, newest - TOLD_AT_ONCE)
-            with suppress(RemoteFailed):  # the rest is told when a node answers again
+            with suppress(RemoteFailed):  # The rest is published when a node responds.
                 for number in range(first, newest + 1):
                     whole = await self.blocking(partial(self._whole, number))
                     self.heads.publish(whole)
@@ -219,22 +231,25 @@ class GatewayChain(Chain):
 
     @property
     def rules(self) -> HeaderRules:
-        """The gas limit may have changed since the genesis."""
+        """The header rules, with the head's gas limit in case a vote changed it."""
         rules = self._proven.genesis.consensus.header_rules
         return replace(rules, gas_limit=self.head.gas_limit)
 
     @property
     def forks(self) -> Sequence[ForkAt]:
-        """As the validators decided."""
+        """The fork schedule, including the forks that the validators voted for."""
         changes = read_changes(self.state_after(self.head))
         return Schedule(self._proven.genesis.consensus, changes).forks
 
     def settings_at(
         self, state: StateView, number: int, height: int
     ) -> ConsensusConfig:
-        """The settings of a height as of the state after block `number`. A vote changes
-        nothing within NOTICE blocks: the state is read again after these, or while a
-        change waits. Raises RemoteFailed for those of a later release."""
+        """Return the settings at `height`, given the state after block `number`.
+
+        A vote takes effect after NOTICE blocks at the earliest, so the schedule is
+        cached for that long unless a change is pending. Raises RemoteFailed if the
+        settings need a later release.
+        """
         until, changes = self._decided
         if number >= until:
             changes = read_changes(state)
@@ -260,7 +275,8 @@ class GatewayChain(Chain):
         head, blocks = self.head.number, self._proven.blocks
         if number > head:
             return None
-        if number - 1 in blocks and number not in blocks:  # as a search for logs reads
+        # The client reads sequentially, as a log search does.
+        if number - 1 in blocks and number not in blocks:
             self._proven.read_ahead(range(number, min(number + AHEAD, head + 1)))
         return self._proven.block(number)
 
@@ -284,7 +300,7 @@ class GatewayChain(Chain):
         return self.state_after(self._proven.header(number))
 
     def state_after(self, header: Header) -> StateView:
-        """Nobody is asked before it is read."""
+        """Return a view of the state after `header`, which is fetched lazily."""
         state = self._states.get(header.digest)
         if state is None:
             state = ProvenState(self, self._proven, header)
@@ -299,10 +315,10 @@ class GatewayChain(Chain):
     def status(self) -> dict[str, Any]:
         return {"syncing": None, "peers": [], "head": {"height": self.head.number}}
 
-    # -- what waits
+    # -- pending transactions
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        """To every node, so that none can swallow them."""
+        """Send transactions to every node, so that no single node can censor them."""
         if self._proven.unaccepted:
             return [TxError(keccak256(r), None, self._proven.unaccepted) for r in raws]
         questions: list[Question] = [
@@ -330,13 +346,16 @@ class GatewayChain(Chain):
         return None
 
     async def pending(self) -> Pending:
-        """The newest block: what waits elsewhere cannot be proven."""
+        """Return the latest block, because pending transactions cannot be proven."""
         head = await self.blocking(lambda: self._whole(self.head.number))
         return Pending(head, self.state_after(head.header))
 
     def next_nonce(self, sender: Address) -> int:
-        """The middle of what nodes tell: if it is too high, a transaction never moves.
-        All of them know what the gateway has sent."""
+        """Return the median of the nodes' pending nonces, or the proven one if higher.
+
+        The median guards against an inflated nonce, which would leave a transaction
+        stuck. Every node has received the transactions that the gateway sent.
+        """
         question: Question = (
             "eth_getTransactionCount",
             ["0x" + sender.hex(), "pending"],
@@ -348,7 +367,9 @@ class GatewayChain(Chain):
 
 
 def _fate(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
-    """Taken if any node took it, or has it already."""
+    """Return the hash if any node accepted or already had the transaction, and a
+    TxError otherwise.
+    """
     refusals = [answer for answer in answers if isinstance(answer, Failure)]
     if len(refusals) < len(answers) or not answers:
         return digest if answers else TxError(digest, None, "no node answers")
@@ -357,7 +378,7 @@ def _fate(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
 
 
 class ProvenState:
-    """The `StateView` after a proven block. Blocks."""
+    """The `StateView` after a verified block. Its methods block on network I/O."""
 
     def __init__(
         self, chain: GatewayChain, proven: ProvenChain, header: Header
@@ -366,10 +387,10 @@ class ProvenState:
         self._first = proven.genesis.consensus
         self._origin = ProvenOrigin(proven, header)
         self._executors: dict[Hardfork, FetchingExecutor] = {}
-        """One, but where a hard fork begins with the next block."""
+        """One executor per fork. There are two if the next block starts a fork."""
 
     def close(self) -> None:
-        """Drop the executors."""
+        """Close the executors."""
         for executor in self._executors.values():
             executor.close()
 
@@ -382,7 +403,7 @@ class ProvenState:
         return executor.view(self._header.digest)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        """Calls run by the rules of the block that they are for, or of the next one."""
+        """Run a call under the rules of its block, which defaults to the next one."""
         if name in READS:
             found: Callable[..., Any] = getattr(self._view(self._first), name)
             return found
@@ -398,19 +419,21 @@ class ProvenState:
         return run
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        """Checked, and passed on."""
+        """Fetch, verify and return the Merkle proof of an account and its slots."""
         return self._origin.prove({account: slots})[account][0]
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
-        """The block's state root; with overrides it is not known here."""
+        """Return the block's state root, or zero with overrides, as it is unknown."""
         return self._header.state_root if not overrides else ZERO_HASH
 
 
 def proven_account(
     header: Header, account: Address, answer: Mapping[str, Any], code: bytes
 ) -> AccountProof:
-    """What eth_getProof says, if it follows from the state root. Raises ProofInvalid
-    and what malformed answers cause."""
+    """Verify an eth_getProof response and the account's code against the state root.
+
+    Raises ProofInvalid, or a parsing error if the response is malformed.
+    """
     nodes = tuple(map(bytes_of, answer["accountProof"]))
     raw = _proven(header.state_root, keccak256(account), nodes)
     nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
@@ -438,7 +461,10 @@ def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
 
 
 class ProvenOrigin:
-    """What `FetchingExecutor` needs of a chain, with proofs. Blocks."""
+    """The upstream of a `FetchingExecutor` that verifies the state that it fetches.
+
+    Its methods block on network I/O.
+    """
 
     def __init__(self, chain: ProvenChain, header: Header) -> None:
         self._chain = chain
@@ -446,18 +472,18 @@ class ProvenOrigin:
         self.number = header.number
 
     def remembered(self) -> Known:
-        """Nothing from earlier runs."""
+        """Return an empty cache, since the gateway keeps no state between runs."""
         return Known()
 
     def close(self) -> None:
-        """The nodes are the gateway's."""
+        """Do nothing; the gateway owns the connections to the nodes."""
 
     def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """Unproven answers, for hints about what a call will read."""
+        """Return unverified responses, used only as hints for prefetching state."""
         return self._chain.nodes.ask(questions, list)
 
     def fetch(self, missing: Missing) -> Known:
-        """Accounts, slots and block hashes. Raises RemoteFailed."""
+        """Fetch and verify accounts, slots and block hashes. Raises RemoteFailed."""
         wanted: dict[Address, list[int]] = {at: [] for at in missing.accounts}
         for at, slot in missing.slots:
             wanted.setdefault(at, []).append(slot)
@@ -472,7 +498,7 @@ class ProvenOrigin:
     def prove(
         self, wanted: Mapping[Address, Sequence[int]]
     ) -> dict[Address, tuple[AccountProof, bytes]]:
-        """Proof and code of accounts, with these slots of each."""
+        """Return each account's verified proof, with the wanted slots, and its code."""
         if not wanted:
             return {}
         block = hex(self.number)

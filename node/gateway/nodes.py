@@ -1,11 +1,11 @@
-"""Asks several nodes, of which some may be gone, behind, or lie.
+"""Queries several nodes, any of which may be offline, behind or dishonest.
 
     header = nodes.ask([("eth_getBlockByNumber", ["latest", False])], check)
-    block = nodes.first(lambda ask: proven_block(ask))    # where it takes several steps
+    block = nodes.first(lambda ask: proven_block(ask))    # for several requests
 
-What proves a result comes from one node: it raises if the answers do not. Then the next
-node is asked, and the one that answered wrongly is asked last from now on. A node that
-does not have something is no liar: it may be behind.
+All data for one proof comes from a single node, and the callback raises if the proof
+fails. The next node is then asked, and the failing node moves to the end of the list. A
+node that lacks the data keeps its position, because it may only be behind.
 """
 
 import logging
@@ -24,22 +24,23 @@ from chandlery.node.execution.dev import RemoteFailed
 
 T = TypeVar("T")
 Ask = Callable[[Sequence[Question]], list[Any]]
-"""Answers of one node, each of which is there."""
+"""A function that sends requests to one node and returns its non-null results."""
 
 TIMEOUT_MS = 2_000
 WRONG = (ProofInvalid, RlpError, ValueError, LookupError, TypeError)
-"""What reading an answer raises that is not what it should be. No AttributeError: that
-is a fault of ours, which must not be called a lie."""
+"""The exceptions that indicate a false or malformed response. AttributeError is left
+out, because it indicates a bug here that must not be blamed on the node.
+"""
 
 log = logging.getLogger("chandlery.gateway")
 
 
 class Absent(Exception):
-    """The node does not have it, or does not tell."""
+    """The node returned null or an error instead of the requested data."""
 
 
 class Nodes:
-    """The nodes, the preferred one first. Its methods block."""
+    """The upstream nodes in order of preference. Methods block on network I/O."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         settings = [ForkSettings(url, timeout_ms=TIMEOUT_MS, retries=0) for url in urls]
@@ -53,8 +54,11 @@ class Nodes:
             client.close()
 
     def first(self, prove: Callable[[Ask], T]) -> T:
-        """The result that the first node proves. Raises RemoteFailed, from NotAccepted
-        where a node has shown a chain that went on without a quorum."""
+        """Run `prove` against each node in turn, and return its first success.
+
+        Raises RemoteFailed. Its cause is NotAccepted if a node follows a chain that was
+        continued without a quorum.
+        """
         reason = "no node gives an answer that can be verified"
         unaccepted = None
         for client in tuple(self._order):
@@ -73,13 +77,15 @@ class Nodes:
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted
 
     def ask(self, questions: Sequence[Question], check: Callable[[list[Any]], T]) -> T:
-        """As `first`, for what one request proves."""
+        """Like `first`, for a proof that needs only one batch of requests."""
         return self.first(lambda ask: check(ask(questions)))
 
     def each(self, questions: Sequence[Question]) -> Iterator[list[Any]]:
-        """What every node says, Failures included, as it comes. Who gave no answer the
-        last time is asked, too, but not waited for: a paused node delays one request,
-        not each."""
+        """Yield each node's results, including Failures, in order of arrival.
+
+        A node that did not respond last time is asked but not waited for, so a paused
+        node delays only one request.
+        """
         asked = {client.begin(questions): client for client in tuple(self._order)}
         for future, client in asked.items():
             future.add_done_callback(partial(self._heard, client))

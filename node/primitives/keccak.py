@@ -1,4 +1,4 @@
-"""Keccak-256, and addresses as text with a checksum of it (EIP-55)."""
+"""Keccak-256, and addresses with an EIP-55 checksum."""
 
 import re
 from typing import TYPE_CHECKING, cast
@@ -10,13 +10,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 keccak256 = cast("Callable[[bytes], Hash32]", _keccak)
-"""Hash of the bytes."""
+"""Return the Keccak-256 hash of a byte string."""
 
 _ADDRESS = re.compile(r"\s*(?:0[xX])?([0-9a-fA-F]*)\s*")
 
 
 def to_checksum_address(address: Address) -> str:
-    """0x and 40 hexadecimal digits, some of them upper case."""
+    """Return the address as a hex string with its EIP-55 mixed-case checksum."""
     digits = address.hex()
     digest = keccak256(digits.encode()).hex()
     return "0x" + "".join(
@@ -26,8 +26,10 @@ def to_checksum_address(address: Address) -> str:
 
 
 def parse_address(text: str) -> Address:
-    """An address as users copy it, with or without 0x. Raises ValueError for a wrong
-    length or checksum."""
+    """Parse a hex address, with or without 0x and surrounding whitespace.
+
+    Raises ValueError for a wrong length or checksum.
+    """
     found = _ADDRESS.fullmatch(text)
     if found is None or len(found[1]) != 40:
         told = "" if found is None else f", not {len(found[1])}"

@@ -1,8 +1,8 @@
 """Typed secp256k1 keys and recoverable signatures.
 
-Signing is deterministic (RFC 6979) with s in the lower half; `recover` rejects the
-upper half, so that each key has only one valid signature per message. The native
-executor's package, if installed, recognises who signs again and again sooner.
+Signing is deterministic (RFC 6979) and produces a low s value. `recover` rejects high s
+values, so signatures are not malleable. If the native executor's package is installed,
+it speeds up recovery for addresses that sign repeatedly.
 """
 
 import secrets
@@ -25,20 +25,20 @@ HALF_ORDER = ORDER // 2
 
 
 class SignatureError(ValueError):
-    """The signature has a wrong form or recovers no key."""
+    """The signature is malformed, or no public key can be recovered from it."""
 
 
 class PrivateKey:
-    """A secret key; its representation never shows the secret."""
+    """A secp256k1 private key. Its repr never shows the secret."""
 
     def __init__(self, secret: bytes) -> None:
-        """Take 32 bytes. Raises ValueError when they are no valid key."""
+        """Wrap a 32-byte secret. Raises ValueError if it is not a valid key."""
         self.address = address_of(secp256k1.public_key(secret))
         self.secret = secret
 
     @classmethod
     def generate(cls) -> "PrivateKey":
-        """A fresh key from the system's randomness."""
+        """Return a new key from the operating system's random number generator."""
         while True:
             secret = secrets.token_bytes(32)
             if 0 < int.from_bytes(secret, "big") < ORDER:
@@ -53,22 +53,24 @@ class PrivateKey:
 
 
 class PublicKey(Protocol):
-    """A key as libraries hold it, such as coincurve.PublicKey."""
+    """A public key object from a library, such as coincurve.PublicKey."""
 
     def format(self, compressed: bool) -> bytes:
-        """The point's bytes."""
+        """Return the serialized curve point."""
         ...
 
 
 def address_of(key: bytes | PublicKey) -> Address:
-    """The last 20 bytes of the hash of the uncompressed point, of 65 bytes."""
+    """Return the address of a public key; as bytes, the key must be uncompressed."""
     point = key if isinstance(key, bytes) else key.format(compressed=False)
     return Address(keccak256(point[1:])[12:])
 
 
 def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> Address:
-    """The address that signed the digest; found sooner if it is the `likely` one.
-    Raises SignatureError."""
+    """Return the address that signed `digest`. Raises SignatureError.
+
+    Recovery is faster if `likely` names the actual signer.
+    """
     if likely is not None and (found := recover_signer(digest, signature, likely)):
         return Address(found)
     if len(signature) != 65 or signature[64] > 1:

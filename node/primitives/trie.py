@@ -1,14 +1,14 @@
 """Merkle-Patricia tries with batch updates, for roots and proofs.
 
-`update` applies all changes of a block at once and creates every new node only once, so
-that its cost depends on the number of changes. It never deletes nodes: older roots stay
-readable while their nodes are stored. Keys are bytes, which callers hash for "secure"
-tries. A node in memory is the tuple of its encoded items.
+`update` applies all changes of a block in one pass and creates each new node only once,
+so its cost depends on the number of changes. It never deletes nodes, so older roots
+stay readable while their nodes are stored. Keys are bytes, which callers hash for
+"secure" tries. In memory, a node is the tuple of its encoded items.
 
-Own code, because py-trie sets one key at a time and encodes every node on its path each
-time (150 us per key; here 20). The tests compare with py-trie.
+py-trie is not used because it sets one key at a time and re-encodes every node on the
+path (150 us per key, against 20 us here). The tests compare the results with py-trie.
 
-Source: yellow paper, appendix D; appendix C for the hex prefix.
+Source: yellow paper, appendix D; appendix C for the hex-prefix encoding.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,13 +20,13 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 
 Node: TypeAlias = tuple[bytes, ...]
-"""Encoded items: 17 of a branch, or 2 of a leaf or an extension."""
+"""A trie node as RLP-encoded items: 17 for a branch, 2 for a leaf or an extension."""
 
 Load: TypeAlias = Callable[[bytes], Node]
-"""The node of a hash. Raises KeyError when it is not there."""
+"""A function that returns the node with a given hash, or raises KeyError."""
 
 Pair: TypeAlias = tuple[str, bytes]
-"""(path as hexadecimal digits, encoded value); an empty value deletes."""
+"""A path in hex digits and its encoded value. An empty value deletes the key."""
 
 EMPTY = b"\x80"
 EMPTY_TRIE_ROOT = keccak256(EMPTY)
@@ -37,13 +37,13 @@ DIGITS = "0123456789abcdef"
 
 
 def split_node(encoded: bytes) -> Node:
-    """A node's items, still encoded. Raises RlpError."""
+    """Split an encoded node into its items, which stay encoded. Raises RlpError."""
     if encoded[0] != 0xF9 and encoded[0] != 0xF8:
         return tuple(rlp.split_list(encoded))
     items = []
     at = encoded[0] - 0xF6
     end = len(encoded)
-    while at < end:  # the common items of a branch first: hashes and nothing
+    while at < end:  # Hashes and empty items are the most common, so they come first.
         first = encoded[at]
         if first == HASH_PREFIX:
             size = 33
@@ -61,12 +61,12 @@ def split_node(encoded: bytes) -> Node:
 
 
 def join_node(node: Node) -> bytes:
-    """What `split_node` splits."""
+    """Return the RLP encoding of a node."""
     return rlp.encode_list(node)
 
 
 def get(load: Load, root: Hash32, key: bytes) -> bytes:
-    """The value of a key, empty when there is none. Raises KeyError (missing node)."""
+    """Return `key`'s value, or b"" if unset. Raises KeyError for a missing node."""
     path = key.hex()
     ref = _ref_of(root)
     at = 0
@@ -89,9 +89,9 @@ def get(load: Load, root: Hash32, key: bytes) -> bytes:
 
 
 def prove(load: Load, root: Hash32, key: bytes) -> tuple[bytes, ...]:
-    """The encoded nodes from the root towards a key: a proof of value or absence.
+    """Return the encoded nodes on the path to `key`, proving its value or absence.
 
-    Nodes shorter than 32 bytes are part of their parents and not listed.
+    Nodes shorter than 32 bytes are embedded in their parents and are not listed.
     """
     path = key.hex()
     ref = _ref_of(root)
@@ -118,9 +118,9 @@ def prove(load: Load, root: Hash32, key: bytes) -> tuple[bytes, ...]:
 def update(
     load: Load, root: Hash32, changes: Mapping[bytes, bytes], new: dict[bytes, Node]
 ) -> Hash32:
-    """The root after setting each key; an empty value deletes it.
+    """Apply `changes` and return the new root. An empty value deletes its key.
 
-    New nodes are added to `new` by their hash. Raises KeyError (missing node).
+    New nodes are added to `new`, keyed by hash. Raises KeyError for a missing node.
     """
     if not changes:
         return root
@@ -134,25 +134,25 @@ def update(
 
 
 def list_root(items: Sequence[bytes]) -> Hash32:
-    """Root of the trie of a list: transactions, receipts."""
+    """Return the trie root of an ordered list, such as transactions or receipts."""
     changes = {rlp.encode(rlp.from_int(at)): item for at, item in enumerate(items)}
     return update(_no_node, EMPTY_TRIE_ROOT, changes, {})
 
 
 def secure_root(leaves: Mapping[bytes, bytes]) -> Hash32:
-    """Root of the trie of these keys (hashed already) and values."""
+    """Return the trie root of `leaves`, whose keys are already hashed."""
     return update(_no_node, EMPTY_TRIE_ROOT, leaves, {})
 
 
 class _Writer:
-    """Applies sorted changes to sub-tries; references are encoded items."""
+    """Applies sorted changes to subtries. A reference is an RLP-encoded child item."""
 
     def __init__(self, load: Load, new: dict[bytes, Node]) -> None:
         self._stored = load
         self._new = new
 
     def apply(self, ref: bytes, pairs: list[Pair], depth: int) -> bytes:
-        """The reference of a sub-trie after changes that all lead into it."""
+        """Apply changes that all fall under `ref`, and return the new reference."""
         if ref == EMPTY:
             return self._build([pair for pair in pairs if pair[1]], depth)
         node = _resolve(self._load, ref)
@@ -164,7 +164,7 @@ class _Writer:
         return self._apply_extension(part, node[1], pairs, depth)
 
     def root(self, ref: bytes) -> Hash32:
-        """The root hash; a root is stored by hash however short it is."""
+        """Return the root hash. Even a root shorter than 32 bytes is stored by hash."""
         if ref == EMPTY:
             return EMPTY_TRIE_ROOT
         if ref[0] == HASH_PREFIX and len(ref) == 33:
@@ -213,7 +213,7 @@ class _Writer:
         return self._extend(part[:common], ref)
 
     def _build(self, pairs: list[Pair], depth: int) -> bytes:
-        """A sub-trie of nothing but these pairs."""
+        """Build a subtrie that contains only `pairs`, and return its reference."""
         if not pairs:
             return EMPTY
         first = pairs[0][0]
@@ -230,7 +230,7 @@ class _Writer:
         return self._extend(first[depth : depth + common], ref)
 
     def _collapse(self, items: list[bytes]) -> bytes:
-        """A branch after a deletion: with one item left it is a branch no more."""
+        """Store a branch after a deletion, collapsing it if only one item is left."""
         left = [at for at, item in enumerate(items) if item != EMPTY]
         if not left:
             return EMPTY
@@ -241,7 +241,7 @@ class _Writer:
         return self._extend(DIGITS[left[0]], items[left[0]])
 
     def _extend(self, part: str, child: bytes) -> bytes:
-        """The child below some more digits; short nodes merge."""
+        """Prefix `child` with the path `part`, merging unless it is a branch."""
         if not part or child == EMPTY:
             return child
         node = _resolve(self._load, child)
@@ -265,7 +265,7 @@ def _groups(pairs: list[Pair], depth: int) -> Iterable[tuple[int, list[Pair]]]:
 
 
 def _common(left: str, right: str) -> int:
-    """How many digits two paths share at their start."""
+    """Return the length of the common prefix of two paths."""
     length = min(len(left), len(right))
     for at in range(length):
         if left[at] != right[at]:
@@ -286,7 +286,7 @@ def _decoded(item: bytes) -> bytes:
 
 
 def _pack(part: str, is_leaf: bool) -> bytes:
-    """Hex prefix of a path, as an encoded item."""
+    """Return the hex-prefix encoding of a path, as an RLP item."""
     flag = 2 if is_leaf else 0
     odd = len(part) % 2
     return rlp.encode(bytes.fromhex(f"{flag + odd}{'' if odd else '0'}{part}"))

@@ -1,4 +1,4 @@
-"""Typed byte strings, hashes, addresses and signatures, and how JSON spells them.
+"""Typed byte strings (hashes, addresses, signatures) and their hex form in JSON.
 
 The types have no cost at run time. `hash32` and `address` check the length of untrusted
 input.
@@ -7,32 +7,32 @@ input.
 from typing import NewType
 
 Hash32 = NewType("Hash32", bytes)
-"""32 bytes: a keccak hash or a storage word."""
+"""A 32-byte Keccak hash or storage word."""
 
 Address = NewType("Address", bytes)
-"""20 bytes: an account."""
+"""A 20-byte account address."""
 
 Signature = NewType("Signature", bytes)
-"""65 bytes: r (32) || s (32) || recovery id (1, 0 or 1); s in the lower half."""
+"""A 65-byte signature: r (32 bytes), low s (32 bytes) and a recovery id of 0 or 1."""
 
 ZERO_HASH = Hash32(bytes(32))
 ZERO_ADDRESS = Address(bytes(20))
 
 
 def hash32(raw: bytes) -> Hash32:
-    """Check the length of a 32-byte word. Raises ValueError."""
+    """Return `raw` as a Hash32. Raises ValueError unless it has 32 bytes."""
     if len(raw) != 32:
         raise ValueError(f"expected 32 bytes, got {len(raw)}")
     return Hash32(raw)
 
 
 def address(raw: bytes) -> Address:
-    """Check the length of an address. Raises ValueError."""
+    """Return `raw` as an Address. Raises ValueError unless it has 20 bytes."""
     if len(raw) != 20:
         raise ValueError(f"expected an address of 20 bytes, got {len(raw)}")
     return Address(raw)
 
 
 def hex_data(raw: bytes) -> str:
-    """0x and two digits a byte, as DATA in JSON-RPC."""
+    """Return `raw` as a 0x-prefixed hex string, the DATA format of JSON-RPC."""
     return "0x" + raw.hex()

@@ -1,1 +1,1 @@
-"""Simulates whole networks in virtual time, with faults from a seed. Deterministic."""
+"""Deterministic simulation of whole networks in virtual time, with seeded faults."""

@@ -1,7 +1,8 @@
-"""Byzantine validators: real nodes whose outgoing messages are changed.
+"""Byzantine validators: real nodes whose outgoing messages are tampered with.
 
-Each runs the same driver as the others and has its own key, so that it takes part in
-consensus and signs false messages correctly. It never has another validator's key.
+Each runs the same driver as an honest node and has its own key, so it takes part in
+consensus and its false messages carry valid signatures. It never has another
+validator's key.
 """
 
 from collections import deque
@@ -46,13 +47,13 @@ from chandlery.node.simulation.plan import Lie, quorum_of
 
 FAR = 1 << 40
 STRANGERS = "PQRSTUV"
-"""Keys that anybody may make: no simulation has so many validators."""
+"""Names of keys that are not validators in any simulation."""
 REMEMBERED = 64
 
 
 @dataclass(slots=True)
 class ByzantineNode:
-    """Changes the messages of one node; `driver` and `ledger` are those of the node."""
+    """Tampers with one node's messages; `driver` and `ledger` belong to that node."""
 
     lies: tuple[Lie, ...]
     random: Random
@@ -67,17 +68,17 @@ class ByzantineNode:
 
     @property
     def head(self) -> Header:
-        """The newest final block of its node."""
+        """The header of the node's latest final block."""
         return self.driver.head.header
 
     def incoming(self, _: Address, message: WireMessage) -> None:
-        """Remember messages that can be misused later."""
+        """Remember received consensus messages, for later replay or misuse."""
         if isinstance(message, CONSENSUS):
             self._seen.append(message)
             self._note_block(message)
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
-        """The messages that this peer gets instead."""
+        """Return the messages to send to `peer` in place of `message`."""
         if Lie.SILENT in self.lies and self.random.random() < 0.9:
             return []
         if isinstance(message, CONSENSUS):
@@ -143,7 +144,7 @@ class ByzantineNode:
         return self._sign(draft)
 
     def _equivocation(self, message: ProposalMessage) -> Message:
-        """Another valid block for the same round, with the same justification."""
+        """Return a second valid proposal for the same round and justification."""
         payload = message.signed.payload
         key = (payload.height, payload.round)
         if key not in self._fork:
@@ -160,9 +161,12 @@ class ByzantineNode:
         return BlockReference(block.header, ()) if block else None
 
     def _unjustified(self, message: ProposalMessage) -> Message:
-        """A proposal with an invalid justification: too few messages, duplicates,
-        unknown signers, other rounds, none, a block that was not prepared or only
-        earlier, or a new block in a locked round."""
+        """Return a proposal with a randomly chosen flaw in its justification.
+
+        The flaws are: too few messages, duplicates, an unknown signer, a wrong round,
+        no justification, a block that was never prepared or was prepared in an earlier
+        round, and a new block in a locked round.
+        """
         payload, changes = message.signed.payload, message.round_changes
         block, prepares = message.block, message.prepares
         trick = self.random.choice(
@@ -191,7 +195,7 @@ class ByzantineNode:
         return self._sign(ProposalDraft(payload, block, changes, prepares))
 
     def _false_claim(self, message: RoundChangeMessage) -> Message:
-        """A ROUND_CHANGE that claims a prepared block without any PREPARE."""
+        """Sometimes make a ROUND_CHANGE claim a prepared block without PREPAREs."""
         change = message.signed.payload
         known = [digest for at, digest in self._blocks if at == change.height]
         if not known or self.random.random() < 0.5:
@@ -204,7 +208,7 @@ class ByzantineNode:
     def _with_stranger(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
-        """One of the ROUND_CHANGEs is signed by an unknown key."""
+        """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
         made = sign_draft(draft, self.domain, SimulatedSigner(STRANGERS[0])).signed
         return (*changes[: max(0, len(changes) - 1)], made)  # type: ignore[arg-type]
@@ -214,7 +218,7 @@ class ByzantineNode:
     ) -> tuple[
         BlockReference, tuple[Signed[RoundChange], ...], tuple[Signed[Prepare], ...]
     ]:
-        """The block, and PREPAREs, of a lower round than the highest one claimed."""
+        """Return a block and justification from below the highest prepared round."""
         payload, changes = message.signed.payload, message.round_changes
         claimed = [s.payload.prepared_round or 0 for s in changes]
         for seen in self._seen:
@@ -238,7 +242,7 @@ class ByzantineNode:
     def _with_older(
         self, changes: tuple[Signed[RoundChange], ...]
     ) -> tuple[Signed[RoundChange], ...]:
-        """One of the ROUND_CHANGEs is of another round."""
+        """Replace one ROUND_CHANGE with one from a different round."""
         older = [
             signed
             for signed in (message.signed for message in self._seen)
@@ -259,7 +263,7 @@ class ByzantineNode:
         payload: Proposal,
         digest: Hash32,
     ) -> tuple[Signed[RoundChange], ...]:
-        """Its own ROUND_CHANGE claims that the block was prepared."""
+        """Include an own ROUND_CHANGE that falsely claims `digest` was prepared."""
         claim = RoundChange(payload.height, payload.round, payload.round - 1, digest)
         own = self._sign(RoundChangeDraft(claim)).signed
         others = [signed for signed in changes if signed.author != own.author]
@@ -272,7 +276,7 @@ class ByzantineNode:
         return (self._sign(PrepareDraft(prepare)).signed,)  # type: ignore[return-value]
 
     def _extras(self, message: Message) -> list[WireMessage]:
-        """Additional messages."""
+        """Return the malicious messages to send in addition to `message`."""
         made = list[WireMessage]()
         payload = message.signed.payload
         height, round_ = payload.height, payload.round
@@ -294,7 +298,7 @@ class ByzantineNode:
         return made
 
     def _both(self, proposed: object) -> list[WireMessage]:
-        """PREPARE and COMMIT for a block, whatever was signed before."""
+        """Sign a PREPARE and a COMMIT for a proposal, regardless of earlier votes."""
         if not isinstance(proposed, Proposal):
             return []
         place = (proposed.height, proposed.round, proposed.digest)
@@ -311,8 +315,9 @@ class ByzantineNode:
     def _false(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[tuple[bytes, bytes], ...]:
-        """Real blocks with too few seals, with another body or header, or an invented
-        block."""
+        """Falsify a sync response: remove seals, alter the bodies or headers, or append
+        a forged block.
+        """
         lie = self.random.randrange(5)
         if blocks and lie == 0:
             return tuple((self._maimed(block), seals) for block, seals in blocks)
@@ -324,7 +329,7 @@ class ByzantineNode:
         return (*blocks, forged) if forged else blocks
 
     def _thinned(self, raw: bytes) -> bytes:
-        """Fewer seals than a quorum, padded with invalid ones."""
+        """Return the certificate with too few seals, sometimes padded with bad ones."""
         true = CommitCertificate.decode(raw)
         kept = true.seals[: max(1, quorum_of(len(self.driver.head.validators)) - 1)]
         stranger = self._seal(SimulatedSigner(STRANGERS[0]), true.height, true.digest)
@@ -332,8 +337,10 @@ class ByzantineNode:
         return replace(true, seals=(*kept, *more)).encode()
 
     def _maimed(self, raw: bytes, later_s: int = 0) -> bytes:
-        """A block with a later time, or with its last transaction removed or
-        replaced."""
+        """Return the block with a later timestamp or without its last transaction.
+
+        An empty block is replaced by a different block.
+        """
         block = Block.decode(raw)
         if later_s:
             header = replace(block.header, timestamp=block.header.timestamp + later_s)
@@ -346,7 +353,7 @@ class ByzantineNode:
     def _forged(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[bytes, bytes] | None:
-        """An invented next block, sealed as far as one validator can."""
+        """Return a forged next block with a false certificate."""
         block = self._built(self.signer.address, self.head.timestamp)
         if block is None:
             return None
@@ -355,7 +362,9 @@ class ByzantineNode:
     def _false_certificate(
         self, block: Block, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> CommitCertificate:
-        """Too few seals, duplicates, or those of unknown keys or another block."""
+        """Return a certificate whose seals are too few, duplicated, made by
+        non-validators or taken from another block.
+        """
         number, digest = block.header.number, block.digest
         trick = self.random.randrange(5)
         own = self._seal(self.signer, number, digest)
@@ -379,7 +388,7 @@ class ByzantineNode:
         return sign_draft(draft, self.domain, signer).signed.signature
 
     def _built(self, coinbase: Address, timestamp: int) -> Block | None:
-        """An empty block on the head."""
+        """Build an empty block on the chain head; return None if that fails."""
         env = BlockEnv.after(
             self.head, self.driver.rules, timestamp=timestamp, coinbase=coinbase
         )

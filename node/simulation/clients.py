@@ -1,8 +1,9 @@
-"""Simulated clients that want each transaction in the chain exactly once.
+"""Simulated clients that need each transaction included exactly once.
 
-A client only knows honest hosts' answers: it submits, polls, and after a timeout sends
-the same bytes to another host. A transaction is acknowledged when a host reports its
-position in a final block. Each account sends one transaction after another.
+A client talks only to honest hosts. It submits a transaction, polls for it, and after a
+timeout resends the same bytes to a random host. A transaction is acknowledged when a
+host reports its position in a final block. Each account has one transaction in flight
+at a time.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ MAX_IDLE_S = 1.5
 
 
 def account_of(number: int) -> Address:
-    """A client's account, with ample funds."""
+    """Return the address of the funded client account with this index."""
     return Address(bytes([0x10 + number]) * 20)
 
 
@@ -37,7 +38,7 @@ class Server(Protocol):
 
     @property
     def driver(self) -> Driver | None:
-        """None while the host is down."""
+        """The host's driver, or None while the host is down."""
         ...
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None: ...
@@ -47,21 +48,21 @@ class Server(Protocol):
 
 @dataclass(slots=True)
 class Client:
-    """One account."""
+    """A client that sends transactions from one account."""
 
     account: Address
     random: Random
     servers: Callable[[], Sequence[Server]]
-    """Honest hosts that are up."""
+    """Returns the honest hosts that are currently up."""
     history: History
     nonce: int = 0
     pending: bytes | None = None
     stopping: bool = False
     queue: list[tuple[int, Address]] = field(default_factory=list)
-    """(kind, argument) to send before anything else."""
+    """Transactions to send before any payment, as (kind, argument) pairs."""
 
     async def run(self, is_shopping: bool) -> None:
-        """Run until `stopping`, then finish the pending transaction."""
+        """Send transactions until `stopping` is set and none is queued or pending."""
         while True:
             if self.queue:
                 kind, argument = self.queue.pop(0)
@@ -82,7 +83,7 @@ class Client:
         self.nonce += 1
 
     async def _offer(self, raw: bytes, digest: Hash32) -> bool:
-        """True if a host reported that it is final."""
+        """Submit `raw` to a random host and return whether it became final in time."""
         servers = self.servers()
         if not servers:
             return False
@@ -107,7 +108,7 @@ class Client:
 
 
 async def burst(server: Server, account: Address, count: int, random: Random) -> None:
-    """Send transactions of all prices at once, without waiting for them."""
+    """Submit a batch of transactions with random fees, without awaiting finality."""
     driver = server.driver
     if driver is None:
         return

@@ -23,27 +23,29 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import DropReason
 
 CONSENSUS = (PrepareMessage, CommitMessage, ProposalMessage, RoundChangeMessage)
-"""What validators sign for each other; the rest is gossip and sync."""
+"""The consensus message types. All other messages belong to gossip and sync."""
 KINDS = tuple(code.name for code in MessageCode)
-"""Names by code: to ask an enumeration for them takes longer."""
+"""Message type names by code. A tuple lookup is faster than the enum's `name`."""
 
 
 @dataclass(frozen=True, slots=True)
 class FirstSent:
-    """A host sent a new message of its own, for the first time since it started."""
+    """A record that a host sent one of its own messages for the first time since it
+    started.
+    """
 
     at_ms: int
     host: str
     message: Message
     is_logged: bool
-    """The safety log's durable bytes held its record at that moment."""
+    """Whether the message's safety record was durable when it was sent."""
     has_body: bool
-    """The block store held the whole block at that moment."""
+    """For a COMMIT, whether the block's body was stored when the message was sent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Final:
-    """A host made a block durable as final."""
+    """A record that a host durably stored a final block."""
 
     at_ms: int
     host: str
@@ -53,7 +55,7 @@ class Final:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A driver stopped by itself."""
+    """A record that a host's driver exited without being stopped by the simulation."""
 
     at_ms: int
     host: str
@@ -62,8 +64,9 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Doubled:
-    """A host's engine received two payloads of one kind and round from one
-    validator."""
+    """A record that a host's engine received two conflicting payloads from one
+    validator.
+    """
 
     host: str
     author: Address
@@ -73,7 +76,9 @@ class Doubled:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """An operator gave a host a new safety log that forbids signing up to a height."""
+    """A record that an operator gave a host a new safety log, which forbids signing up
+    to the height `above`.
+    """
 
     at_ms: int
     host: str
@@ -82,7 +87,7 @@ class Recovered:
 
 @dataclass(slots=True)
 class History:
-    """All facts in order."""
+    """Everything that was recorded during a simulation, in order."""
 
     now_ms: Callable[[], int]
     lines: list[str] = field(default_factory=list)
@@ -91,35 +96,36 @@ class History:
     ended: list[Ended] = field(default_factory=list)
     recovered: list[Recovered] = field(default_factory=list)
     doubled: dict[Doubled, int] = field(default_factory=dict)
-    """Double signatures that hosts must keep as evidence, and when they saw them."""
+    """The equivocations that hosts must store as evidence, and when they saw them."""
     proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = field(
         default_factory=dict
     )
-    """PROPOSALs that reached a host, by (host, height, round, digest)."""
+    """The PROPOSALs that each host received, by (host, height, round, digest)."""
     acknowledged: dict[Hash32, str] = field(default_factory=dict)
-    """Transactions that a client was told are final, and by whom."""
+    """Maps each transaction acknowledged as final to the host that acknowledged it."""
     untraced: list[str] = field(default_factory=list)
-    """Transactions that left a pool without inclusion and without a reason."""
+    """Transactions that left a pool without being included or reported as dropped."""
     dropped: dict[DropReason, int] = field(default_factory=dict)
     ahead: list[str] = field(default_factory=list)
     """Blocks whose state was committed before they were in the block log."""
     overflows: list[str] = field(default_factory=list)
-    """Buffers found above their named limit."""
+    """Descriptions of the buffers that exceeded their limits."""
     lags: list[str] = field(default_factory=list)
-    """Hosts found below the round that f+1 others have reached, or silent in theirs."""
+    """Hosts that stayed below a round reached by f+1 others, or did not retransmit."""
     healed_ms: int = 0
     resumed_ms: dict[str, int] = field(default_factory=dict)
-    """When each host first made a block final that was new after the healing."""
+    """The time at which each host first finalized a new block after the faults ended.
+    """
     _wire: blake2b = field(default_factory=lambda: blake2b(digest_size=16))
     unfinished: list[str] = field(default_factory=list)
-    """What clients still waited for at the end."""
+    """Descriptions of the client requests that were still pending at the end."""
 
     def note(self, host: str, what: str) -> None:
         """Add a line to the log."""
         self.lines.append(f"{self.now_ms():>7} {host:<2} {what}")
 
     def note_bytes(self, raw: bytes) -> None:
-        """Add a message's wire format to the log's hash only."""
+        """Mix a message's bytes into the history's hash without adding a log line."""
         self._wire.update(raw)
 
     @property
@@ -132,7 +138,7 @@ class History:
 
 
 def describe(message: object) -> str:
-    """A message in a few words."""
+    """Return a short description of a message for the event log."""
     if not isinstance(message, CONSENSUS):
         return type(message).__name__
     payload: Payload = message.signed.payload

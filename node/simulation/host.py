@@ -1,7 +1,7 @@
-"""A simulated host: a complete node, with its machine.
+"""A simulated host: a complete node and the machine that it runs on.
 
-The disk (safety log, block store) and the durable part of the executor's state survive
-crashes; `start` creates everything else anew, like a process.
+The disk (safety log and block store) and the flushed executor state survive crashes.
+`start` recreates everything else, like a new process.
 """
 
 import asyncio
@@ -41,13 +41,15 @@ from chandlery.node.txpool.queues import PoolLimits
 
 SAFETY_LOG = Path("safety.log")
 COMPACT_BYTES = 4_000
-"""Small, so that the log is rewritten every few heights."""
+"""The size at which the safety log is compacted. It is small, so that compaction
+happens every few heights.
+"""
 POOL_LIFETIMES_MS = 8_000, 3_000
-"""Short: of transactions, and of those behind a missing nonce."""
+"""Short pool lifetimes: for any transaction, and for one behind a nonce gap."""
 SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
 DISK_S, EXECUTOR_S, BACKGROUND_S = 0.004, 0.003, 0.006
 QUICK_SHARE = 0.5
-"""The share of starts after which the disk needs no time, and small work no thread."""
+"""The fraction of starts with zero disk latency and with small jobs run inline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,13 +64,13 @@ class Surroundings:
     pool_limit: int
     executions: Executions
     suspects: tuple[Address, ...]
-    """Whose keys may sign twice."""
+    """The validators whose keys may sign conflicting messages."""
     record: Callable[[str, dict[str, object]], None] | None = None
     """Receives every event and effect of every engine."""
 
 
 class Host:
-    """One node with its machine: `start`, `crash`, and what operators do between."""
+    """One node and its machine, which can be started, crashed and repaired."""
 
     def __init__(
         self,
@@ -86,17 +88,17 @@ class Host:
         self.clock = NodeClock(around.loop, rate)
         self.signer = SimulatedSigner(name)
         self.context = copy_context()
-        """What its callbacks are known by, so that its process can be paused."""
+        """The context that marks this host's callbacks, so that they can be paused."""
         self.context.run(OWNER.set, name)
         identity = name[0].encode().ljust(16, b"\0")
         self.store = SimulatedBlockStore(identity, self.disk, random)
         self.store.on_final = self._on_final
         self.driver: Driver | None = None
-        """None while the host is down."""
+        """The running driver, or None while the host is down."""
         self.observer: Observer | None = None
         self.ledger: Ledger | None = None
         self.refused = ""
-        """Why it will not start again (exit code 3)."""
+        """The reason why the node refuses to restart (exit code 3); empty otherwise."""
         self.starts = 0
         self._around = around
         self._state = StateDisk()
@@ -106,27 +108,27 @@ class Host:
         self._tasks: list[asyncio.Task[None]] = []
         self._port: Port | None = None
         self._starting: object | None = None
-        """Marks the start that is under way: a crash forgets it."""
+        """A token for the start in progress. A crash clears it."""
         FileSafetyLog.create(SAFETY_LOG, self._binding, self.disk)
 
     @property
     def is_up(self) -> bool:
-        """True if it is running, even if paused."""
+        """Whether the node's process is running or paused."""
         return self.driver is not None
 
     @property
     def is_paused(self) -> bool:
-        """Whether its process stands still."""
+        """Whether the node's process is paused."""
         return self._around.loop.is_paused(self.name)
 
     @property
     def height(self) -> int:
-        """The height of the newest block on its disk."""
+        """The height of the latest block on the host's disk."""
         head = self.store.head()
         return head.height if head else 0
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        """Where a transaction is final, as its customers are told."""
+        """Return a final transaction's height and index; None if unknown or paused."""
         return None if self.is_paused else self.store.location(transaction_hash)
 
     async def submit(self, raws: Sequence[bytes]) -> None:
@@ -136,12 +138,14 @@ class Host:
             await self._around.loop.create_task(work, context=self.context)
 
     def save(self, records: Sequence[NodeRecord]) -> None:
-        """Keep where others are (`node.driver.ports.RecordKeeper`)."""
+        """Store the peers' address records (`node.driver.ports.RecordKeeper`)."""
         self._records = records
 
     async def start(self) -> None:
-        """Recover from the disk and run; does nothing if it is running or refused to
-        start."""
+        """Recover from the disk and run the node.
+
+        Does nothing if the node is already running or refuses to restart.
+        """
         if self.is_up or self.refused or self._starting is not None:
             return
         self.disk.restart()
@@ -151,7 +155,7 @@ class Host:
         try:
             await self._start()
         except (PowerLost, asyncio.CancelledError):
-            pass  # it crashed while it started
+            pass  # The host crashed during startup.
         except SafetyLogCorrupt as error:
             self._give_up(error)
         except StorageFailed as error:
@@ -235,10 +239,11 @@ class Host:
         return Lanes(*self._lanes, small_at_once=is_quick)
 
     def crash(self, is_power_cut: bool, why: str) -> None:
-        """End the process at once."""
+        """Kill the node's process; a power cut also loses unsynced writes."""
         if self.driver is None and self._starting is None:
             return
-        # Its running work ends at its lane, perhaps only after the power is back.
+        # A start in progress fails at its next lane call, which may come only after the
+        # host has restarted.
         self._starting = None
         self._around.history.note(self.name, f"down: {why}")
         if self.observer is not None:
@@ -256,18 +261,16 @@ class Host:
             task.cancel()
         self.disk.crash(is_power_cut)
         self.store.crash(is_power_cut)
-        self._around.loop.resume(
-            self.name
-        )  # its waiting callbacks belong to a dead process
+        self._around.loop.resume(self.name)  # Drain the dead process's callbacks.
 
-    # --- what operators do to a host that is down ---
+    # --- operator actions on a host that is down ---
 
     def place_log(self, content: bytes | None) -> None:
         """Replace the safety log, or delete it."""
         self.disk.place(SAFETY_LOG.name, content)
 
     def recover_log(self, above: int | None) -> None:
-        """Do what `chandlery recover` does (`StateDirectory.recover`)."""
+        """Create a new safety log as `chandlery recover` does."""
         height = self.height + 1 if above is None else max(above, self.height)
         desk = Disk(self.random)
         FileSafetyLog.create(SAFETY_LOG, self._binding, desk)
@@ -285,10 +288,10 @@ class Host:
         self.store.copy_from(other.store)
         self._state.states = list(other._state.states)
 
-    # --- what happens to it ---
+    # --- events on a running host ---
 
     def tick(self) -> None:
-        """Every second: check the buffers, write some state."""
+        """Check the buffers and sometimes flush the state. Called every second."""
         if self.observer is not None and self.is_up and not self.is_paused:
             self.observer.look()
             if self.ledger is not None and self.random.random() < 0.4:
@@ -306,8 +309,10 @@ class Host:
         history.finals.append(Final(history.now_ms(), self.name, final, certificate))
 
     def _on_state(self, digest: Hash32) -> None:
-        """Check that no state is newer than the block log, which would be refused after
-        a crash."""
+        """Record a violation if a state is committed before its block is stored.
+
+        A node would reject such a state after a crash.
+        """
         if self.store.height_of(digest) is None:
             self._around.history.ahead.append(f"{digest.hex()[:8]} at {self.name}")
 
@@ -319,7 +324,7 @@ class Host:
             self._on_end(error)
 
     def _on_end(self, error: BaseException | None) -> None:
-        """The node ended by itself."""
+        """Record that the node exited, and take the host down."""
         history = self._around.history
         history.note(self.name, f"ended: {error!r}")
         history.ended.append(Ended(history.now_ms(), self.name, error))

@@ -1,7 +1,8 @@
 """Records what one running host signs, stores and drops, for the checkers.
 
-It makes no judgements, but looks at the node's private buffers: whether they are within
-their limits, and whether it keeps up with the rounds of the others."""
+It also inspects the node's private state, to record buffers that exceed their limits
+and whether the node keeps up with the other validators' rounds.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence, Sized
 
@@ -51,22 +52,24 @@ from chandlery.node.txpool.queues import Dropped
 
 Row = tuple[str, int, int]
 MAX_SIGNATURES_KNOWN = 4_096
-"""Own signatures of KEPT_HEIGHTS heights: rounds are many only in an outage."""
+"""Bound on the node's own signatures over KEPT_HEIGHTS heights. A height has many
+rounds only during an outage.
+"""
 MAX_TASKS = 4_096
-"""Tasks of one driver: a few for each event of a peer that is being answered."""
+"""Bound on one driver's tasks. Each peer request in progress needs a few."""
 
 
 def overflows(driver: Driver) -> list[str]:
-    """Buffers above their limit, with both numbers."""
+    """Return a description of each buffer that exceeds its limit."""
     rows = [*_engine(driver), *_driver(driver), *_peers(driver)]
     return [f"{name}: {held}, limit {most}" for name, held, most in rows if held > most]
 
 
 def lagging(driver: Driver) -> str:
-    """Why the node should be in a later round; empty if it should not.
+    """Return why the node should be in a later round, or "" if it should not.
 
-    That is the case if at least f+1 other validators are in that round or above: the
-    (f+1)-th largest of their latest rounds, computed independently of the engine.
+    It should be if f+1 other validators have reached a later round. That round is
+    computed here independently of the engine.
     """
     height = driver._engine._height
     if height is None or height.state.phase is Phase.FINAL:
@@ -87,8 +90,10 @@ def lagging(driver: Driver) -> str:
 
 
 def has_to_speak(driver: Driver) -> bool:
-    """True if the node waits in a later round for which it has signed something:
-    messages may be lost, so it must resend every `EngineConfig.resend_ms`."""
+    """Return whether the node must retransmit every `EngineConfig.resend_ms`.
+
+    It must while it is in a round above 0 for which it has signed a message.
+    """
     height = driver._engine._height
     if height is None or height.state.round == 0 or driver._context.disk_full:
         return False
@@ -157,7 +162,7 @@ def _longest(kept: Iterable[Sized]) -> int:
 
 LOG_NAME = "safety.log"
 MAX_SILENCE_MS = 1_500
-"""Three times `EngineConfig.resend_ms` in the networks of simulations."""
+"""Maximum time without a retransmission: three times the simulation's `resend_ms`."""
 
 
 class DurableRecords:
@@ -169,7 +174,7 @@ class DurableRecords:
         self._records: list[bytes] = []
 
     def holds(self, payload: Payload) -> bool:
-        """True if the log contains this payload's record."""
+        """Return whether the log contains the record of `payload`."""
         self._update()
         spelled = _spelled(payload)
         return any(record.startswith(spelled) for record in reversed(self._records))
@@ -179,7 +184,7 @@ class DurableRecords:
         if data == self._read:
             return
         at = len(self._read)
-        if not at or not data.startswith(self._read):  # rewritten
+        if not at or not data.startswith(self._read):  # The log was rewritten.
             at, self._records = HEADER_BYTES, []
         while at + FRAME_BYTES <= len(data):
             end = at + FRAME_BYTES + int.from_bytes(data[at : at + 4], "big")
@@ -191,7 +196,7 @@ class DurableRecords:
 
 
 class Observer:
-    """Observes one run of one host."""
+    """Observes one host from a start until the next crash."""
 
     def __init__(
         self,
@@ -215,7 +220,7 @@ class Observer:
             driver.dropped.subscribe(self._on_dropped),
         )
         self._spoke_ms: int | None = None
-        """When it sent a message of its own last; nobody listens to liars."""
+        """When the host last sent a message of its own; None for a Byzantine host."""
         self._looked_ms = history.now_ms()
         self._was_silent = False
 
@@ -252,12 +257,15 @@ class Observer:
         )
 
     def _is_old(self, signed: AnySigned) -> bool:
-        """Whether it left in an earlier life: a host that lost its log since may be
-        sent it by others, and pass it on."""
+        """Return whether the host already sent this message before a restart.
+
+        A host that has since lost its safety log may receive the message from a peer
+        and relay it.
+        """
         return any(fact.message.signed == signed for fact in self._history.signed)
 
     def on_proposal(self, message: ProposalMessage) -> None:
-        """Record proposals, which every PREPARE needs."""
+        """Record a PROPOSAL, so that the checkers can match PREPAREs against it."""
         payload = message.signed.payload
         key = (self._name, payload.height, payload.round, payload.digest)
         self._history.proposals.setdefault(key, []).append(message)
@@ -265,7 +273,7 @@ class Observer:
     # --- the pool ---
 
     def close(self) -> None:
-        """The host has stopped: the content of its pool is lost."""
+        """Stop observing the pool, whose content is lost when the host stops."""
         for stop in self._stops:
             stop()
 
@@ -278,8 +286,7 @@ class Observer:
         counts[item.reason] = counts.get(item.reason, 0) + 1
 
     def look(self) -> None:
-        """Every second: check for buffers above their limits and transactions that
-        disappeared."""
+        """Check for buffer overflows, lagging rounds and vanished transactions."""
         now = self._history
         for text in overflows(self._driver):
             now.overflows.append(f"{self._name}: {text}")
@@ -290,7 +297,8 @@ class Observer:
             for digest in self._admitted
             if digest not in self._driver.pool and self._store.location(digest) is None
         }
-        # Reports of drops may be slightly late, so only two checks in a row count.
+        # Drop notifications can lag, so a transaction must be missing at two
+        # consecutive checks.
         for digest in gone:
             if digest in self._suspects:
                 now.untraced.append(f"{self._name}: {digest.hex()[:8]}")
@@ -305,9 +313,9 @@ class Observer:
             self._history.lags.append(f"{self._name} {lag}")
 
     def _note_silence(self) -> None:
-        """Two checks in a row, since it may be about to send."""
+        """Record a violation if a retransmission is overdue at two checks in a row."""
         now_ms = self._history.now_ms()
-        if now_ms - self._looked_ms > MAX_SILENCE_MS:  # its process was paused
+        if now_ms - self._looked_ms > MAX_SILENCE_MS:  # The process was paused.
             self._spoke_ms = now_ms
         self._looked_ms = now_ms
         spoke_ms = now_ms if self._spoke_ms is None else self._spoke_ms
@@ -318,12 +326,12 @@ class Observer:
 
 
 def _announced(record: bytes) -> bytes:
-    """Height, round, code, digest and more: a SafetyRecord without its list prefix."""
+    """Return an encoded SafetyRecord without its RLP list prefix."""
     return record[1 + max(0, record[0] - 0xF7) :]
 
 
 def _spelled(payload: Payload) -> bytes:
-    """What the record of a payload begins with."""
+    """Return the start of a payload's record: height, round, code and digest."""
     digest = (
         payload.prepared_digest if isinstance(payload, RoundChange) else payload.digest
     )

@@ -1,12 +1,12 @@
-"""Plans the faults of a simulation from its seed.
+"""Derives the fault schedule of a simulation from its seed.
 
-A plan stays within what the protocol promises to survive: Byzantine validators,
-duplicated keys, cloned disks and lost or restored safety logs affect at most f
-validators together. Crashes, pauses, partitions and disk errors are unlimited until all
-faults end at `heal_s`. Without Byzantine validators, more than f may lose their logs at
-once: then there is no progress until all are recovered manually. Links may be missing
-all the time, as long as those without a fault stay connected with each other. Faults
-are independent, so that removing some (`with_faults`) does not change the others.
+A plan stays within the protocol's fault model: Byzantine validators, duplicated keys,
+cloned disks and lost or restored safety logs affect at most f validators in total.
+Crashes, pauses, partitions and disk errors are unlimited until all faults end at
+`heal_s`. In a plan without Byzantine validators, more than f may lose their logs
+together; the chain then halts until all are recovered manually. Links may be missing
+permanently, as long as the honest validators stay connected. Faults are independent, so
+removing some (`with_faults`) does not change the others.
 """
 
 from collections.abc import Iterator
@@ -21,38 +21,41 @@ SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
 FAULTS_FROM_S, HEAL_S = 1.0, 16.0
 MAX_FAULTS = 9
 WIPED = 0.1
-"""In so many plans without a liar more than f validators lose their logs."""
+"""The fraction of plans without faulty validators in which more than f validators lose
+their safety logs.
+"""
 CHANGED = 0.2
-"""In so many plans the settings of the chain change."""
+"""The fraction of plans in which the chain's settings change."""
 WRONG_TIME = 0.1
-"""In so many plans all clocks are far ahead for a while."""
+"""The fraction of plans in which all clocks are far ahead for a while."""
 
 
 def liars_survived(count: int) -> int:
-    """f, computed independently of the code under test."""
+    """Return f for `count` validators, independently of the code under test."""
     return (count - 1) // 3
 
 
 def quorum_of(count: int) -> int:
-    """ceil(2n / 3), likewise."""
+    """Return the quorum size ceil(2n / 3), independently of the code under test."""
     return (2 * count + 2) // 3
 
 
 PARTIAL, MISSING = 0.2, 0.6
-"""In so many plans so many of the links are missing all the time."""
+"""The fraction of plans with a partial mesh, and the fraction of links it omits."""
 MOVING = 0.12
-"""In so many plans some hosts get other addresses."""
+"""The fraction of plans in which some hosts change their IP address."""
 
 
 FAR, FARTHEST_MS = 0.2, 150
-"""In so many plans hosts stand at places that are up to so far from each other."""
+"""The fraction of plans with distant hosts, and their maximum one-way delay."""
 NEAR, NEAR_FROM_SEED = 0.3, 1_000
-"""The share of the other plans in which all hosts are on one local network. Lower seeds
-are left as they are, because tests and lessons rely on what happens in them."""
+"""The fraction of the remaining plans with all hosts on one local network, and the
+first seed that it applies to. Tests and lessons rely on the plans of lower seeds.
+"""
 
 
 class Kind(StrEnum):
-    """Faults that begin at a moment and end by themselves or at healing."""
+    """The kinds of fault. Each starts at a set time and most end by `heal_s`."""
 
     KILL = "process killed"
     POWER = "power cut"
@@ -88,7 +91,7 @@ class Kind(StrEnum):
 
 
 class Lie(StrEnum):
-    """What a Byzantine validator does, all the time."""
+    """A misbehaviour that a Byzantine validator shows for the whole simulation."""
 
     SILENT = "silent"
     EQUIVOCATE = "two proposals a round"
@@ -108,7 +111,7 @@ class Lie(StrEnum):
 
 
 LIES = (*Lie, *(Lie.UNJUSTIFIED, Lie.FALSE_SYNC) * 3, Lie.EQUIVOCATE, Lie.DOUBLE_SIGN)
-"""To draw from: those with the most ways to lie more often."""
+"""The list from which misbehaviours are drawn. Those with many variants repeat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +132,11 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The plan of one simulation: `validators` are the first names, `spare` an observer
-    or ""."""
+    """The network and the faults of one simulation.
+
+    `spare` names an observer that later joins as a validator; it is "" if there is
+    none.
+    """
 
     seed: int
     size: int
@@ -138,36 +144,40 @@ class Plan:
     liars: tuple[tuple[str, tuple[Lie, ...]], ...]
     twins: tuple[str, ...]
     rates: tuple[float, ...]
-    """How fast the clocks of the validators and the spare run."""
+    """The clock rate of each validator, followed by that of the spare."""
     pool_limit: int
     clients: int
     faults: tuple[Fault, ...]
     heal_s: float = HEAL_S
-    founded_s: int = -10  # the genesis time, from the beginning on
+    founded_s: int = -10  # The genesis time, relative to the simulation's start.
 
     @property
     def validators(self) -> tuple[str, ...]:
-        """Names of the first set."""
+        """The names of the initial validators."""
         return tuple(NAMES[: self.size])
 
     @property
     def faulty(self) -> tuple[str, ...]:
-        """Validators whose signatures are not reliable: Byzantine, duplicated, cloned,
-        restored."""
+        """The validators that may equivocate: those that are Byzantine, have a twin or
+        a clone, or restore an old safety log.
+        """
         kinds = (Kind.OLD_LOG, Kind.CLONE)
         copied = [fault.hosts[0] for fault in self.faults if fault.kind in kinds]
         return tuple(dict.fromkeys([*(n for n, _ in self.liars), *self.twins, *copied]))
 
     @property
     def wiped(self) -> tuple[str, ...]:
-        """Validators that lose their logs together with more than f; they may exit with
-        code 3."""
+        """The validators in a group of more than f that lose their safety logs
+        together. They may exit with code 3.
+        """
         lost = [fault.hosts for fault in self.faults if fault.kind is Kind.WIPE]
         return tuple(dict.fromkeys(name for names in lost for name in names))
 
     def with_faults(self, kept: tuple[int, ...]) -> "Plan":
-        """Only the faults at these positions; Byzantine and duplicated nodes come
-        first."""
+        """Return the plan with only the faults at the `kept` positions.
+
+        Positions count the Byzantine validators first, then the twins, then `faults`.
+        """
         liars, twins = len(self.liars), len(self.twins)
         return replace(
             self,
@@ -179,7 +189,7 @@ class Plan:
         )
 
     def lines(self) -> list[str]:
-        """The schedule as text: one line per fault, in order of positions."""
+        """Return one line of text per fault, in the order of `with_faults`."""
         liars = [f"liar {name}: {', '.join(lies)}" for name, lies in self.liars]
         twins = [
             f"twin {name}2: the key of {name} on a second host" for name in self.twins
@@ -188,7 +198,7 @@ class Plan:
 
 
 def plan_of(seed: int, size: int | None = None) -> Plan:
-    """The plan of a seed; `size` fixes the number of validators."""
+    """Return the plan for `seed`; `size` fixes the number of validators."""
     random = Random(f"{seed}/plan")
     drawn = random.choice(SIZES)
     count = size or drawn
@@ -246,12 +256,15 @@ def plan_of(seed: int, size: int | None = None) -> Plan:
 def _missing_links(
     random: Random, names: list[str], bad: list[str], gone: list[str]
 ) -> list[Fault]:
-    """In some plans most links are missing all the time; honest validators stay
-    connected without the help of others."""
+    """Return the links that are permanently missing, in plans with a partial mesh.
+
+    The honest validators stay connected without relying on faulty ones.
+    """
     if random.random() >= PARTIAL:
         return []
     honest = [name for name in random.sample(names, len(names)) if name not in bad]
-    honest.sort(key=lambda name: name in gone)  # who leaves passes nothing on any more
+    # A validator that leaves stops relaying.
+    honest.sort(key=lambda name: name in gone)
     needed = {(random.choice(honest[:n]), honest[n]) for n in range(1, len(honest))}
     return [
         Fault(0.0, HEAL_S, Kind.UNLINKED, (one, other))
@@ -264,7 +277,7 @@ def _missing_links(
 def _without_hermits(
     unlinked: list[Fault], logs: list[str], settled: list[str]
 ) -> list[Fault]:
-    """Who loses its log has to follow the others again, so one of them is linked."""
+    """Restore links so that each host in `logs` has an honest peer to sync from."""
     for name in logs:
         cut = [f for f in unlinked if name in f.hosts and set(f.hosts) & set(settled)]
         if len(cut) == len(settled):
@@ -273,7 +286,7 @@ def _without_hermits(
 
 
 def _changes(random: Random) -> Iterator[Fault]:
-    """In some plans the settings of the chain change, once or a few times."""
+    """Yield up to three changes to the chain's settings, in some plans."""
     if random.random() < CHANGED:
         for _ in range(random.randrange(1, 4)):
             at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S), 3)
@@ -281,8 +294,11 @@ def _changes(random: Random) -> Iterator[Fault]:
 
 
 def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
-    """Some hosts move, perhaps at the same time. Two stay: over them the others find
-    each other."""
+    """Yield address changes for some hosts, possibly simultaneous.
+
+    At least two hosts keep their address, so that the others can find each other
+    through them.
+    """
     if random.random() >= MOVING or len(names) < 4:
         return
     for name in random.sample(names, random.randrange(2, len(names) - 1)):
@@ -291,7 +307,7 @@ def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
 
 
 def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
-    """In some plans hosts are spread over a long coast, some at the same place."""
+    """Yield link delays that place the hosts at up to three sites along a line."""
     random = Random(f"{seed}/places")
     if random.random() >= FAR:
         if seed >= NEAR_FROM_SEED and random.random() < NEAR:
@@ -307,7 +323,7 @@ def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
 def _roles(
     bad: list[str], random: Random
 ) -> tuple[list[tuple[str, tuple[Lie, ...]]], list[str], list[str]]:
-    """Who of the faulty lies, has a twin, loses its log."""
+    """Split the faulty validators into Byzantine ones, twins and safety log faults."""
     liars, twins, logs = list[tuple[str, tuple[Lie, ...]]](), list[str](), list[str]()
     for name in bad:
         role = random.random()
@@ -322,7 +338,7 @@ def _roles(
 
 
 def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
-    """Something happens to its log; of a lost one the operator may hear."""
+    """Return a safety log fault for one host, and sometimes a later recovery."""
     kind = random.choice((Kind.LOST_LOG, Kind.FOREIGN_LOG, Kind.OLD_LOG, Kind.CLONE))
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
@@ -337,14 +353,15 @@ def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
 
 
 def _dark(random: Random, locks: Fault) -> Fault:
-    """Cut the power of all hosts while blocks are locked, so that none remain in
-    memory."""
+    """Return a power cut of all hosts while a block is locked, so that only the copies
+    on disk remain.
+    """
     at_s = round(random.uniform(locks.at_s, locks.until_s), 3)
     return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), Kind.BLACKOUT)
 
 
 def _wrong_time(seed: int, names: list[str]) -> list[Fault]:
-    """All clocks are ahead for a while, as after a wrong time server's answer."""
+    """Return, in some plans, a fault that sets all clocks ahead for a while."""
     random = Random(f"{seed}/time")
     if random.random() >= WRONG_TIME:
         return []
@@ -362,7 +379,7 @@ def _wipe(random: Random, names: list[str]) -> Fault:
 
 
 MUTED = (0, 1, 2, 2, 2, 3)
-"""Codes of messages: a lost COMMIT is what locks blocks."""
+"""The message codes to drop. COMMIT repeats, as losing it leaves blocks locked."""
 POINT = (
     Kind.KILL,
     Kind.POWER,
@@ -375,7 +392,7 @@ POINT = (
 
 
 def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
-    """One that needs no budget."""
+    """Return a random fault of a kind that does not count toward the f limit."""
     kind = random.choice(
         [k for k in Kind if k not in _BUDGETED] + [Kind.MUTE, Kind.LOCKS]
     )
@@ -388,7 +405,8 @@ def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
     elif kind is Kind.JUMP:
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
-        # Blocks follow the clocks of a quorum; `_wrong_time` sets them all ahead.
+        # Only one host may jump past the drift limit here, because a quorum must accept
+        # each timestamp. `_wrong_time` moves all clocks together.
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
     elif kind is Kind.LOCKS:

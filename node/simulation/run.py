@@ -1,4 +1,4 @@
-"""Runs one simulation: its verdict, its log, and which faults a failure needs."""
+"""Runs and checks one simulation, and shrinks a failing plan to the faults it needs."""
 
 import asyncio
 import contextlib
@@ -27,11 +27,11 @@ class Outcome:
     """A hash of the event log."""
     simulated_s: float
     cpu_s: float
-    """What running and judging it cost this process."""
+    """The CPU time spent on running and checking the simulation."""
     height: int
     acknowledged: int
     recovery_s: float
-    """From healing until every honest host had a new final block."""
+    """The time from the end of the faults until every honest host had a new block."""
     disk_writes: dict[str, int]
 
 
@@ -43,8 +43,8 @@ def simulate(plan: Plan, record: Record | None = None) -> Outcome:
 def simulate_with(
     plan: Plan, prepare: Callable[[World], None], record: Record | None = None
 ) -> Outcome:
-    """As `simulate`, with a function that changes the world before it starts."""
-    with quiet_logs(), uncollected():  # around all that holds the world
+    """Run like `simulate`, but call `prepare` on the world before it starts."""
+    with quiet_logs(), uncollected():  # The world must not outlive this block.
         return _outcome(plan, prepare, record)
 
 
@@ -82,7 +82,7 @@ def _outcome(
 
 
 def _end(loop: VirtualLoop) -> None:
-    """Let no task outlive its loop."""
+    """Cancel the remaining tasks and close the loop."""
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
         task.cancel()
@@ -93,15 +93,17 @@ def _end(loop: VirtualLoop) -> None:
 
 @contextlib.contextmanager
 def uncollected() -> Iterator[None]:
-    """Disable garbage collection during a simulation: it takes a tenth of the time and
-    finds little before the end. Then the world, which refers to itself, is collected:
-    when the collector would look next depends on the process."""
+    """Disable garbage collection during a simulation, and collect once at the end.
+
+    The collector would take a tenth of the run time and find little. The final
+    collection frees the world, which has reference cycles, at a predictable time.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        gc.collect(0)  # all that was made meanwhile is of the youngest generation
+        gc.collect(0)  # All objects created meanwhile are in the youngest generation.
         if was_enabled:
             gc.enable()
 
@@ -119,13 +121,15 @@ def quiet_logs() -> Iterator[None]:
 
 
 def fails(plan: Plan) -> bool:
-    """True if a checker finds a violation."""
+    """Run the plan and return whether a checker finds a violation."""
     return not simulate(plan).verdict.is_clean
 
 
 def shrink(plan: Plan, is_failing: Callable[[Plan], bool] = fails) -> tuple[int, ...]:
-    """The fewest faults with which a plan still fails, as positions in the schedule of
-    its seed: they are removed one by one as long as the rest still fails."""
+    """Return the positions of a minimal set of faults with which `plan` still fails.
+
+    Faults are removed one at a time for as long as the failure remains.
+    """
     kept = tuple(range(len(plan.lines())))
     progress = True
     while progress:
@@ -138,22 +142,22 @@ def shrink(plan: Plan, is_failing: Callable[[Plan], bool] = fails) -> tuple[int,
 
 
 class TraceWriter:
-    """Writes the full event log to a file, as JSON lines; call `finish` at the end.
+    """Writes the full event log to a file as JSON lines; call `finish` at the end.
 
-    Two kinds of lines: `{"host", "entry"}`, an event or effect of one engine as
-    `node.driver.event_log` spells it, and at the end `{"line"}`, the network's own log.
-    The same seed gives the same bytes.
+    Each `{"host", "entry"}` line is an event or effect of one engine, in the format of
+    `node.driver.event_log`. The `{"line"}` lines at the end hold the network's log. The
+    same seed gives the same bytes.
     """
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
 
     def record(self, host: str, entry: dict[str, object]) -> None:
-        """One event or effect of a host's engine."""
+        """Write one event or effect of a host's engine."""
         self._write({"host": host, "entry": entry})
 
     def finish(self, lines: Sequence[str]) -> None:
-        """The lines of the whole network."""
+        """Write the network's log lines."""
         for line in lines:
             self._write({"line": line})
 

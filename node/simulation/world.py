@@ -1,7 +1,8 @@
-"""A simulated network: hosts, links, clients, and the faults of a plan.
+"""A simulated network: hosts, links, clients and the faults of a plan.
 
-First the faults happen, then all end (except liars and missing links); then clients
-finish, and every honest host must make new blocks final before the deadline.
+The faults run first, and then all of them end except Byzantine behaviour and missing
+links. After that, the clients must finish and every honest host must finalize new
+blocks before a deadline.
 """
 
 import asyncio
@@ -34,7 +35,9 @@ CHAIN_ID = 7_001
 OPERATOR, BURSTER, FIRST_CLIENT = 0, 1, 2
 SHOPPING_AFTER_HEALING_S = 2.0
 SLACK_S = 6.0
-"""Beyond the protocol's bound: connecting, sync's waits, clocks that drift."""
+"""Extra recovery time beyond the protocol's bound, for reconnects, sync timeouts and
+clock drift.
+"""
 MUTED_LOSS = 0.9
 TICK_S = 1.0
 LOG_COPIES = 4
@@ -42,13 +45,13 @@ LASTING = (
     *(Kind.JOIN, Kind.LEAVE, Kind.BURST, Kind.CLONE, Kind.UNLINKED),
     *(Kind.CHANGE, Kind.MOVE, Kind.FAR, Kind.NEAR),
 )
-"""What does not end."""
+"""The kinds of fault that are never undone."""
 
 Record = Callable[[str, dict[str, object]], None]
 
 
 def consensus_of(size: int) -> ConsensusConfig:
-    """A consensus configuration with short timers."""
+    """Return a consensus configuration with short timers."""
     return ConsensusConfig(
         gathering_ms=40,
         min_block_interval_ms=100,
@@ -60,7 +63,7 @@ def consensus_of(size: int) -> ConsensusConfig:
 
 @lru_cache(maxsize=16)
 def genesis_of(size: int, founded_s: int = -10) -> Genesis:
-    """A network of so many validators with rich clients."""
+    """Return the genesis of a network with `size` validators and funded clients."""
     return make_genesis(
         chain_id=CHAIN_ID,
         validators=[address_of(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
@@ -71,8 +74,10 @@ def genesis_of(size: int, founded_s: int = -10) -> Genesis:
 
 
 def resume_bound_s(plan: Plan) -> float:
-    """The time allowed for recovery: (f+1) capped timers and a block's time, plus
-    SLACK_S."""
+    """Return the time allowed for recovery after the faults end.
+
+    It is f+1 maximum round timeouts, plus the time for one block, plus SLACK_S.
+    """
     config = consensus_of(plan.size)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
@@ -80,7 +85,7 @@ def resume_bound_s(plan: Plan) -> float:
 
 
 class World:
-    """Create it within the loop; `await run()` fills the history."""
+    """The hosts, network and clients of one simulation; `run` fills its history."""
 
     def __init__(
         self, plan: Plan, loop: VirtualLoop, record: Record | None = None
@@ -128,20 +133,20 @@ class World:
         self._bursts = self._random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
         self.before_healing: Callable[[], Awaitable[None]] = self._pass_time
-        """Returns when the faults are over; tests do more meanwhile."""
+        """Awaited until the faults should end. Tests replace it to act meanwhile."""
 
     @property
     def honest(self) -> list[Host]:
-        """Hosts whose signatures must be reliable."""
+        """The hosts that must never equivocate."""
         faulty = self.plan.faulty
         return [h for h in self.hosts.values() if h.name[0] not in faulty]
 
     def servers(self) -> list[Host]:
-        """The hosts that clients use."""
+        """Return the honest hosts that are up, which the clients use."""
         return [host for host in self.honest if host.is_up]
 
     async def run(self) -> None:
-        """The whole simulation."""
+        """Run the simulation: inject the faults, end them and wait for recovery."""
         await asyncio.gather(*map(self._revive, list(self.hosts.values())))
         self._spawn_clients()
         for fault in self.plan.faults:
@@ -281,15 +286,14 @@ class World:
                 self._disturb(fault, -1)
 
     def _other_log(self, fault: Fault) -> bytes | None:
-        """The replacement of a safety log: none, another host's, or an older one."""
+        """Return the content that replaces a safety log, or None to delete the log."""
         if fault.kind is Kind.FOREIGN_LOG:
             return self.hosts[fault.hosts[1]].disk.durable("safety.log") or None
         copies = self._logs.get(fault.hosts[0], [])
         return copies[0] if fault.kind is Kind.OLD_LOG and copies else None
 
     def _recover_wiped(self) -> None:
-        """Operators stop all hosts, and recover the affected ones above the newest
-        block of any."""
+        """Stop all hosts and recover the wiped ones above the highest stored block."""
         if self.plan.wiped:
             self._stop_all(False, "all operators stop their nodes")
             newest = max(host.height for host in self.hosts.values())
@@ -330,8 +334,11 @@ class World:
                 pass
 
     def _cut(self, fault: Fault, one: str, other: str, sign: int) -> None:
-        """Whether the cut is noticed depends on the parity of the fault's first
-        millisecond."""
+        """Start or end the failure of one link.
+
+        If the fault starts at an odd millisecond, the connection breaks; otherwise
+        messages are dropped silently.
+        """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
                 self.wire.sever(one, other)
@@ -350,7 +357,7 @@ class World:
 
     async def _heal(self) -> None:
         """End all faults and restart crashed hosts."""
-        await asyncio.sleep(0.001)  # after the faults that end right now
+        await asyncio.sleep(0.001)  # Let the faults that end at this instant end first.
         self.history.note("", "healed")
         self.history.healed_ms = self.loop.now_ms
         self._recover_wiped()
@@ -369,7 +376,7 @@ class World:
             self._revive(host)
 
     def _revive_late(self) -> None:
-        """A flush that failed just before the healing ends its node just after it."""
+        """Restart nodes that exited just after healing because of an earlier fault."""
         healed_ms = self.history.healed_ms
         for ended in self.history.ended:
             is_late = 0 < healed_ms <= ended.at_ms <= healed_ms + TICK_S * 1000
@@ -404,8 +411,9 @@ class World:
                 history.resumed_ms.setdefault(final.host, final.at_ms)
 
     def _is_settled(self) -> bool:
-        """True if clients are finished, and all hosts have resumed at the same
-        height."""
+        """Return whether the clients are done and the honest hosts have resumed,
+        reconnected and come within one block of each other.
+        """
         self._note_resumed()
         clients = (*self.clients, self.operator)
         if any(client.pending is not None or client.queue for client in clients):

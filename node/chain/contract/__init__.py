@@ -1,6 +1,7 @@
-"""The contracts in the genesis state, as data files for `node.chain.system_contracts`.
+"""The data files of the system contracts, which `node.chain.contracts` loads.
 
-Validators.vy is the source of the validator contract, Validators.json its artifact from
-`python -m chandlery.node.chain.contract.build`, and predeploys.json the published code
-of the EIPs' system contracts and of the CREATE2 deployer.
+Validators.vy is the source of the validator contract, and Changes.vy that of the
+contract for votes on settings. `python -m chandlery.node.chain.contract.build` compiles
+them to JSON artifacts. predeploys.json holds the published code of the EIPs' system
+contracts and of the CREATE2 deployer.
 """

@@ -1,1 +1,1 @@
-"""Checkers that judge the history of a simulation, one per property."""
+"""Checkers that verify a simulation's recorded history, one for each property."""

@@ -1,8 +1,7 @@
 """Checks agreement, validity and certificates: exactly one valid block per height.
 
-Rules and arithmetic are implemented here a second time, independently of the code under
-test: a quorum is ceil(2n/3) of the validators that resulted from the parent's
-execution.
+The rules are implemented here independently of the code under test. A quorum is
+ceil(2n/3) of the validators that result from executing the parent block.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,11 +19,11 @@ from chandlery.node.simulation.machine.virtual_time import START_S
 from chandlery.node.simulation.plan import Kind, Plan, quorum_of
 
 MAX_RATE = 1.02
-"""How much faster than true time a host's clock runs at most."""
+"""Maximum speed of a host's clock relative to true time."""
 
 
 def agreement(finals: Sequence[Final]) -> Iterator[str]:
-    """Honest hosts have one hash per height, and each disk has one block per height."""
+    """Check that honest hosts agree on each height and append blocks in order."""
     agreed: dict[int, tuple[str, Hash32]] = {}
     heights: dict[str, int] = {}
     for final in finals:
@@ -43,7 +42,7 @@ def agreement(finals: Sequence[Final]) -> Iterator[str]:
 def validators_by_height(
     genesis: Genesis, finals: Sequence[Final]
 ) -> dict[int, tuple[Address, ...]]:
-    """The validators of each height, as determined by executing its parent."""
+    """Return the validators of each height, which result from executing its parent."""
     sets = {1: genesis.validators.addresses}
     for final in finals:
         sets.setdefault(final.block.header.number + 1, final.block.validators.addresses)
@@ -51,7 +50,7 @@ def validators_by_height(
 
 
 def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
-    """Every certificate has a quorum of the right validators for this block."""
+    """Check that each certificate has a quorum of the right validators' seals."""
     domain = SigningDomain(genesis.chain_id, genesis.digest)
     sets = validators_by_height(genesis, finals)
     checked: dict[bytes, None] = {}
@@ -76,7 +75,7 @@ def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
 
 
 def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
-    """A second executor reproduces every final block's roots."""
+    """Check that an independent executor reproduces the roots of every final block."""
     ledger = Ledger(genesis, StateDisk())
     sets = validators_by_height(genesis, finals)
     parent = genesis.header
@@ -100,8 +99,11 @@ def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
 
 
 def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterator[str]:
-    """No block is ahead of all clocks, unless it keeps the time of a block before it;
-    the first one never is. Liars may use the allowed drift."""
+    """Check that no block's timestamp is ahead of every validator's clock.
+
+    A block other than the first may repeat its parent's timestamp. If the plan has
+    faulty validators, the chain's drift limit is allowed as well.
+    """
     drift_s = genesis.consensus.max_clock_drift_s if plan.faulty else 0
     jumps = [fault for fault in plan.faults if fault.kind is Kind.JUMP]
     reached_s = 0
@@ -120,7 +122,7 @@ def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterato
 
 
 def exactly_once(history: History, finals: Sequence[Final]) -> Iterator[str]:
-    """Every acknowledged transaction is in the chain, and none is in it twice."""
+    """Check that no acknowledged transaction is lost and none is included twice."""
     seen: dict[Hash32, int] = {}
     for final in _longest(finals):
         block = Block.decode(final.block.encoded)
@@ -134,7 +136,7 @@ def exactly_once(history: History, finals: Sequence[Final]) -> Iterator[str]:
 
 
 def _longest(finals: Sequence[Final]) -> list[Final]:
-    """The chain of the most advanced host."""
+    """Return the chain of the host with the most blocks."""
     chains: dict[str, list[Final]] = {}
     for final in finals:
         chains.setdefault(final.host, []).append(final)

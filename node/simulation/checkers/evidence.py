@@ -1,10 +1,10 @@
-"""Checks evidence: stored evidence is true, and observed double signatures are stored.
+"""Checks that stored evidence is valid and that observed equivocation is stored.
 
-`Watch` sits between a host's loop and its engine and independently records which double
-signatures the engine saw: two different payloads of one kind and round by one
-validator, both processed at their height while it was current. Each must be on the
-host's disk in the end, unless the host crashed first. ROUND_CHANGEs are excluded, since
-an engine keeps only the latest.
+`Watch` sits between a host's event loop and its engine, and independently records the
+equivocations that the engine saw: two different payloads of one type and round from one
+validator, both processed at the current height. Each must end up on the host's disk,
+unless the host crashed first. ROUND_CHANGEs are excluded, because the engine keeps only
+the latest.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
 
 
 class Watch:
-    """Wraps the engine of one run of one host (`node.driver.loop.Steps`)."""
+    """Wraps a host's engine until its next restart (`node.driver.loop.Steps`)."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Watch:
         suspects: Sequence[Address],
         history: History,
     ) -> None:
-        """`suspects` are other validators whose keys may sign twice."""
+        """Watch for equivocation by `suspects`, the validators that may be faulty."""
         self._engine = engine
         self._host = host
         self._suspects = dict.fromkeys(suspects)
@@ -42,7 +42,7 @@ class Watch:
         self._crowded: dict[tuple[Address, int], None] = {}
 
     def step(self, event: Event) -> list[Effect]:
-        """The engine's step."""
+        """Record any equivocation in `event`, then pass the event to the engine."""
         if isinstance(event, MessageReceived):
             message = event.message
             if message.signed.author in self._suspects:
@@ -62,7 +62,8 @@ class Watch:
             self._state = state
             self._first, self._crowded = {}, {}
         kind = int(payload.code)
-        # Beyond ROUNDS_KEPT the oldest round makes room: no promise about any.
+        # The engine keeps only ROUNDS_KEPT rounds, so beyond that it may miss a
+        # conflict.
         if len(_kept(state, kind).get(author, {})) >= ROUNDS_KEPT:
             self._crowded[author, kind] = None
         first = self._first.setdefault((author, kind, payload.round), payload.digest)
@@ -77,7 +78,7 @@ def _kept(state: HeightState, kind: int) -> Mapping[Address, Mapping[int, Any]]:
 
 
 def forget_unkept(history: History, host: str, kept: Iterable[Evidence]) -> None:
-    """The host crashed: evidence that was not on its disk may be lost."""
+    """Stop expecting evidence that `host` had not stored when it crashed."""
     found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
     for seen in [s for s in history.doubled if s.host == host and s not in found]:
         del history.doubled[seen]
@@ -86,7 +87,7 @@ def forget_unkept(history: History, host: str, kept: Iterable[Evidence]) -> None
 def true_evidence(
     host: str, kept: Iterable[Evidence], domain: SigningDomain, guilty: Iterable[str]
 ) -> Iterator[str]:
-    """Evidence of an honest host is valid, and accuses no honest validator."""
+    """Check that a host's evidence is valid and accuses no honest validator."""
     names = tuple(guilty)
     for found in kept:
         accused = name_of(found.first.author)
@@ -101,7 +102,7 @@ def true_evidence(
 def whole_evidence(
     history: History, host: str, kept: Iterable[Evidence]
 ) -> Iterator[str]:
-    """Evidence that a host saw before the faults ended must be stored by now."""
+    """Check that `host` stored every equivocation it saw before the faults ended."""
     found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
     for seen, at_ms in history.doubled.items():
         if seen.host == host and at_ms <= history.healed_ms and seen not in found:

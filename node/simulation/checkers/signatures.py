@@ -1,8 +1,7 @@
-"""Checks what honest hosts sign: no contradictions, and nothing before it is durable.
+"""Checks that honest hosts never sign conflicting messages or send before persisting.
 
-The checks use only the history of messages, across all crashes of a host.
-Justifications of proposals are checked by rules implemented independently of the code
-under test.
+The checks use only the recorded messages, across all crashes of a host. The rules for
+justified proposals are implemented here independently of the code under test.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from chandlery.node.simulation.history import FirstSent, History, Recovered
 from chandlery.node.simulation.plan import quorum_of
 
 HIGHEST_ROUND = 100_000
-"""No honest host gets there in a simulation by its own timers."""
+"""A round number that no honest host reaches by timeouts within a simulation."""
 
 Sets = Mapping[int, tuple[Address, ...]]
 
@@ -28,8 +27,11 @@ Sets = Mapping[int, tuple[Address, ...]]
 def not_forgiven(
     signed: Sequence[FirstSent], recovered: Sequence[Recovered]
 ) -> list[FirstSent]:
-    """Exclude older signatures above the height that an operator named in `recover`,
-    who takes responsibility for them."""
+    """Return the signatures that the checkers should consider.
+
+    An operator who runs `recover` takes responsibility for the host's earlier
+    signatures above the given height, so those are left out.
+    """
     return [
         fact
         for fact in signed
@@ -43,7 +45,7 @@ def not_forgiven(
 
 
 def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """At most one payload for each (validator, height, round, kind), across crashes."""
+    """Check that a host signs at most one payload per height, round and type."""
     first: dict[tuple[str, int, int, str], object] = {}
     for fact in signed:
         payload = fact.message.signed.payload
@@ -53,8 +55,9 @@ def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """After a COMMIT, every ROUND_CHANGE of the height names that round or a later
-    one."""
+    """Check that after a COMMIT, a host's later ROUND_CHANGEs at that height report a
+    prepared round at least as high.
+    """
     committed: dict[tuple[str, int], int] = {}
     for fact in signed:
         payload = fact.message.signed.payload
@@ -70,7 +73,7 @@ def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """The safety record, and for a COMMIT the body, are durable before sending."""
+    """Check that safety records and committed bodies are durable before sending."""
     for fact in signed:
         payload = fact.message.signed.payload
         place = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
@@ -81,7 +84,7 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """Nobody is carried far away by a liar."""
+    """Check that no Byzantine validator pulls an honest host to a huge round."""
     for fact in signed:
         payload = fact.message.signed.payload
         if payload.round > HIGHEST_ROUND:
@@ -95,10 +98,10 @@ class AgreedChain:
 
     sets: Sets
     headers: Mapping[int, Header]
-    """By height, genesis included."""
+    """The final headers by height, including the genesis header."""
 
     def is_justified(self, message: ProposalMessage) -> bool:
-        """True if the block may be proposed in this round, or if that is unknown."""
+        """Return whether the proposal is justified; True if its height is unknown."""
         height = message.signed.payload.height
         if height not in self.sets or height - 1 not in self.headers:
             return True
@@ -107,7 +110,7 @@ class AgreedChain:
 
 
 def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
-    """An honest host's own PROPOSAL is justified; liars are not the only ones."""
+    """Check that every PROPOSAL from an honest host is justified."""
     for fact in signed:
         message = fact.message
         if not isinstance(message, ProposalMessage):
@@ -121,7 +124,7 @@ def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
 def prepares(
     history: History, signed: Sequence[FirstSent], chain: AgreedChain
 ) -> Iterator[str]:
-    """Every PREPARE follows a justified PROPOSAL that its host had received."""
+    """Check that each PREPARE follows a justified PROPOSAL that its host received."""
     for fact in signed:
         payload = fact.message.signed.payload
         if not isinstance(payload, Prepare) or payload.height not in chain.sets:
@@ -135,7 +138,7 @@ def prepares(
 
 
 def proposer_of(members: tuple[Address, ...], parent: Header, round_: int) -> Address:
-    """The next above the parent's coinbase, and so many further, in a ring."""
+    """Return the proposer of `round_`, in round-robin order after the parent's."""
     above = [member for member in members if member > parent.coinbase]
     ring = [*above, *(member for member in members if member <= parent.coinbase)]
     return ring[round_ % len(ring)]
@@ -144,7 +147,7 @@ def proposer_of(members: tuple[Address, ...], parent: Header, round_: int) -> Ad
 def is_justified(
     message: ProposalMessage, members: tuple[Address, ...], parent: Header
 ) -> bool:
-    """`isProposalJustification` of the specification, in its own words."""
+    """Return whether the specification's `isProposalJustification` holds."""
     proposal, quorum = message.signed.payload, quorum_of(len(members))
     proposer = proposer_of(members, parent, proposal.round)
     is_fresh = message.block.header.coinbase == proposer and not message.prepares

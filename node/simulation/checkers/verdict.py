@@ -10,23 +10,23 @@ from chandlery.node.simulation.history import History
 from chandlery.node.simulation.world import World, resume_bound_s
 
 MOST_FINDINGS = 12
-"""A broken run breaks everywhere; so many findings say enough."""
+"""Maximum number of violations reported per run. One bug usually causes many."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result; without findings, all properties held."""
+    """The result of the checkers. If there are no findings, all properties held."""
 
     findings: tuple[str, ...]
 
     @property
     def is_clean(self) -> bool:
-        """True if there were no violations."""
+        """Whether the checkers found no violation."""
         return not self.findings
 
 
 def verdict_of(world: World) -> Verdict:
-    """Check the behaviour of honest hosts."""
+    """Run all checkers on the honest hosts' behaviour."""
     found = list(dict.fromkeys(_findings(world)))
     return Verdict(tuple(found[:MOST_FINDINGS]))
 
@@ -69,7 +69,7 @@ def _findings(world: World) -> Iterator[str]:
 
 
 def liveness(world: World) -> Iterator[str]:
-    """Every honest host makes progress in time, and every client is served."""
+    """Check that every honest host resumes in time and every client finishes."""
     history, bound_s = world.history, resume_bound_s(world.plan)
     for host in world.honest:
         resumed_ms = history.resumed_ms.get(host.name)
@@ -82,7 +82,7 @@ def liveness(world: World) -> Iterator[str]:
 
 
 def settings(world: World) -> Iterator[str]:
-    """Honest hosts at one height have the same settings for the next."""
+    """Check that honest hosts at the same height have the same chain settings."""
     known: dict[int, object] = {}
     for host in world.honest:
         if host.driver is not None:
@@ -93,7 +93,7 @@ def settings(world: World) -> Iterator[str]:
 
 
 def evidence(world: World) -> Iterator[str]:
-    """What honest hosts keep as evidence is true, and all they must keep."""
+    """Check that the evidence stored by honest hosts is valid and complete."""
     domain = SigningDomain(world.genesis.chain_id, world.genesis.digest)
     guilty = (*world.plan.faulty, *world.plan.wiped)
     for host in world.honest:
@@ -105,7 +105,7 @@ def evidence(world: World) -> Iterator[str]:
 def endings(
     history: History, honest: list[str], wiped: tuple[str, ...]
 ) -> Iterator[str]:
-    """Nodes stop only because of failed disks or too many lost safety logs."""
+    """Check that honest nodes exit only after a disk failure or a safety log wipe."""
     for ended in history.ended:
         code = getattr(ended.error, "exit_code", None)
         is_right = code == 4 or (code == 3 and ended.host in wiped)

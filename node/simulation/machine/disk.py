@@ -1,12 +1,11 @@
-"""A simulated disk that keeps synced data, and after a power cut perhaps some of the
-rest.
+"""A simulated disk on which a power cut may lose or tear unsynced writes.
 
-`Disk` is the `node.storage.files.Files` of one host. Written bytes are in the page
-cache until `sync`. A power cut keeps the synced content and a prefix of later writes;
-the last write may be torn at any byte, or at a sector, with zeros up to the file's
-previous length. A killed process loses nothing. Every sync, and every commit of the
-block store (`commit`), is a numbered durable write: `cut_at` cuts the power before,
-during or after one of them.
+`Disk` implements `node.storage.files.Files` for one host. Written bytes stay in the
+page cache until `sync`. A power cut keeps the synced content and a prefix of the later
+writes. The last write may be torn at any byte, or at a sector boundary with zeros for
+the rest. Killing the process loses nothing. Every sync and every block store `commit`
+is a numbered durable write, and `cut_at` cuts the power before, during or after one of
+them.
 """
 
 import errno
@@ -27,7 +26,7 @@ SECTOR_BYTES = 512
 
 
 class PowerLost(BaseException):
-    """The host has lost power: the code under test must not handle this."""
+    """The host lost power. The code under test must not catch this exception."""
 
 
 class Moment(Enum):
@@ -40,12 +39,12 @@ class Moment(Enum):
 
 @dataclass(slots=True)
 class Inode:
-    """A file's content: in the page cache, and as it would be after a power cut."""
+    """A file's content, both in the page cache and on the durable medium."""
 
     cached: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
     unsynced: list[tuple[int, bytes | None]] = field(default_factory=list)
-    """(at, data), or (length, None) for a truncation; in order."""
+    """The unsynced writes in order: (offset, data), or (length, None) to truncate."""
 
 
 def _apply(content: bytearray, at: int, data: bytes | None) -> None:
@@ -68,18 +67,18 @@ class Disk:
         self._next = 3
         self.is_full = False
         self.failing_syncs = 0
-        """So many of the next durable writes fail with an error."""
+        """Number of upcoming durable writes that fail with an error."""
         self.writes = 0
-        """Durable writes so far."""
+        """Number of durable writes so far."""
         self.cut_at: tuple[int, Moment] | None = None
         self.is_cut = False
         self.on_cut: Callable[[], None] = _nothing
-        """Told when `cut_at` came."""
+        """Called when the power is cut at `cut_at`."""
 
     # --- durable writes ---
 
     def commit(self, apply: Callable[[], None]) -> None:
-        """A transaction of the block store: all or nothing, durable on return."""
+        """Run `apply` as an atomic block store transaction, durable on return."""
         self._check()
         if self.is_full:
             raise DiskFull("no room on the simulated disk")
@@ -97,7 +96,7 @@ class Disk:
             self._cut()
 
     def sync(self, file: int) -> None:
-        """The content is durable on return."""
+        """Make a file's content durable, like fsync."""
         self._check()
         inode = self._open[file]
         moment = self._moment()
@@ -113,7 +112,7 @@ class Disk:
             self._cut()
 
     def sync_folder(self, _: Path) -> None:
-        """Names are durable on return."""
+        """Make the directory entries durable."""
         self._check()
         moment = self._moment()
         if moment in (Moment.BEFORE, Moment.AT):
@@ -125,14 +124,14 @@ class Disk:
     # --- the page cache ---
 
     def read(self, path: Path) -> bytes:
-        """The whole file. Raises FileNotFoundError."""
+        """Return a file's content. Raises FileNotFoundError."""
         inode = self._names.get(path.name)
         if inode is None:
             raise FileNotFoundError(path.name)
         return bytes(inode.cached)
 
     def open(self, path: Path, flags: int) -> int:
-        """A descriptor."""
+        """Open a file and return its descriptor."""
         inode = self._names.get(path.name)
         if inode is not None and flags & O_EXCL:
             raise FileExistsError(path.name)
@@ -147,7 +146,7 @@ class Disk:
         return self._next
 
     def pwrite(self, file: int, data: bytes | memoryview, at: int) -> int:
-        """All of it, or an error after a part."""
+        """Write all of `data` at offset `at`. A full disk writes a part and raises."""
         self._check()
         raw = bytes(data)
         if self.is_full:
@@ -160,7 +159,7 @@ class Disk:
         return len(raw)
 
     def truncate(self, file: int, length: int) -> None:
-        """Cut off what is behind."""
+        """Truncate a file to `length` bytes."""
         self._check()
         inode = self._open[file]
         if len(inode.cached) != length:
@@ -168,33 +167,33 @@ class Disk:
             inode.unsynced.append((length, None))
 
     def close(self, file: int) -> None:
-        """Release the descriptor."""
+        """Close a file descriptor."""
         self._open.pop(file, None)
 
     def replace(self, source: Path, target: Path) -> None:
-        """Rename."""
+        """Rename `source` to `target`, replacing any existing file."""
         self._check()
         self._names[target.name] = self._names.pop(source.name)
 
     def remove(self, path: Path) -> None:
-        """Remove, if it is there."""
+        """Delete a file if it exists."""
         self._check()
         self._names.pop(path.name, None)
 
     # --- crashes ---
 
     def durable(self, name: str) -> bytes:
-        """The content of a file that certainly survives a power cut."""
+        """Return the content of a file that is guaranteed to survive a power cut."""
         inode = self._durable_names.get(name)
         return bytes(inode.durable) if inode else b""
 
     def cached(self, name: str) -> bytes:
-        """The current content of a file for readers."""
+        """Return the content of a file as readers currently see it."""
         inode = self._names.get(name)
         return bytes(inode.cached) if inode else b""
 
     def place(self, name: str, content: bytes | None) -> None:
-        """Replace a file by a backup, or delete it (None), as an operator might."""
+        """Overwrite a file as an operator would from a backup; None deletes it."""
         if content is None:
             self._names.pop(name, None)
             self._durable_names.pop(name, None)
@@ -203,7 +202,7 @@ class Disk:
         self._names[name] = self._durable_names[name] = inode
 
     def crash(self, is_power_cut: bool) -> None:
-        """End all access; the rest is what the next start reads."""
+        """Fail all further access, and tear the unsynced writes on a power cut."""
         self._open.clear()
         self.is_cut = True
         if is_power_cut:
@@ -231,7 +230,7 @@ class Disk:
         inode.unsynced = []
 
     def _torn(self, at: int, data: bytes) -> bytes:
-        """A prefix, or whole sectors and zeros up to the file's previous length."""
+        """Return a torn write: a prefix, or whole sectors followed by zeros."""
         length = self._random.randrange(len(data) + 1)
         if self._random.random() < 0.7:
             return data[:length]
@@ -262,12 +261,11 @@ MAX_LOST_LOOKUPS = 4
 
 
 class SimulatedBlockStore(MemoryBlockStore):
-    """A block store with SQLite's guarantees, which cannot run on a simulated disk.
+    """A block store that models SQLite, which cannot run on a simulated disk.
 
-    Transactions are atomic, and durable when they return. The transaction index has
-    weaker guarantees: it is staged in memory and written by `flush`, and a power cut
-    may lose its newest part. The store survives its host's crashes; `crash` removes
-    what was not durable.
+    Transactions are atomic, and durable on return. The transaction index is weaker: it
+    is staged in memory until `flush`, and a power cut may lose its latest entries. The
+    store survives its host's crashes; `crash` removes the data that was not durable.
     """
 
     def __init__(self, identity: bytes, disk: Disk, random: Random) -> None:
@@ -277,10 +275,10 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._staged: dict[int, FinalBlock] = {}
         self._written = 0
         self.on_final: Callable[[FinalBlock], None] = _ignore
-        """Told of every block that became durable."""
+        """Called with every block that becomes durable."""
 
     def append(self, final: FinalBlock) -> None:
-        """Store the block after the head."""
+        """Durably append the next final block."""
 
         def apply() -> None:
             MemoryBlockStore.append(self, final)
@@ -289,30 +287,30 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._disk.commit(apply)
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
-        """Keep a prepared block that is not final yet."""
+        """Durably store a prepared block that is not final yet."""
         put = MemoryBlockStore.put_body
         self._disk.commit(lambda: put(self, height, digest, block))
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Keep evidence, once."""
+        """Durably store evidence, ignoring duplicates."""
         put = MemoryBlockStore.put_evidence
         self._disk.commit(lambda: put(self, evidence))
 
     def stage(self, final: FinalBlock) -> None:
-        """Make transactions findable; lost in a crash unless written."""
+        """Index a block's transactions in memory; a crash before `flush` loses them."""
         super().stage(final)
         self._staged[final.header.number] = final
 
     def flush(self) -> None:
-        """Write what is staged."""
+        """Durably write the staged index entries."""
         self._disk.commit(self._write_lookups)
 
     def staged_blocks(self) -> int:
-        """How many blocks wait for `flush`."""
+        """Return the number of blocks whose index entries are not written yet."""
         return len(self._staged)
 
     def indexed_height(self) -> int:
-        """How far the written look-ups reach."""
+        """Return the height up to which the transaction index is written."""
         return self._written
 
     def copy_from(self, other: "SimulatedBlockStore") -> None:
@@ -323,7 +321,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._staged, self._written = dict(other._staged), other._written
 
     def crash(self, is_power_cut: bool) -> None:
-        """Clear the memory and, after a power cut, perhaps the newest index entries."""
+        """Drop the staged index entries. A power cut may also drop recent ones."""
         self._staged.clear()
         if is_power_cut:
             lost = self._random.randrange(MAX_LOST_LOOKUPS)

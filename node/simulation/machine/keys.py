@@ -1,8 +1,7 @@
-"""Fast simulated signatures, and names of hosts.
+"""Fast simulated signatures, and the names of hosts.
 
-A signature is a keyed hash under a secret of the simulation, which only the signer
-uses; a check takes a microsecond. Hosts are named A, B, C, ... in order of address; a
-second host with the key of A is A2.
+A signature is a keyed hash that takes about a microsecond to check. Hosts are named A,
+B, C, ... in order of address. A second host with A's key (a twin) is named A2.
 """
 
 from functools import lru_cache
@@ -16,7 +15,7 @@ SECRET = b"simulated signatures"
 
 
 def address_of(name: str) -> Address:
-    """The validator of a host; a twin shares it."""
+    """Return a host's validator address, which its twin shares."""
     return Address(bytes([0xA0 + NAMES.index(name[0])]) * 20)
 
 
@@ -24,31 +23,31 @@ NAMED = {address_of(name): name for name in NAMES}
 
 
 def name_of(address: Address) -> str:
-    """The other way round; "?" for nobody's."""
+    """Return the name of the host with this address, or "?" if there is none."""
     return NAMED.get(address, "?")
 
 
-@lru_cache(maxsize=1024)  # each signature is checked by all others
+@lru_cache(maxsize=1024)  # Every other host checks the same signature.
 def _seal(address: Address, digest: Hash32) -> bytes:
     return blake2b(address + digest, key=SECRET, digest_size=44).digest()
 
 
 class SimulatedSigner:
-    """`node.chain.signing.Signer`."""
+    """A `node.chain.validators.Signer` that signs with a keyed hash."""
 
     def __init__(self, name: str) -> None:
         self.address = address_of(name)
 
     def sign(self, digest: Hash32) -> Signature:
-        """Address and keyed hash, with a recovery id."""
+        """Return a 65-byte signature: the address, the keyed hash and a zero byte."""
         return Signature(self.address + _seal(self.address, digest) + b"\0")
 
 
 class SimulatedVerifier:
-    """`node.chain.signing.Verifier` of what SimulatedSigner made."""
+    """A `node.chain.validators.Verifier` for the signatures of SimulatedSigner."""
 
     def recover(self, digest: Hash32, signature: bytes) -> Address:
-        """The signer. Raises SignatureError."""
+        """Return the address that signed `digest`. Raises SignatureError."""
         author = Address(bytes(signature[:20]))
         if signature[20:] != _seal(author, digest) + b"\0":
             raise SignatureError("not a signature of this digest")

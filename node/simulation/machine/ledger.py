@@ -1,18 +1,19 @@
 """A fast simulated executor: accounts with nonces and balances, and a validator set.
 
-`node.execution.executor.Executor` without a virtual machine, so that a simulation runs
-hundreds of seconds in one. What the node relies on is kept: roots contradict a forged
-block, execution is on the parent's committed state, at most MAX_PENDING_BLOCKS wait,
-and after a crash the state may be older than the block log. Hosts of one simulation may
-share what executing a block gave (`Executions`): equal states and equal bytes give
-equal results, and no host's own state is shared.
+It implements `node.execution.executor.Executor` without an EVM, so that a simulation
+covers hundreds of virtual seconds per real second. It keeps the properties that the
+node relies on: a forged block fails the root checks, blocks execute on the parent's
+committed state, at most MAX_PENDING_BLOCKS are uncommitted, and after a crash the state
+may be older than the block log. The hosts of a simulation may share a cache of results
+(`Executions`), since the same block on the same state always gives the same result.
+
+A transaction has this layout:
 
     b"\\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8)
 
-Kinds: PAY moves the amount, JOIN and LEAVE change the validator set by one (one change
-a block; never below the genesis's `min_validators`), CHANGE the settings
-to one of SETTINGS, NOTICE blocks later. The sender is not signed for: no client here
-forges.
+PAY transfers the amount. JOIN and LEAVE add or remove one validator, at most once per
+block and never below the genesis's `min_validators`. CHANGE switches to one of
+SETTINGS after NOTICE blocks. Transactions are unsigned, because no client forges any.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -44,7 +45,9 @@ from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
 
 NOTICE = 3
-"""Short, so that changes come while there are faults."""
+"""Number of blocks before a settings change takes effect. It is small, so that changes
+happen while faults are active.
+"""
 NEWEST_FORK = max(Hardfork)
 SETTINGS = (
     (1_000, 50, 1_000, 45_000_000),
@@ -52,26 +55,31 @@ SETTINGS = (
     (1_000, 200, 2_000, 5_000_000),
     (1_000, 100, 2_000, 30_000_000),
 )
-"""Round timeout, least and longest time between blocks in ms, gas limit: none slower
-than at the beginning, so that recovery keeps its bound."""
+"""The settings that a CHANGE can select: the round timeout, minimum block interval and
+empty block period in ms, and the gas limit. No timeout exceeds its genesis value, so
+the bound on recovery time still holds.
+"""
 
 
 def argument_of(number: int) -> Address:
-    """One of SETTINGS, for a transaction."""
+    """Return the CHANGE argument that selects SETTINGS[number]."""
     return Address(bytes([number]) * 20)
 
 
 def scheduled(
     changes: tuple[Change, ...], argument: Address, number: int
 ) -> tuple[Change, ...]:
-    """After block `number` with this argument; a new change replaces one that waits."""
+    """Schedule a CHANGE from block `number`, replacing any pending change."""
     settings = SETTINGS[argument[0] % len(SETTINGS)]
     change = Change(*settings, fork=Hardfork.PRAGUE, height=number + NOTICE)
     return (*(known for known in changes if known.height <= number), change)
 
 
 def gas_limit_at(height: int, changes: tuple[Change, ...], first: int) -> int:
-    """Computed independently of the code under test; `first` is that of the genesis."""
+    """Return the gas limit at `height`, starting from the genesis limit `first`.
+
+    It is computed independently of the code under test.
+    """
     limit = first
     for change in changes:
         if change.height <= height:
@@ -80,7 +88,7 @@ def gas_limit_at(height: int, changes: tuple[Change, ...], first: int) -> int:
 
 
 class View:
-    """`node.execution.executor.StateView`, as far as the driver reads it."""
+    """The subset of `node.execution.executor.StateView` that the driver uses."""
 
     def __init__(
         self,
@@ -91,15 +99,15 @@ class View:
         self._changes = changes
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
-        """(nonce, balance) of each."""
+        """Return the (nonce, balance) of each account."""
         return [self._accounts.get(account, (0, 0)) for account in accounts]
 
     def code(self, account: Address) -> bytes:
-        """There is one contract, for the changes of settings."""
+        """Return an account's code. Only the settings contract has any."""
         return changes_code() if account == CHANGES_CONTRACT else b""
 
     def slot(self, account: Address, slot: int) -> int:
-        """No other account has storage."""
+        """Return a storage slot. Only the settings contract has storage."""
         if account != CHANGES_CONTRACT:
             return 0
         return [len(self._changes), *(change.word for change in self._changes)][slot]
@@ -112,7 +120,7 @@ FEE_WEI = 10**12
 KEPT_STATES = 8
 KEPT_EXECUTIONS = 64
 PRICES = 8
-"""Priority fees are 1 to 8 wei: one more than the rest of the amount."""
+"""Number of distinct priority fees. A transaction's is 1 + amount % PRICES wei."""
 
 Accounts = dict[Address, tuple[int, int]]
 
@@ -120,22 +128,23 @@ Accounts = dict[Address, tuple[int, int]]
 def transaction(
     sender: Address, nonce: int, kind: int, argument: Address, amount: int = 0
 ) -> bytes:
-    """The raw bytes of a transaction."""
+    """Return an encoded ledger transaction."""
     head = b"\x02" + sender + nonce.to_bytes(8, "big") + bytes([kind])
     return head + argument + amount.to_bytes(8, "big")
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state after a block: (nonce, balance) of accounts, and the next
-    validators."""
+    """The state after a block: each account's (nonce, balance) and the next validator
+    set.
+    """
 
     height: int
     digest: Hash32
     accounts: Accounts
     validators: tuple[Address, ...]
     changes: tuple[Change, ...] = ()
-    """Settings of the chain, each from its height on."""
+    """The scheduled changes to the chain's settings."""
 
 
 class Applied(NamedTuple):
@@ -145,13 +154,13 @@ class Applied(NamedTuple):
     validators: tuple[Address, ...]
     touched: tuple[Address, ...]
     root: Hash32
-    """A hash of all of it."""
+    """A hash of the accounts, validators and changes."""
     changes: tuple[Change, ...]
 
 
 @dataclass(slots=True)
 class StateDisk:
-    """The durable states, which survive the ledger like its files."""
+    """The flushed states, which survive a crash as a real executor's files do."""
 
     states: list[State] = field(default_factory=list)
 
@@ -168,17 +177,16 @@ class Execution:
 
 @dataclass(slots=True)
 class Executions:
-    """The newest KEPT_EXECUTIONS valid blocks, by their bytes."""
+    """A cache of the results of the latest KEPT_EXECUTIONS valid blocks."""
 
     _found: dict[bytes, Execution] = field(default_factory=dict)
 
     def get(self, block: bytes) -> Execution | None:
-        """The result of executing these bytes, valid for a state equal to its
-        parent."""
+        """Return the cached result for a block; it holds only on its `parent` state."""
         return self._found.get(block)
 
     def keep(self, block: bytes, execution: Execution) -> None:
-        """Store a result; the oldest is evicted."""
+        """Cache a result, evicting the oldest one at the limit."""
         self._found[block] = execution
         if len(self._found) > KEPT_EXECUTIONS:
             del self._found[next(iter(self._found))]
@@ -193,7 +201,7 @@ class Ledger:
     def __init__(
         self, genesis: Genesis, disk: StateDisk, shared: Executions | None = None
     ) -> None:
-        """Continue from the durable state; `shared` has results of other hosts."""
+        """Resume from the flushed state. `shared` caches other hosts' results."""
         self._shared = Executions() if shared is None else shared
         self._minimum = genesis.consensus.min_validators
         self._gas_limit = genesis.consensus.gas_limit
@@ -204,32 +212,32 @@ class Ledger:
         self._newest = disk.states[-1]
         self._pending: dict[Hash32, Execution] = {}
         self.on_commit: Callable[[Hash32], None] = _ignore
-        """Told of every block whose state becomes the newest."""
+        """Called with the hash of every block whose state is committed."""
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """(height, digest) of the newest committed state."""
+        """The height and block hash of the latest committed state."""
         return self._newest.height, self._newest.digest
 
     @property
     def gas_limit(self) -> int:
-        """What the next block may use."""
+        """The gas limit of the next block."""
         newest = self._newest
         return gas_limit_at(newest.height + 1, newest.changes, self._gas_limit)
 
     @property
     def pending_count(self) -> int:
-        """Executed blocks that are neither committed nor discarded."""
+        """Number of executed blocks that are neither committed nor discarded."""
         return len(self._pending)
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """Decode; in order."""
+        """Decode transactions, returning one result for each, in order."""
         return [_info(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Execute what fits, skipping what is invalid, and seal a header on it."""
+        """Build a block from the valid transactions that fit within `limits`."""
         state = self._parent(parent.digest)
         accounts, included = dict(state.accounts), list[int]()
         gas, size = limits.gas, limits.bytes
@@ -250,7 +258,7 @@ class Ledger:
         return BuiltBlock(block, self.execute(block), tuple(included), ())
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute on the parent's committed state. Raises BlockInvalid."""
+        """Execute a block on its parent's committed state. Raises BlockInvalid."""
         found = self._shared.get(block)
         if found is None or self._states.get(found.parent_hash) != found.parent:
             decoded = Block.decode(block)
@@ -268,7 +276,7 @@ class Ledger:
         return found.executed
 
     def commit(self, digest: Hash32) -> None:
-        """Make an executed block the new head; idempotent."""
+        """Make an executed block the new head. Committing it again does nothing."""
         if digest in self._states:
             return
         held = self._pending.get(digest)
@@ -286,18 +294,18 @@ class Ledger:
         self._pending.pop(digest, None)
 
     def view(self, digest: Hash32) -> Any:
-        """Reads at a committed block. Raises UnknownState."""
+        """Return a view of the state after a committed block. Raises UnknownState."""
         state = self._states.get(digest)
         if state is None:
             raise UnknownState(digest.hex())
         return View(state.accounts, state.changes)
 
     def flush(self) -> None:
-        """Make the newest states durable; a crash falls back to them."""
+        """Make the recent states durable, so that a restart resumes from them."""
         self._disk.states = list(self._states.values())
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing; the ledger holds no resources."""
 
     def _parent(self, digest: Hash32) -> State:
         state = self._states.get(digest)
@@ -306,7 +314,7 @@ class Ledger:
         return state
 
     def _execute(self, block: Block) -> Execution:
-        """Raises BlockInvalid, UnknownState."""
+        """Execute a block and check its header. Raises BlockInvalid or UnknownState."""
         header = block.header
         parent = self._parent(header.parent_hash)
         found = _execution(parent, block, self._apply(parent, block.transactions))
@@ -314,7 +322,7 @@ class Ledger:
         return found
 
     def _apply(self, parent: State, raws: Sequence[bytes]) -> Applied:
-        """Raises BlockInvalid for what cannot be in one block."""
+        """Apply transactions to `parent`. Raises BlockInvalid for an invalid one."""
         accounts = dict(parent.accounts)
         validators, touched = parent.validators, dict[Address, None]()
         changes = parent.changes
@@ -356,7 +364,7 @@ def _first(genesis: Genesis) -> State:
 
 
 def _bloom(raws: Sequence[bytes]) -> bytes:
-    """The contract of changes logs each."""
+    """Return the logs bloom. A CHANGE counts as a log of the settings contract."""
     is_marked = any(_content(raw)[0] == CHANGE for raw in raws)
     return (bits_of(CHANGES_CONTRACT) if is_marked else 0).to_bytes(256, "big")
 
@@ -421,7 +429,7 @@ def _info(raw: bytes) -> TxInfo | TxError:
 
 
 def _content(raw: bytes) -> tuple[int, Address, int]:
-    """(kind, argument, amount)"""
+    """Return a transaction's kind, argument and amount."""
     return raw[29], Address(raw[30:50]), int.from_bytes(raw[50:58], "big")
 
 
@@ -431,7 +439,7 @@ def _receipts_root(raws: Sequence[bytes]) -> Hash32:
 
 
 def _check(header: Header, executed: Executed, raws: Sequence[bytes]) -> None:
-    """Raises BlockInvalid where the header contradicts the execution."""
+    """Raise BlockInvalid if the header does not match the execution result."""
     if header.transactions_root != list_root(raws):
         raise BlockInvalid("transactions root")
     if header.gas_used != GAS * len(raws):

@@ -1,9 +1,10 @@
-"""The simulated network: delay, loss, duplication, reordering, partitions.
+"""The simulated network: delay, loss, duplication, reordering and partitions.
 
 A `Port` is one host's `node.driver.ports.Network`. Consensus messages are encoded and
-decoded once, so that anything the codec rejects never arrives. Without faults, messages
-between two hosts keep their order, as on one connection. A cut is either noticed by
-both ends (the connection breaks) or by neither (messages are lost).
+decoded once, so a message that the codec rejects never arrives. Without faults,
+messages between two hosts keep their order, as on a TCP connection. A link failure is
+either noticed by both ends (the connection breaks) or by neither (messages are silently
+lost).
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,9 +32,9 @@ from chandlery.node.simulation.machine.virtual_time import VirtualLoop
 
 MIN_DELAY_S, SPREAD_S = 0.002, 0.028
 NEAR_SPREAD_S = 0.008
-"""The spread of delays on a local network."""
+"""Maximum random jitter of a message's delay on a local network."""
 REMEMBERED = 256
-"""Messages whose bytes, and bytes whose message, are known: many are sent again."""
+"""Size of the encoding and decoding caches, which help because messages are resent."""
 
 
 class Corruption(Protocol):
@@ -68,43 +69,43 @@ class Wire:
         self._history = history
         self._last_s: dict[tuple[str, str], float] = {}
         self._encoded: dict[int, tuple[Message, bytes]] = {}
-        """By identity: who says a thing again says it with the same object."""
+        """Encodings by object id, since a retransmission reuses the message object."""
         self._decoded: dict[bytes, WireMessage] = {}
         self.ports: dict[str, Port] = {}
         self.loss = 0.0
         self.repeat = 0.0
         self.muted: dict[int, list[float]] = {}
-        """Loss of consensus messages by their code, one for each fault."""
+        """Loss rates by consensus message code, one for each active fault."""
         self.shuffled = 0
-        """By how many faults messages lose their order."""
+        """Number of active faults that reorder messages."""
         self.slow_s = 0.0
         self.spread_s = SPREAD_S
-        """How much the time of a message varies."""
+        """Maximum random jitter of a message's delay."""
         self.round_trip_ms: int | None = None
-        """What hosts know of their links."""
+        """The round-trip time that hosts see for their peers; None if unmeasured."""
         self.ways_s: dict[tuple[str, str], float] = {}
-        """What a message takes in addition on directed links between far hosts."""
+        """The extra one-way delay of each directed link between distant hosts."""
         self.vanishing: dict[tuple[str, str], int] = {}
-        """Directed links on which messages vanish, and by how many faults."""
+        """Number of active faults that silently drop messages, per directed link."""
         self.severed: dict[tuple[str, str], int] = {}
-        """Links without a connection, both ways."""
+        """Number of active faults that break the connection, per directed link."""
         self.addresses: Addresses | None = None
-        """None: everybody finds everybody."""
+        """The model of host addresses; None if every host can reach every other."""
 
     def join(self, port: "Port") -> None:
-        """A host has started: connect it to all reachable hosts."""
+        """Connect a host that has just started to all reachable hosts."""
         self.ports[port.name] = port
         for other in list(self.ports.values()):
             self.connect(port, other)
 
     def leave(self, port: "Port") -> None:
-        """A host has stopped: break its connections."""
+        """Break the connections of a host that has stopped."""
         self.ports.pop(port.name, None)
         for other in list(self.ports.values()):
             other.forget(port)
 
     def connect(self, one: "Port", other: "Port") -> None:
-        """Connect two ports, unless they are cut or the same validator."""
+        """Connect two ports, unless their link is severed or they share a key."""
         if one.address == other.address or self.severed.get((one.name, other.name)):
             return
         if other.name not in one.links and self._find(one, other):
@@ -115,7 +116,7 @@ class Wire:
                 self._loop.call_later(delay_s, near.greet, far, context=near.context)
 
     def _find(self, one: "Port", other: "Port") -> bool:
-        """Whether one of the two reaches the other; notes which."""
+        """Return whether either host can dial the other, and record which one did."""
         if self.addresses is None:
             return True
         for near, far in ((one, other), (other, one)):
@@ -126,7 +127,7 @@ class Wire:
         return False
 
     def move(self, name: str) -> None:
-        """The host gets another address, which breaks its connections."""
+        """Give a host a new IP address, which breaks its connections."""
         if self.addresses is not None:
             self.addresses.move(name)
         port = self.ports.get(name)
@@ -136,14 +137,14 @@ class Wire:
             other.forget(port)
 
     def dial(self) -> None:
-        """Everybody dials whom it misses."""
+        """Retry the connection between every pair of unconnected hosts."""
         ports = list(self.ports.values())
         for at, one in enumerate(ports):
             for other in ports[:at]:
                 self.connect(other, one)
 
     def lost_links(self, names: Iterable[str]) -> list[str]:
-        """Pairs of these hosts that have not found each other again after a move."""
+        """Return the pairs of these hosts that have not reconnected after a move."""
         if self.addresses is None:
             return []
         ports = [self.ports[name] for name in names if name in self.ports]
@@ -154,7 +155,7 @@ class Wire:
         ]
 
     def sever(self, one: str, other: str) -> None:
-        """Break a connection until `mend`."""
+        """Break the connection between two hosts until `mend` is called."""
         for link in ((one, other), (other, one)):
             self.severed[link] = self.severed.get(link, 0) + 1
         near, far = self.ports.get(one), self.ports.get(other)
@@ -171,15 +172,15 @@ class Wire:
             self.connect(near, far)
 
     def part(self, one: str, other: str, way_s: float) -> None:
-        """Two hosts stand so far from each other."""
+        """Add a one-way delay of `way_s` between two hosts, in both directions."""
         self.ways_s[one, other] = self.ways_s[other, one] = way_s
 
     def bring_near(self) -> None:
-        """All hosts stand at one place, and know it."""
+        """Put all hosts on one local network, with a known short round-trip time."""
         self.spread_s, self.round_trip_ms = NEAR_SPREAD_S, round(2_000 * MIN_DELAY_S)
 
     def mute(self, code: int, loss: float, begins: bool) -> None:
-        """Start or stop losing messages of one kind."""
+        """Start or stop dropping a fraction `loss` of the messages of one type."""
         losses = self.muted.setdefault(code, [])
         if begins:
             losses.append(loss)
@@ -191,14 +192,14 @@ class Wire:
         self._loop.call_soon(port.on_broken, gone, context=port.context)
 
     def vanish(self, source: str, target: str, more: int) -> None:
-        """Start (+1) or stop (-1) losing everything in one direction."""
+        """Start (+1) or stop (-1) dropping all messages from `source` to `target`."""
         link = (source, target)
         self.vanishing[link] = self.vanishing.get(link, 0) + more
 
     def carry(
         self, source: "Port", targets: Iterable["Port"], message: WireMessage
     ) -> None:
-        """Deliver to each port later, twice or never."""
+        """Deliver a message to each target, subject to delay, loss and duplication."""
         if isinstance(message, NodeRecords):
             self.insist(source, targets, message)
             return
@@ -229,8 +230,10 @@ class Wire:
     def insist(
         self, source: "Port", targets: Iterable["Port"], message: WireMessage
     ) -> None:
-        """Lost packets are sent again as long as the connection lasts: nothing else
-        tells again what these messages say."""
+        """Deliver a message reliably for as long as the connection lasts.
+
+        This models TCP retransmission for messages that the protocol never resends.
+        """
         for target in targets:
             if source.links.get(target.name) is not target:
                 continue
@@ -248,7 +251,7 @@ class Wire:
         return self.loss
 
     def passed(self, source: str, message: WireMessage) -> WireMessage | None:
-        """The message after encoding and decoding; None if it is invalid."""
+        """Return the message after a codec round trip, or None if it is rejected."""
         if not isinstance(message, CONSENSUS):
             return message
         raw = self._bytes_of(message)
@@ -268,7 +271,7 @@ class Wire:
 
     def _bytes_of(self, message: Message) -> bytes:
         known = self._encoded.get(id(message))
-        if known is not None:  # kept, so that nothing else has its identity
+        if known is not None:  # The cache holds the object, so its id is not reused.
             return known[1]
         if len(self._encoded) >= REMEMBERED:
             del self._encoded[next(iter(self._encoded))]
@@ -295,7 +298,7 @@ class Port:
     ) -> None:
         self.name = name
         self.context = context
-        """What arrives is handled in: that of the host's process."""
+        """The host process's context, in which incoming messages are handled."""
         self.arrive = partial(context.run, self.deliver)  # type: ignore[call-arg]
         self.address = address_of(name)
         self.links: dict[str, Port] = {}
@@ -310,7 +313,7 @@ class Port:
     # --- node.driver.ports.Network ---
 
     def send(self, peer: Address, message: WireMessage) -> None:
-        """To every host of that validator."""
+        """Send a message to every connected host that has the key of `peer`."""
         if self.inbox is None:
             return
         if self.witness:
@@ -320,7 +323,7 @@ class Port:
         self._emit(targets, message)
 
     def broadcast(self, message: WireMessage) -> None:
-        """To everyone connected."""
+        """Send a message to every connected host."""
         if self.inbox is None:
             return
         if self.witness:
@@ -329,7 +332,7 @@ class Port:
         self._emit(list(self.links.values()), message)
 
     def peers(self) -> list[PeerInfo]:
-        """Everyone connected, each validator once."""
+        """Return the connected peers, with one entry per validator address."""
         if self._wire.addresses is not None:
             info, links = self._wire.addresses.info, self.links.values()
             return list({port.address: info(self, port) for port in links}.values())
@@ -338,15 +341,15 @@ class Port:
         return [PeerInfo(address, "", False, 0, 0, trip_ms) for address in addresses]
 
     def report(self, peer: Address, reason: str) -> None:
-        """Recorded, but nobody is banned in simulations."""
+        """Log a peer's misbehaviour. Simulations never ban peers."""
         self._history.note(self.name, f"blames {name_of(peer)}: {reason}")
 
     def admit(self, validators: Sequence[Address]) -> None:
-        """Recorded, but everybody may connect in simulations."""
+        """Log the new validator set. Simulations accept connections from any host."""
         names = "".join(name_of(validator) for validator in validators)
         self._history.note(self.name, f"validators {names}")
 
-    # --- the wire's side ---
+    # --- called by the Wire ---
 
     def deliver(self, source: "Port", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
@@ -359,22 +362,22 @@ class Port:
         self.inbox.on_message(source.address, message)
 
     def greet(self, other: "Port") -> None:
-        """A connection was established."""
+        """Notify the node of a new connection, if that connection still exists."""
         if self.inbox is not None and self.links.get(other.name) is other:
             self.inbox.on_connected(other.address)
 
     def forget(self, other: "Port") -> None:
-        """A connection broke; the process is notified when it runs."""
+        """Drop the connection to `other`, and notify the node when it next runs."""
         if self.links.pop(other.name, None) and self.inbox is not None:
             self._wire.tell(self, other.address)
 
     def on_broken(self, peer: Address) -> None:
-        """Tell the process."""
+        """Notify the node that its connection to `peer` broke."""
         if self.inbox is not None:
             self.inbox.on_disconnected(peer)
 
     def emit_raw(self, targets: list["Port"], message: WireMessage) -> None:
-        """Send a Byzantine node's messages."""
+        """Pass a message through the codec and put it on the wire."""
         passed = self._wire.passed(self.name, message)
         if passed is not None:
             self._wire.carry(self, targets, passed)
@@ -392,15 +395,15 @@ PORT = 30301
 
 
 class Addresses:
-    """Who finds whom, in plans in which some hosts move.
+    """Models which hosts can dial each other, for plans in which hosts move.
 
-    A host dials where its operator's list says, which nobody edits, and where its
-    address book says. Some are listed by a host name, which follows them; others by the
-    IP address that they had at first.
+    A host dials the addresses in its static peer list, which never changes, and in its
+    address book. Some hosts are listed by a host name that follows them when they move;
+    the rest are listed by their initial IP address.
     """
 
     def __init__(self, named: tuple[str, ...]) -> None:
-        """`named` are the hosts with a host name."""
+        """List the hosts in `named` by host name, and all others by IP address."""
         self._named = named
         self._moves: dict[str, int] = {}
 
@@ -409,16 +412,16 @@ class Addresses:
         self._moves[name] = self._moves.get(name, 0) + 1
 
     def listed(self, name: str) -> str:
-        """Where operators expect it."""
+        """Return the host's endpoint in the static peer lists."""
         host = f"{name.lower()}.example" if name in self._named else _ip(name, 0)
         return f"{host}:{PORT}"
 
     def ip(self, name: str) -> str:
-        """Where it is."""
+        """Return the host's current IP address."""
         return _ip(name, self._moves.get(name, 0))
 
     def finds(self, one: "Port", other: "Port") -> bool:
-        """Whether one of the places where the first would dial leads to the other."""
+        """Return whether `one` knows an endpoint at which `other` is reachable."""
         record = one.book.get(other.address, RecordKind.PEERS)
         said = record.endpoints if record else ()
         here = {f"{self.ip(other.name)}:{PORT}"}
@@ -427,7 +430,7 @@ class Addresses:
         return not here.isdisjoint((self.listed(other.name), *said))
 
     def info(self, one: "Port", other: "Port") -> PeerInfo:
-        """What the first knows of its connection."""
+        """Return the PeerInfo that `one` has for its connection to `other`."""
         ip, is_inbound = self.ip(other.name), other.name not in one.dialled
         endpoint = ip if is_inbound else f"{ip}:{PORT}"
         return PeerInfo(other.address, endpoint, is_inbound, 0, RECORDS_SINCE)

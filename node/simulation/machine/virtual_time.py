@@ -1,11 +1,10 @@
-"""An event loop in virtual time: the clock advances only when nothing else is left to
-do.
+"""An event loop in virtual time: the clock advances only when no callback is ready.
 
-There is no real waiting, no thread and no socket, and callbacks run in the same order
-in every run; timers with equal deadlines fire in the order in which they were set. A
-node's clock is the loop's time with its own rate (drift) and, for the wall clock, its
-own offset. A process can be paused: its callbacks, identified by their context
-(`OWNER`), are held back in order until it resumes, while time continues.
+There is no real waiting, and there are no threads or sockets. Callbacks run in the same
+order in every run, and timers with equal deadlines fire in the order in which they were
+set. A node's clock is the loop's time with its own rate (drift) and, for the wall
+clock, its own offset. A process can be paused: its callbacks, identified by their
+context (`OWNER`), are held in order until it resumes, while time continues.
 """
 
 import asyncio
@@ -21,39 +20,41 @@ from typing import TypeVar, TypeVarTuple
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 OWNER: ContextVar[str] = ContextVar("OWNER", default="")
-"""The process that a callback belongs to; "" for the world itself."""
+"""The name of the host that owns a callback; "" for the simulation itself."""
 
 START_S = 1_800_000_000
-"""Seconds since 1970 at the beginning of every simulation."""
+"""The Unix time at which every simulation starts."""
 
 
 class NothingLeft(Exception):
-    """All tasks wait for events that will never happen."""
+    """The simulation is deadlocked: every task is waiting and no timer is set."""
 
 
 class _Call(partial[object]):
-    """A handle as used by asyncio: callable, with `cancel`. Creating and calling it
-    needs no Python-level call."""
+    """A cancellable replacement for asyncio's Handle.
+
+    It is faster because creating and calling it runs no Python-level code.
+    """
 
     def cancel(self) -> None:
-        """Replace the callback, so that nothing happens when its turn comes."""
+        """Replace the callback with a no-op."""
         self.__setstate__((bool, (), {}, None))  # type: ignore[attr-defined]
 
 
 def _owner_of(call: partial[object]) -> str:
-    """The process that it is a callback of."""
+    """Return the name of the host that owns a callback."""
     context = getattr(call.func, "__self__", None)
     return context.get(OWNER, "") if isinstance(context, Context) else ""
 
 
 class VirtualLoop(base_events.BaseEventLoop):
-    """Run a simulation with `run_until_complete`.
+    """An asyncio event loop whose `time()` is virtual seconds since the start.
 
-    `time()` is virtual seconds since the beginning.
+    Run a simulation on it with `run_until_complete`.
     """
 
     get_debug = bool
-    """False, without a call of Python's own: every future asks."""
+    """Returns False without a Python-level call, because every new future calls it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,31 +63,31 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._next_timer = count().__next__
         self._ready: list[partial[object]] = []
         self._held: dict[str, list[partial[object]]] = {}
-        """Callbacks of paused processes that would have run."""
+        """The callbacks that are held back for each paused process."""
         self.set_debug(False)
-        # The same without a call of Python's own: they are asked for very often.
+        # These methods are hot, so they are replaced by C-level equivalents.
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
         self.create_task = partial(asyncio.Task, loop=self)  # type: ignore[method-assign]
         self.time = partial(attrgetter("_now_s"), self)  # type: ignore[method-assign]
         self.failures: list[str] = []
-        """What callbacks raised, and tasks whose exception nobody took."""
+        """Exceptions raised by callbacks, and task exceptions that nobody retrieved."""
         self.set_exception_handler(self._on_failure)
 
     @property
     def now_ms(self) -> int:
-        """Virtual milliseconds since the beginning."""
+        """The virtual time in milliseconds since the start."""
         return int(self._now_s * 1000 + 1e-6)
 
     def is_paused(self, owner: str) -> bool:
-        """Whether the process stands still."""
+        """Return whether the process `owner` is paused."""
         return owner in self._held
 
     def pause(self, owner: str) -> None:
-        """Stop running callbacks of this process; idempotent."""
+        """Hold back the callbacks of the process `owner` until `resume` is called."""
         self._held.setdefault(owner, [])
 
     def resume(self, owner: str) -> None:
-        """Run the held-back callbacks in order, and continue."""
+        """Resume a paused process, starting with its held callbacks in order."""
         self._ready.extend(self._held.pop(owner, []))
 
     def call_soon(
@@ -95,7 +96,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> events.Handle:
-        """In the next turn, after what waits already."""
+        """Schedule a callback for the next loop iteration, in FIFO order."""
         run = (copy_context() if context is None else context).run
         call = _Call(run, callback, *args)
         self._ready.append(call)
@@ -108,7 +109,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> events.TimerHandle:
-        """A timer from now."""
+        """Schedule a callback to run after `delay` virtual seconds."""
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def call_at(
@@ -118,20 +119,21 @@ class VirtualLoop(base_events.BaseEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> events.TimerHandle:
-        """A timer; those of one moment ring in the order in which they were set."""
+        """Schedule a callback at `when`; equal deadlines fire in FIFO order."""
         run = (copy_context() if context is None else context).run
         timer = _Call(run, callback, *args)
         heapq.heappush(self._timers, (when, self._next_timer(), timer))
         return timer  # type: ignore[return-value]
 
     def ring(self, when: float, call: partial[object]) -> None:
-        """A timer that is never cancelled: `Context.run` of a function, with
-        arguments."""
+        """Schedule a call that cannot be cancelled, more cheaply than `call_at`.
+
+        `call` must be a partial of `Context.run` with the function and its arguments.
+        """
         heapq.heappush(self._timers, (when, self._next_timer(), call))
 
     def _run_once(self) -> None:
-        """Turns until the loop is told to stop: each moves the time if nothing is
-        ready, and runs what is."""
+        """Run callbacks until the loop stops, advancing time when none is ready."""
         timers, held, pop = self._timers, self._held, heapq.heappop
         while not self._stopping:  # type: ignore[attr-defined]
             turn, self._ready = self._ready, []
@@ -151,14 +153,15 @@ class VirtualLoop(base_events.BaseEventLoop):
                     call()
                 except (SystemExit, KeyboardInterrupt):
                     raise
-                except BaseException as error:  # as asyncio does: PowerLost is one
+                # As asyncio does; this includes PowerLost.
+                except BaseException as error:
                     self.failures.append(f"{call!r}: {error!r}")
 
     def _process_events(self, _: list[object]) -> None:
-        """There are none: nothing happens outside."""
+        """Do nothing; a simulation has no I/O events."""
 
     def _write_to_self(self) -> None:
-        """There is no other thread to be woken by."""
+        """Do nothing; no other thread can wake the loop."""
 
     def _on_failure(self, _: object, context: dict[str, object]) -> None:
         error = context.get("exception")
@@ -166,29 +169,28 @@ class VirtualLoop(base_events.BaseEventLoop):
 
 
 class NodeClock:
-    """The `node.driver.ports.Clock` of one host; a `rate` of 1.01 runs one per cent too
-    fast."""
+    """The `node.driver.ports.Clock` of one host. A `rate` of 1.01 runs 1 % fast."""
 
     def __init__(self, loop: VirtualLoop, rate: float = 1.0, ahead_s: int = 0) -> None:
         self._loop = loop
         self.rate = rate
         self.ahead_s = ahead_s
-        """How far the wall clock is ahead of true time, drift apart."""
+        """The wall clock's offset from true time, not counting drift."""
 
     def monotonic_ms(self) -> int:
-        """Drifts, never jumps."""
+        """Return the monotonic time, which drifts but never jumps."""
         return int(self._loop._now_s * 1000 * self.rate + 1e-6)
 
     def wall_s(self) -> int:
-        """Drifts and jumps."""
+        """Return the Unix time, which drifts and may jump."""
         return START_S + self.ahead_s + int(self._loop.time() * self.rate + 1e-9)
 
 
 class Lane:
-    """`node.driver.ports.Offload`: one call at a time, each with a duration.
+    """A simulated worker thread (`node.driver.ports.Offload`).
 
-    The work itself happens at once, when its duration has passed. After `cut`, no more
-    work starts, because the host has crashed.
+    Jobs run one at a time. Each waits for its simulated latency and then runs
+    instantly. After `cut`, which models a crash, no more jobs run.
     """
 
     def __init__(self, loop: VirtualLoop, latency_s: Callable[[], float]) -> None:
@@ -198,11 +200,11 @@ class Lane:
         self._is_cut = False
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run the work in its turn; await its result."""
+        """Queue `work` and return an awaitable for its result."""
         return self._run(work)
 
     def cut(self) -> None:
-        """Let no further work begin."""
+        """Cancel all queued and future jobs."""
         self._is_cut = True
 
     async def _run(self, work: Callable[[], T]) -> T:
