@@ -28,7 +28,7 @@ class _Node:
     chain_code: bytes
 
     def child(self, index: int) -> "_Node":
-        """CKDpriv of BIP-32."""
+        """Derive the child private key at `index` (CKDpriv in BIP-32)."""
         is_hardened = index >= HARDENED
         if is_hardened:
             data = b"\0" + self.secret
@@ -42,7 +42,7 @@ class _Node:
 def derive_accounts(
     mnemonic: str = MNEMONIC, count: int = ACCOUNTS, path: tuple[int, ...] = PATH
 ) -> list[PrivateKey]:
-    """The first keys of a mnemonic, as wallets derive them."""
+    """Return the first `count` keys of a mnemonic, as wallets derive them."""
     words = unicodedata.normalize("NFKD", mnemonic).encode()
     seed = hashlib.pbkdf2_hmac("sha512", words, b"mnemonic", SEED_ROUNDS)
     master = hmac.digest(b"Bitcoin seed", seed, "sha512")
@@ -53,8 +53,10 @@ def derive_accounts(
 
 
 def parse_path(text: str) -> tuple[int, ...]:
-    """A derivation path without the account's index, such as m/44'/60'/0'/0; empty
-    text is that default. Raises ValueError."""
+    """Parse a derivation path without the account index, such as m/44'/60'/0'/0.
+
+    An empty string selects that default path. Raises ValueError.
+    """
     if not text:
         return PATH
     root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
@@ -66,5 +68,5 @@ def parse_path(text: str) -> tuple[int, ...]:
 
 
 def balances_of(keys: list[PrivateKey], wei: int = BALANCE_WEI) -> dict[Address, int]:
-    """Address -> balance: each key has as much."""
+    """Return a mapping that gives each key's address a balance of `wei`."""
     return {key.address: wei for key in keys}

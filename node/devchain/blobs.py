@@ -1,8 +1,9 @@
-"""The blobs that come along with a transaction (EIP-4844): checked, and taken off.
+"""Verifies and strips the blob sidecar of an EIP-4844 transaction.
 
-A block names blobs by their hashes alone. Whoever sends some adds for each a KZG
-commitment, whose hash that is, and a proof, or one for each of its 128 cells
-(EIP-7594). ckzg checks them, the library that eth-account makes them with.
+A block contains only the blobs' versioned hashes. With each blob, the sender submits
+the KZG commitment from which that hash is derived, and either one proof or a proof for
+each of the blob's 128 cells (EIP-7594). They are verified with ckzg, the library that
+eth-account uses to create them.
 """
 
 import hashlib
@@ -25,27 +26,31 @@ BLOB_BYTES = 131_072
 POINT_BYTES = 48
 CELLS = 128
 MAX_BLOBS = 32
-"""More than any block has: nobody need wait for the proofs of more."""
+"""Maximum number of blobs in a request. No block holds this many, so larger requests
+are rejected before the slow proof checks.
+"""
 PREFIX = bytes((BLOB,))
 PARTS = 3
 VERSION = b"\x01"
-"""Stands before blobs that have a proof for each cell."""
+"""The sidecar version byte, which marks blobs with cell proofs (EIP-7594)."""
 LIST = 0xC0
-"""From here on, a first byte is that of a list."""
+"""The lowest first byte of an RLP list."""
 
 
 class BlobsRefused(ValueError):
-    """Blobs do not fit their transaction, or cannot be checked; the text says why."""
+    """The blobs do not match their transaction, or cannot be verified."""
 
 
 def has_blobs(raw: bytes) -> bool:
-    """Whether a raw transaction is of the type that has some."""
+    """Return whether `raw` is a blob transaction (type 3)."""
     return raw.startswith(PREFIX)
 
 
 def without_blobs(raw: bytes) -> bytes | TxError:
-    """A blob transaction as blocks have it, from what its sender gave. Takes seconds
-    the first time, when ckzg begins."""
+    """Verify a submitted blob transaction, and return it without its sidecar.
+
+    The first call takes seconds, because ckzg loads its trusted setup.
+    """
     try:
         signed, *rest = rlp.split_list(raw[1:], FIELD_COUNTS[BLOB])
         if signed[0] < LIST:
@@ -73,8 +78,10 @@ class Sidecar(NamedTuple):
 
     @classmethod
     def of_request(cls, request: Mapping[str, Any]) -> "Sidecar":
-        """What `eth_sendTransaction` is given; commitments and proofs may be left out,
-        as viem does. Raises RpcError."""
+        """Parse the sidecar of an `eth_sendTransaction` request. Raises RpcError.
+
+        Commitments and proofs are computed if the request omits them, as viem does.
+        """
         blobs, commitments, proofs = (
             _datas(request, name) for name in ("blobs", "commitments", "proofs")
         )
@@ -94,7 +101,7 @@ class Sidecar(NamedTuple):
 
     @classmethod
     def of_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
-        """Makes commitments and proofs. Raises BlobsRefused."""
+        """Compute the commitments and proofs of `blobs`. Raises BlobsRefused."""
         _check_sizes("blob", blobs, BLOB_BYTES)
         ckzg, setup = _library()
         try:
@@ -107,14 +114,14 @@ class Sidecar(NamedTuple):
 
     @property
     def hashes(self) -> tuple[Hash32, ...]:
-        """By which a transaction names them."""
+        """The versioned hashes by which a transaction refers to the blobs."""
         return tuple(
             Hash32(bytes((BLOB_VERSION,)) + hashlib.sha256(each).digest()[1:])
             for each in self.commitments
         )
 
     def check(self, hashes: Sequence[Hash32]) -> None:
-        """Raise BlobsRefused unless these are the blobs of a transaction."""
+        """Raise BlobsRefused unless the sidecar is valid and matches `hashes`."""
         count = len(self.blobs)
         if not count == len(self.commitments) == len(hashes):
             raise BlobsRefused(
@@ -150,7 +157,7 @@ class Sidecar(NamedTuple):
             raise BlobsRefused(f"invalid KZG proof: {error}") from None
 
     def sent_with(self, signed: bytes) -> bytes:
-        """A signed transaction as it is sent, with its blobs."""
+        """Return the network encoding of a signed transaction with this sidecar."""
         lists = (rlp.encode(list(each)) for each in self)
         version = () if len(self.proofs) == len(self.blobs) else (VERSION,)
         return PREFIX + rlp.encode_list((signed[1:], *version, *lists))
@@ -173,7 +180,7 @@ def _check_sizes(what: str, parts: Sequence[bytes], size: int) -> None:
 
 @cache
 def _library() -> tuple[Any, Any]:
-    """ckzg and the points of the ceremony, which eth-account has."""
+    """Return the ckzg module and the trusted setup that eth-account ships."""
     try:
         import ckzg
         from eth_account.typed_transactions.base import TRUSTED_SETUP

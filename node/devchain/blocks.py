@@ -1,5 +1,4 @@
-"""The blocks of a dev chain, the settings for the next ones, and what it starts
-from."""
+"""A dev chain's mined blocks, its settings for future blocks and its starting point."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
@@ -19,22 +18,32 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import Selection
 
 BLOB_BASE_COST = 2**13
-"""The least execution gas that a blob costs the equivalent of (EIP-7918)."""
+"""The reserve price of one blob, in units of execution gas (EIP-7918)."""
 
 Step = tuple[str, Any]
-"""One change of the chain. block: Block; skip: (last height, seconds between blocks);
-edit: changes; chain_id: number; rewind: (height, mark); base: (old, new)."""
+"""One change to the chain, as a kind and its content:
+
+    "block"      a Block
+    "skip"       (last height, seconds between blocks)
+    "edit"       the account overrides by address
+    "chain_id"   the new chain id
+    "rewind"     (height, mark)
+    "base"       (old ForkBase, new ForkBase)
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Sealed(BlockAndReceipts):
-    """A mined block and data derived from it; `mark` is the state just before it."""
+    """A mined block with its transaction hashes and senders.
+
+    `mark` identifies the executor's state just before the block.
+    """
 
     hashes: tuple[Hash32, ...]
     senders: tuple[Address, ...]
     mark: int
     skipped: SkippedBlocks | None = None
-    """The run of empty blocks that this one belongs to, if it was not executed."""
+    """The run of skipped empty blocks that this block belongs to, if any."""
 
     @classmethod
     def of(
@@ -44,7 +53,7 @@ class Sealed(BlockAndReceipts):
         receipts: tuple[bytes, ...],
         mark: int,
     ) -> "Sealed":
-        """A block whose transactions were executed after `mark`."""
+        """Wrap a block whose transactions were executed on the state at `mark`."""
         infos = executor.recover(block.transactions)
         hashes = tuple(info.hash for info in infos)
         senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
@@ -52,11 +61,11 @@ class Sealed(BlockAndReceipts):
 
 
 class MinedBlocks(list[Sealed]):
-    """All blocks from the first to the newest, by height, hash and transaction.
+    """All blocks of a dev chain, indexed by height, hash and transaction.
 
-    The first is the genesis, or the block of another chain that was forked. Change the
-    list only by `add` and `cut`. Of a run of skipped blocks, only the last is an item
-    of the list; `at` and `number_of` find the others too.
+    The first block is the genesis or the forked block. Change the list only through
+    `add` and `cut`. A run of skipped blocks is represented by its last block; `at` and
+    `number_of` find the others too.
     """
 
     def __init__(self, first: Iterable[Sealed]) -> None:
@@ -71,18 +80,18 @@ class MinedBlocks(list[Sealed]):
             self.add(sealed)
 
     def number_of(self, digest: Hash32) -> int | None:
-        """The height of a block hash."""
+        """Return the height of the block with this hash, or None."""
         number = self._numbers.get(digest)
         run = self.run_of(digest) if number is None else None
         return number if run is None else run.number_of(digest)
 
     def run_of(self, digest: Hash32) -> SkippedBlocks | None:
-        """The run that contains this block, unless it is the run's last one."""
+        """Return the skipped run that contains this block before its end, if any."""
         runs = (run for run in self._runs if run.number_of(digest) is not None)
         return next(runs, None)
 
     def at(self, height: int) -> Sealed | None:
-        """The block at a height."""
+        """Return the block at `height`, or None if there is none."""
         position = height - self.first
         if self._runs and position > 0:
             position = bisect_left(self, height, key=_height)
@@ -94,16 +103,16 @@ class MinedBlocks(list[Sealed]):
         return replace(found, block=Block(found.skipped.header(height), ()))
 
     def above(self, height: int) -> list[Sealed]:
-        """The items above a height."""
+        """Return the stored blocks above `height`."""
         return self[bisect_right(self, height, key=_height) :]
 
     def between(self, first: int, last: int) -> list[Sealed]:
-        """The items from one height to another, both included."""
+        """Return the stored blocks from `first` to `last`, inclusive."""
         start = bisect_left(self, first, key=_height)
         return self[start : bisect_right(self, last, key=_height)]
 
     def locate(self, transaction: Hash32) -> tuple[int, int] | None:
-        """(height, position) of a transaction."""
+        """Return a mined transaction's block number and index, or None."""
         return self._places.get(transaction)
 
     def add(self, sealed: Sealed) -> None:
@@ -117,7 +126,7 @@ class MinedBlocks(list[Sealed]):
             self._places[transaction] = number, position
 
     def cut(self, height: int) -> list[Sealed]:
-        """Remove the blocks above a height; returns them."""
+        """Remove and return the blocks above `height`."""
         gone = self.above(height)
         del self[len(self) - len(gone) :]
         for sealed in gone:
@@ -135,18 +144,19 @@ def _height(sealed: Sealed) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A block to be built: the mark of its parent state, and the selected
-    transactions."""
+    """A block that is ready to be built: its parent state's mark and the selected
+    transactions.
+    """
 
     mark: int
     timestamp: int
     chosen: Selection
     senders: tuple[Address, ...]
     build: partial[BuiltBlock]
-    """Calls the executor's `build`."""
+    """Builds the block when called, using the executor's `build`."""
 
     def block(self, built: BuiltBlock) -> Block:
-        """The built block; its transactions need not be decoded again."""
+        """Return the built block, without decoding its transactions again."""
         header, *_ = rlp.split_list(built.block)
         raws = tuple(self.chosen.raws[position] for position in built.included)
         return Block(Header.decode(header), raws)
@@ -154,8 +164,10 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """Settings of cheat methods for future blocks; `next_*` apply to the next one
-    only."""
+    """The settings for future blocks, which cheat methods can change.
+
+    The `next_*` fields apply only to the next block.
+    """
 
     coinbase: Address
     gas_limit: int
@@ -163,27 +175,29 @@ class Environment:
     next_prev_randao: Hash32 | None = None
     chain_id: int = 0
     waived_base_fee: int | None = None
-    """The base fee to return to once no free transaction is pending."""
+    """The base fee to restore once no zero-fee transaction is pending."""
 
 
 @dataclass(frozen=True, slots=True)
 class DevRules(HeaderRules):
-    """The usual header rules, and blobs; `next_base_fee`, if set, applies to the next
-    block."""
+    """The header rules of a dev chain, which add blobs and a base fee override."""
 
     next_base_fee: int | None = None
     fork: Hardfork = Hardfork.PRAGUE
 
     def base_fee_after(self, parent: Header) -> int:
-        """The fee that was set, else by the usual rule."""
+        """Return `next_base_fee` if it is set, and the EIP-1559 fee otherwise."""
         if self.next_base_fee is not None:
             return self.next_base_fee
-        # Not super(): dataclasses with slots are made anew, and super() loses them.
+        # `slots=True` recreates the class, which breaks super() without arguments.
         return HeaderRules.base_fee_after(self, parent)
 
     def excess_blob_gas_after(self, parent: Header) -> int:
-        """EIP-4844, and from osaka on EIP-7918: where gas is dear, blobs do not become
-        cheaper."""
+        """Return the next block's excess blob gas (EIP-4844).
+
+        From Osaka on, it does not fall while the blob fee is below its reserve price
+        (EIP-7918).
+        """
         blobs = BlobRules.of(self.fork)
         used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
         excess = parent.excess_blob_gas + used - target
@@ -198,7 +212,7 @@ class DevRules(HeaderRules):
 
 
 class ChainPosition(NamedTuple):
-    """A position in the chain: its height, the mark of its state, and the chain id."""
+    """A position in the chain: its height, executor state mark and chain id."""
 
     height: int
     mark: int
@@ -206,13 +220,15 @@ class ChainPosition(NamedTuple):
 
 
 class ForkBase(NamedTuple):
-    """What a dev chain goes on from: its first block, and the states and blocks since.
-    A reset may lead to another one, and back."""
+    """A dev chain's starting block, with the states and blocks built on it.
+
+    A reset can switch the chain to another base and back.
+    """
 
     genesis: Genesis
     executor: DevExecutor
     forked: Header | None
-    """Stands in for the block of another chain that this one goes on from."""
+    """A stand-in header for the forked block; None if the chain is not a fork."""
     sealed: MinedBlocks
     first: ChainPosition
     first_environment: Environment
@@ -225,8 +241,11 @@ class ForkBase(NamedTuple):
         forked: Header | None = None,
         replayed: Sealed | None = None,
     ) -> "ForkBase":
-        """`replayed` follows the forked block, where the chain begins at a transaction
-        of the other one."""
+        """Create a base at the genesis or at the `forked` block.
+
+        For a fork at a transaction, `replayed` is the partial block that ends with that
+        transaction.
+        """
         block = Block(forked or genesis.header, ())
         sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])
         if replayed is not None:
@@ -242,7 +261,7 @@ class ForkBase(NamedTuple):
 
 
 def numbered(genesis: Genesis, number: int) -> Genesis:
-    """A genesis whose block has another number; elsewhere every chain begins at 0."""
+    """Return a copy of `genesis` whose block has `number` instead of 0."""
     changed = replace(genesis)
     header = replace(genesis.header, number=number)
     object.__setattr__(changed, "header", header)

@@ -1,9 +1,9 @@
 """The dev chain: blocks in memory, mined on demand.
 
-It uses the executors, pool, headers and receipts of a consensus network, without the
-consensus. One event loop owns it; long work (building, calls) runs on a thread while a
-lock prevents changes of the state. Over another chain, whose state may have to be
-fetched, whatever reads or changes the state runs there.
+It uses the same executors, pool, headers and receipts as a validator network, but no
+consensus. One event loop owns it. Long work (building blocks, running calls) runs on a
+worker thread while a lock prevents state changes. On a fork, any state access that may
+have to fetch from the upstream node runs on a thread too.
 """
 
 import asyncio
@@ -67,33 +67,36 @@ T = TypeVar("T")
 log = logging.getLogger("chandlery.dev")
 
 MAX_TOGETHER = 1_000
-"""Transactions that are gathered before a block is made of them."""
+"""Maximum number of simultaneous transactions that are batched before mining."""
 
 GONE = "dropped: another transaction took its nonce, or the chain was moved back"
 
 Answer = Hash32 | TxError
-"""A transaction's hash, or why it is neither in a block nor waits."""
+"""A submitted transaction's hash, or the reason why it is neither mined nor pending."""
 Waiter = asyncio.Future[list[Answer]]
 MAX_MINED_BLOCKS = 10**10
 """Maximum number of blocks in one request."""
 MAX_EXECUTED_BLOCKS = 1_000
-"""If one request asks for more empty blocks, they are skipped (see `skipped`)."""
+"""Maximum number of empty blocks executed per request; longer runs are skipped (see
+`skipped`).
+"""
 MAX_TIMESTAMP = 2**63 - 1
 BUILD_TIME_MS = 10_000
 BUILD_BYTES = 7_000_000
 SELECTED_GAS_FACTOR = 2
 MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
 MAX_QUICK_TRANSACTIONS = 8
-"""Blocks up to this are built on the loop: a few milliseconds, 0.2 s at the worst."""
+"""Blocks within these gas and transaction limits are built on the event loop. That
+takes a few milliseconds, and 0.2 s at worst.
+"""
 CLIENTS = {"hardhat": "HardhatNetwork"}
-"""What tools look for where a chain is to pass for another one."""
+"""The client name that tools expect from the dev chain that `compat` imitates."""
 VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
-"""Anyone can make this key: a certificate of a dev chain proves nothing."""
+"""The dev chain's validator key. It is public, so its certificates prove nothing."""
 
 
 class Fetching(Protocol):
-    """What the executor of a fork adds: running work without waiting for the network
-    (`fork.FetchingExecutor`)."""
+    """The methods of `fork.FetchingExecutor` that run work without network I/O."""
 
     def at_once(self, work: Callable[[], T]) -> tuple[T] | None: ...
 
@@ -112,8 +115,9 @@ class MiningChain(Chain):
         automine: bool = True,
         compat: str = "",
     ) -> None:
-        """`compat` is what the client version begins with, for tools that look at
-        it."""
+        """Create a chain on `base`. `compat` names a dev chain to imitate, and prefixes
+        the client version that tools check.
+        """
         super().__init__()
         self.clock = clock or DevClock()
         self.automine = automine
@@ -125,16 +129,19 @@ class MiningChain(Chain):
         self.on_refused = Topic[TxError]()
         self.on_step = Topic[Step]()
         self.on_closing: list[Callable[[], None]] = []
-        """Before what still runs is waited for."""
+        """Callbacks that `close` runs before it waits for the worker thread."""
         self.on_close: list[Callable[[], None]] = []
         self.lock = asyncio.Lock()
-        """Whoever has it may change the state."""
+        """The lock that must be held to change the state."""
         self._thread = ThreadPoolExecutor(1, "devchain")
         self._pending: tuple[object, Pending] | None = None
-        """What it was made of, and what came of it; until the chain moves."""
+        """The cached pending block with its inputs. Any change to the chain clears it.
+        """
         self._stand_on(base)
         self.home: ForkBase | None = None
-        """Somebody returns to it: it stays open when the chain moves to another."""
+        """The base of the latest checkpoint, kept open when the chain switches to
+        another.
+        """
         self.intake = Intake(self)
 
     def _stand_on(self, base: ForkBase) -> None:
@@ -143,7 +150,7 @@ class MiningChain(Chain):
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Settings, clock and pool as they are at the first block."""
+        """Reset the settings, clock and pool to their values at the first block."""
         self.environment = self.first_environment
         self.clock.state = ClockState()
         begun = self.sealed.at(self.first.height)
@@ -181,12 +188,12 @@ class MiningChain(Chain):
 
     @property
     def has_blobs(self) -> bool:  # type: ignore[override]
-        """From cancun on."""
+        """Whether blob transactions are allowed, as they are from Cancun on."""
         return self.genesis.consensus.rules.fork >= Hardfork.CANCUN
 
     @property
     def forks(self) -> Sequence[ForkAt]:
-        """One, from its first block on."""
+        """The fork schedule, which has a single entry on a dev chain."""
         return self.genesis.consensus.fork_schedule
 
     @property
@@ -195,7 +202,7 @@ class MiningChain(Chain):
 
     @property
     def environment(self) -> Environment:
-        """What is set for blocks to come; `rules` follow from it."""
+        """The settings for future blocks. Assigning to it updates `rules`."""
         return self._environment
 
     @environment.setter
@@ -225,20 +232,20 @@ class MiningChain(Chain):
         return self.executor.view(digest if run is None else run.parent.digest)
 
     def heights_with_transactions(self, heights: range) -> list[int]:
-        """The blocks of a range that a search for logs or traces has to read."""
+        """Return the heights in a range that a log or trace search has to read."""
         blocks = self.sealed.between(heights.start, heights.stop - 1)
         return [sealed.header.number for sealed in blocks if sealed.hashes]
 
     def height_of(self, block_id: BlockId) -> int | None:
         if block_id.tag == "earliest" and self.forked is None:
-            return self.sealed.first  # `--number` says which
+            return self.sealed.first  # `--number` sets the first block's number.
         return super().height_of(block_id)
 
     def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         return self.sealed.locate(transaction_hash)
 
     def certificate(self, number: int) -> bytes | None:
-        """Signed on request, as the dev chain itself needs no certificates."""
+        """Return a commit certificate for a block, signed on demand."""
         block = self.block(number)
         if block is None or number == self.sealed.first:
             return None
@@ -255,7 +262,7 @@ class MiningChain(Chain):
         sealed = self.sealed.at(found[0]) if found else None
         if found is not None and sealed is not None:
             return sealed.senders[found[1]]
-        [sender] = super().senders([raw])  # its block was taken off meanwhile
+        [sender] = super().senders([raw])  # Its block has just been removed.
         return sender
 
     def status(self) -> dict[str, Any]:
@@ -276,7 +283,7 @@ class MiningChain(Chain):
 
     @property
     def place(self) -> ChainPosition:
-        """Where the chain is now."""
+        """The chain's current position."""
         return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
@@ -286,12 +293,12 @@ class MiningChain(Chain):
         return known[0] if known else await asyncio.to_thread(work)
 
     async def blocking(self, work: Callable[[], T]) -> T:
-        """Run work that reads the state on the thread, while nothing can change it."""
+        """Run `work` on the worker thread, holding the state lock."""
         async with self.lock:
             return await self.on_thread(work)
 
     def on_thread(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run work on the thread for a caller that holds the lock."""
+        """Run `work` on the worker thread. The caller must hold the state lock."""
         return asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     # -- transactions
@@ -305,29 +312,32 @@ class MiningChain(Chain):
         return [each if isinstance(each, TxError) else next(rest) for each in taken]
 
     async def submit_any(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        """As `submit`, for the dev chain's own methods: unsigned transactions are
-        accepted."""
-        if self.forked is not None:  # the pool asks for their senders on the loop
+        """Submit like `submit`, but also accept unsigned (impersonated) senders."""
+        # Prefetch the senders, because the pool reads their accounts on the event loop.
+        if self.forked is not None:
             await self.read(lambda: self._accounts_of(self.executor.recover(raws)))
         return await self.intake.submit(raws)
 
     async def submit_free(self, raw: bytes) -> Hash32 | TxError:
-        """Submit a transaction that offers no fee. Its block has a base fee of zero,
-        and later blocks continue with the fee that it would have had."""
+        """Submit a transaction with a fee of zero.
+
+        Its block has a base fee of zero. The next block gets the base fee that this
+        block would have had.
+        """
         if self.forked is not None:
             await self.read(lambda: self._accounts_of(self.executor.recover([raw])))
-        async with self.lock:  # a block that is being built would use up the setting
+        async with self.lock:  # A block being built would consume the setting.
             if self.environment.waived_base_fee is None:
                 fee = self.rules.base_fee_after(self.head)
                 self.environment = replace(self.environment, waived_base_fee=fee)
             self.environment = replace(self.environment, next_base_fee=0)
             waiter = self.intake.submit([raw])
-            self._settle_waiver()  # it may have been refused
+            self._settle_waiver()  # The transaction may have been rejected.
         [answer] = await waiter
         return answer
 
     def _settle_waiver(self) -> None:
-        """Keep the base fee at zero exactly as long as a free transaction waits."""
+        """Keep the base fee at zero only while a zero-fee transaction is pending."""
         fee = self.environment.waived_base_fee
         if fee is None:
             return
@@ -339,10 +349,11 @@ class MiningChain(Chain):
         )
 
     def admit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        """Add transactions to the pool at once; returns an answer for each.
+        """Add transactions to the pool, and return a hash or an error for each.
 
-        Those that pay less than the next block's base fee are refused. On a public
-        chain they would wait for a cheaper block; here their sender would wait forever.
+        A transaction that offers less than the next block's base fee is rejected. On a
+        public chain it would wait for a cheaper block, but here its sender would wait
+        forever.
         """
         base_fee = self.rules.base_fee_after(self.head)
         recovered = [
@@ -379,7 +390,7 @@ class MiningChain(Chain):
     def _admit(
         self, raws: Sequence[bytes], infos: Sequence[TxInfo | TxError]
     ) -> list[Hash32 | TxError]:
-        """Let transactions wait, all at once; the hash or a refusal for each."""
+        """Add decoded transactions to the pool; return a hash or an error for each."""
         entries = [
             (info, raw)
             for info, raw in zip(infos, raws, strict=True)
@@ -392,22 +403,25 @@ class MiningChain(Chain):
     def _accounts_of(
         self, infos: Sequence[TxInfo | TxError]
     ) -> dict[Address, tuple[int, int]]:
-        """(nonce, balance) of the senders."""
+        """Return the (nonce, balance) of each transaction's sender."""
         senders = dict.fromkeys(i.sender for i in infos if not isinstance(i, TxError))
         view = self.view(self.head.digest)
         return dict(zip(senders, view.accounts(list(senders)), strict=True))
 
     def may_wait_for(self, sender: Address) -> bool:
-        """True for any sender, as blocks may be mined by hand."""
+        """Return whether a new transaction may depend on one in a small pool.
+
+        Any sender's pending transactions count, because blocks may be mined manually.
+        """
         return 0 < len(self.pool) <= MAX_RUN_FIRST
 
     def can_seal(self) -> bool:
-        """True if a block would contain a transaction."""
+        """Return whether the next block would contain a transaction."""
         return self.pool.has_executable(self.rules.base_fee_after(self.head))
 
     @property
     def waiting(self) -> list[Entry]:
-        """Pending transactions in the order of their admission."""
+        """The transactions in the pool, in the order of their admission."""
         if not len(self.pool):
             return []
         content = self.pool.content()
@@ -415,7 +429,7 @@ class MiningChain(Chain):
         return sorted((e for group in groups for e in group), key=lambda e: e.seq)
 
     def forget(self, transactions: Sequence[Hash32]) -> list[Hash32]:
-        """Remove pending transactions; returns those that were found."""
+        """Remove transactions from the pool, and return those that were in it."""
         dropped = [at for at in transactions if at in self.pool]
         if dropped:
             gone = frozenset(dropped)
@@ -423,8 +437,11 @@ class MiningChain(Chain):
         return dropped
 
     def fill_pool(self, entries: Sequence[Entry]) -> None:
-        """Rebuild the pool on the current state, as pools only follow nonces that
-        increase; transactions that are no longer valid are dropped."""
+        """Rebuild the pool from `entries`, dropping those that are no longer valid.
+
+        A rebuild is needed after a state change, because a pool assumes that nonces
+        only increase.
+        """
         self._pool = self._empty_pool()
         if entries:
             raws = [entry.raw for entry in entries]
@@ -443,8 +460,10 @@ class MiningChain(Chain):
         is_empty: bool = False,
         spacing_s: int | None = None,
     ) -> None:
-        """Mine blocks; `before_each` is called with the index of each executed one.
-        Skipped blocks are `spacing_s` apart, by default as the clock would have it."""
+        """Mine `blocks` blocks, calling `before_each` with each executed one's index.
+
+        Skipped blocks are `spacing_s` apart; the default is the clock's spacing.
+        """
         spacing_s = spacing_s or self.clock.spacing_s
         if blocks > MAX_MINED_BLOCKS:
             raise server_error(f"at most {MAX_MINED_BLOCKS} blocks at once")
@@ -452,10 +471,11 @@ class MiningChain(Chain):
             raise server_error("the timestamps of these blocks would overflow")
         at = 0
         while at < blocks:
-            await asyncio.sleep(0)  # lets other tasks run between two blocks
+            await asyncio.sleep(0)  # Let other tasks run between blocks.
             async with self.lock:
-                # The first block uses up the settings for the next block, and the last
-                # one moves the clock and is announced as the new head.
+                # The first and last blocks are never skipped. The first consumes the
+                # next-block settings; the last moves the clock and is announced as the
+                # new head.
                 is_idle = at and (is_empty or not self.can_seal())
                 is_long = blocks - at > MAX_EXECUTED_BLOCKS
                 if is_idle and is_long and self.executor.can_skip:
@@ -467,8 +487,10 @@ class MiningChain(Chain):
             at += 1
 
     def seal_at_once(self) -> bool:
-        """`seal` without yielding to other tasks; False if it would take too long, or
-        the state is in use."""
+        """Mine one block synchronously, and return whether that was possible.
+
+        It is not if the state is locked or the block would take too long to build.
+        """
         if self.lock.locked():
             return False
         draft = self.draft()
@@ -498,8 +520,10 @@ class MiningChain(Chain):
 
     @contextlib.contextmanager
     def nothing_waiting(self) -> Iterator[None]:
-        """Set pending transactions aside while blocks are mined by hand, and restore
-        them afterwards if they are still valid."""
+        """Take the pending transactions out of the pool while the caller mines.
+
+        Those that are still valid are restored afterwards.
+        """
         aside, automine = self.waiting, self.automine
         self.forget([entry.info.hash for entry in aside])
         self.automine = False
@@ -511,7 +535,7 @@ class MiningChain(Chain):
             self.automine = automine
 
     def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
-        """The block; None where the loop cannot wait for it."""
+        """Build the block on the event loop, or return None if that would stall it."""
         if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
             return None
         entries = map(self.pool.get, draft.chosen.hashes)
@@ -534,13 +558,14 @@ class MiningChain(Chain):
         return replace(env, prev_randao=randao) if randao else env
 
     def draft(self, is_empty: bool = False) -> Draft:
-        """The next block, before it is built."""
+        """Select the next block's transactions, without building the block yet."""
         env = self.next_env()
         gas = 0 if is_empty else SELECTED_GAS_FACTOR * env.gas_limit
         chosen = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
         limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
         build = partial(self.executor.build, self.head, env, tuple(chosen.raws), limits)
-        entries = map(self.pool.get, chosen.hashes)  # one may be replaced meanwhile
+        # One may be replaced during the build.
+        entries = map(self.pool.get, chosen.hashes)
         senders = tuple(entry.info.sender for entry in entries if entry is not None)
         return Draft(self.executor.mark(), env.timestamp, chosen, senders, build)
 
@@ -576,7 +601,7 @@ class MiningChain(Chain):
     # -- cheats
 
     async def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """Change accounts in the newest state."""
+        """Apply account overrides to the latest state."""
         async with self.lock:
             if self.forked is None:
                 self.executor.edit(changes)
@@ -585,8 +610,11 @@ class MiningChain(Chain):
             self._edited(changes)
 
     async def lay_over(self, accounts: Mapping[Address, AccountOverride]) -> None:
-        """Lay the accounts of a dump over the state, however many. Nonces never fall,
-        since an account's transactions and contracts must stay unique."""
+        """Merge the accounts of a state dump into the latest state.
+
+        Nonces are never lowered, so that transaction hashes and contract addresses stay
+        unique.
+        """
 
         def edit() -> dict[Address, AccountOverride]:
             known = self.view(self.head.digest).accounts(list(accounts))
@@ -616,21 +644,20 @@ class MiningChain(Chain):
             self.environment = replace(self.environment, gas_limit=gas_limit)
             self.fill_pool(self.waiting)
 
-    # -- steps, done and done again (see `journal` and `history`)
+    # -- steps, which can be replayed (see `journal` and `history`)
 
     def tell(self, step: Step) -> None:
-        """Notify listeners of a step."""
+        """Publish a step to the `on_step` subscribers."""
         self._pending = None
         self.on_step.publish(step)
 
     def do(self, step: Step) -> None:
-        """Do a step, and tell of it. Raises BlockInvalid and ExecutorFailed."""
+        """Apply and publish a step. Raises BlockInvalid or ExecutorFailed."""
         self.redo(step)
         self.tell(step)
 
     def redo(self, step: Step) -> None:
-        """Repeat a step that `on_step` reported. Raises BlockInvalid and
-        ExecutorFailed."""
+        """Apply a step without publishing it. Raises BlockInvalid or ExecutorFailed."""
         kind, content = step
         if kind == "block":
             self._adopt(content)
@@ -662,7 +689,7 @@ class MiningChain(Chain):
         self.sealed.add(Sealed(Block(run.header(last), ()), (), (), (), mark, run))
 
     def _go_back(self, height: int, mark: int) -> None:
-        """Remove blocks above a height and edits after a mark."""
+        """Remove the blocks above `height`, and rewind the state to `mark`."""
         gone = self.sealed.cut(height)
         self.executor.rewind(mark)
         if gone:
@@ -670,7 +697,7 @@ class MiningChain(Chain):
 
     @property
     def base(self) -> ForkBase:
-        """What the chain goes on from now."""
+        """The base that the chain currently builds on."""
         return ForkBase(
             self.genesis,
             self.executor,
@@ -681,7 +708,7 @@ class MiningChain(Chain):
         )
 
     def move_to(self, base: ForkBase) -> None:
-        """Go on from another base, as it was left; the pool is empty there."""
+        """Switch to another base, with its blocks and state but an empty pool."""
         old = self.base
         self._stand_on(base)
         self.executor.set_chain_id(self.chain_id)
@@ -691,23 +718,23 @@ class MiningChain(Chain):
 
 
 class Intake:
-    """Batches transactions that arrive at the same time into one block.
+    """Batches transactions that arrive together into one block.
 
-    They enter the pool at once, so that the next nonce counts them. With automine, the
-    block is mined before the sender gets the answer; a transaction that is not
-    executable yet is answered while it is pending.
+    They enter the pool immediately, so the sender's next nonce counts them. With
+    automine, the block is mined before the sender gets a response. A transaction that
+    is not executable yet is acknowledged while it is still pending.
     """
 
     def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
         self._arrived = _Group()
         self._groups: list[_Group] = []
-        """Groups whose blocks are being made."""
+        """The batches whose blocks are being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
         chain.on_refused.subscribe(self._on_refused)
 
     def submit(self, raws: Sequence[bytes]) -> Waiter:
-        """The results of these transactions, in order."""
+        """Admit transactions, and return a future for their results in order."""
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()
         answers = self._chain.admit(raws)
@@ -735,11 +762,11 @@ class Intake:
                 task.add_done_callback(self._tasks.discard)
             else:
                 self._end(group)
-        except Exception as error:  # passed on to the waiting caller
+        except Exception as error:  # The waiting callers get the error.
             self._end(group, error)
 
     def _seal_at_once(self, group: "_Group") -> bool:
-        """Mine until none of these is executable; False if that needs the slow path."""
+        """Mine the batch synchronously; return False if it needs the worker thread."""
         while self._can_seal(group):
             if not self._chain.seal_at_once():
                 return False
@@ -754,17 +781,18 @@ class Intake:
                 if not self._chain.sealed[-1].hashes:
                     break
             self._end(group)
-        except Exception as error:  # passed on to the waiting caller
+        except Exception as error:  # The waiting callers get the error.
             self._end(group, error)
 
     def _can_seal(self, group: "_Group") -> bool:
-        # They may be in another caller's block already, or wait for a nonce or a fee.
+        # The batch's transactions may already be in another batch's block, or be
+        # blocked by a nonce gap or a low fee.
         pool = self._chain.pool
         waits = any(not isinstance(at, TxError) and at in pool for at in group.answers)
         return waits and self._chain.can_seal()
 
     def _on_refused(self, error: TxError) -> None:
-        # The block may contain transactions of every group, whichever requested it.
+        # A block may contain transactions from any batch, so all are updated.
         for group in self._groups:
             group.answers = [error if at == error.hash else at for at in group.answers]
 
@@ -774,7 +802,7 @@ class Intake:
         group.tell(error)
 
     def _now(self, answer: Answer) -> Answer:
-        """The current result: the hash if it is mined or pending, else a refusal."""
+        """Return the hash of a mined or pending transaction, and otherwise an error."""
         if isinstance(answer, TxError) or answer in self._chain.pool:
             return answer
         if self._chain.sealed.locate(answer):
@@ -783,12 +811,12 @@ class Intake:
 
 
 class _Group:
-    """Results of transactions so far, and the callers waiting for them."""
+    """A batch of submitted transactions: their results and the waiting callers."""
 
     def __init__(self) -> None:
         self.answers: list[Answer] = []
         self.waiters: list[tuple[Waiter, int]] = []
-        """Each with the place of its first answer."""
+        """Each caller's future, with the index of its first result in `answers`."""
 
     def add(self, answers: list[Answer], waiter: Waiter) -> None:
         """Add a waiting caller."""
@@ -796,7 +824,7 @@ class _Group:
         self.answers += answers
 
     def tell(self, error: Exception | None) -> None:
-        """Answer all callers."""
+        """Resolve each caller's future with its results, or with `error`."""
         ends = [start for _, start in self.waiters[1:]] + [len(self.answers)]
         for (waiter, start), end in zip(self.waiters, ends, strict=True):
             if waiter.done():
@@ -808,7 +836,7 @@ class _Group:
 
 
 class Sealer:
-    """Interval mining; `set_interval(0)` disables it."""
+    """Mines a block at a fixed interval; `set_interval(0)` disables it."""
 
     def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
@@ -833,12 +861,12 @@ class Sealer:
             await asyncio.sleep(interval_s)
             try:
                 await self._chain.mine()
-            except RemoteFailed as error:  # the node of a forked chain may come back
+            except RemoteFailed as error:  # The upstream node may recover.
                 log.warning("no block was made: %s", error)
 
 
 async def _signed(raw: bytes) -> bytes | TxError:
-    """A transaction that somebody signed, without its blobs."""
+    """Strip a transaction's blobs, and reject it if it has an impersonation mark."""
     taken = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
     if isinstance(taken, TxError) or not is_marked(taken):
         return taken
@@ -847,5 +875,5 @@ async def _signed(raw: bytes) -> bytes | TxError:
 
 
 def _now_ms() -> int:
-    """The pool's clock: the loop's, in milliseconds."""
+    """Return the event loop's time in milliseconds, which is the pool's clock."""
     return int(asyncio.get_running_loop().time() * 1000)

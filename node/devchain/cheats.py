@@ -1,8 +1,9 @@
-"""What a developer may do to a dev chain: change accounts and settings, mine, take
-snapshots, move time, reset. Names are as in anvil, under the prefixes of all tools.
+"""The cheat methods: edit accounts and settings, mine, snapshot, set time and reset.
 
-`evm_setIntervalMining` takes seconds and ends instant mining, as in anvil. Where the
-chain is to pass for Hardhat's, it takes milliseconds, and neither ends the other.
+The methods have anvil's names, under each of the prefixes anvil_, hardhat_ and evm_.
+
+As in anvil, `evm_setIntervalMining` takes seconds and disables automine. In Hardhat
+compatibility mode it takes milliseconds, and the two mining modes are independent.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ from chandlery.node.rpc.params import (
 )
 
 MAX_TIME = 2**43
-"""Also in milliseconds, as JavaScript gives them, it is far away."""
+"""Maximum timestamp. It is in the distant future even as JavaScript milliseconds."""
 MAX_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
 MAX_DETAILED_BLOCKS = 100_000
@@ -57,7 +58,7 @@ PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
 def under_all_names(table: dict[str, Handler]) -> dict[str, Handler]:
-    """Register each method as anvil_, hardhat_ and evm_."""
+    """Return the table with each method under the anvil_, hardhat_ and evm_ prefix."""
     return {p + name: handler for name, handler in table.items() for p in PREFIXES}
 
 
@@ -73,7 +74,7 @@ class MiningMethods:
         self._is_hardhat = snapshots.chain.compat == "hardhat"
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         common: dict[str, Handler] = {
             "getAutomine": self.get_automine,
             "setAutomine": self.set_automine,
@@ -99,7 +100,7 @@ class MiningMethods:
         }
 
     async def mine(self, raw: Any) -> None:
-        """[blocks, seconds added to the clock before each]"""
+        """Mine blocks. Params: [count, seconds to add to the clock before each]."""
         blocks, interval_s = _asked_to_mine(raw)
 
         def move(_: int) -> None:
@@ -109,7 +110,10 @@ class MiningMethods:
         await self._chain.mine(blocks, move, spacing_s=interval_s)
 
     async def hardhat_mine(self, raw: Any) -> None:
-        """[blocks, seconds between them]; the first has the current time."""
+        """Mine blocks. Params: [count, seconds between blocks].
+
+        The first block has the current time.
+        """
         blocks, interval_s = _asked_to_mine(raw)
 
         def keep_distance(at: int) -> None:
@@ -121,12 +125,12 @@ class MiningMethods:
         await self._chain.mine(blocks, keep_distance, spacing_s=spacing_s)
 
     async def evm_mine(self, raw: Any) -> str:
-        """[timestamp | {timestamp, blocks}]"""
+        """Mine blocks. Params: [timestamp] or [{timestamp, blocks}]."""
         await self._mine_as_asked(Params(raw, 1))
         return "0x0"
 
     async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
-        """As evm_mine; returns the blocks with their transactions."""
+        """Mine like evm_mine, and return the blocks with their transactions."""
         first = self._chain.head.number + 1
         await self._mine_as_asked(Params(raw, 1), MAX_DETAILED_BLOCKS)
         answer = []
@@ -165,7 +169,7 @@ class MiningMethods:
         return int(self._sealer.interval_s) or None
 
     async def set_interval(self, raw: Any) -> None:
-        """[seconds]; 0 disables it."""
+        """Set the mining interval. Params: [seconds], where 0 disables it."""
         per_second = 1_000 if self._is_hardhat else 1
         seconds = Params(raw, 1).quantity(0, MAX_INTERVAL_S * per_second) / per_second
         self._sealer.set_interval(seconds)
@@ -180,7 +184,7 @@ class MiningMethods:
         return found
 
     async def increase_time(self, raw: Any) -> int:
-        """[seconds]; returns the total offset."""
+        """Advance the clock and return its total offset. Params: [seconds]."""
         return self._increase(Params(raw, 1).quantity(0, MAX_TIME))
 
     def _increase(self, seconds: int) -> int:
@@ -196,8 +200,10 @@ class MiningMethods:
             raise invalid_params(str(error)) from None
 
     async def set_time(self, raw: Any) -> int:
-        """[seconds since 1970, or milliseconds as in JavaScript]; returns by how many
-        seconds that advances the clock."""
+        """Set the clock, and return by how many seconds it advanced.
+
+        Params: [Unix time in seconds, or in milliseconds as in JavaScript].
+        """
         given = Params(raw, 1).quantity(0, MAX_TIME)
         seconds = given // 1000 if given >= 10**12 else given
         return self._chain.clock.set_time(seconds)
@@ -210,17 +216,18 @@ class MiningMethods:
         return self._chain.clock.set_step(None)
 
     async def rollback(self, raw: Any) -> None:
-        """[depth], 1 by default."""
+        """Remove the latest blocks. Params: [depth], which defaults to 1."""
         params = Params(raw, 1)
         depth = 1 if params.raw(0) is None else params.quantity(0)
         await self._snapshots.rollback(depth)
 
     async def reorg(self, raw: Any) -> None:
-        """[depth, [[transaction, block], ...]], or {depth, txBlockPairs} of the same.
+        """Replace the latest `depth` blocks with the same number of new ones.
 
-        Replaces the newest blocks by as many others. A transaction is raw, or an object
-        from one of the accounts; its block counts from 0. Transactions of the old
-        blocks are dropped; pending ones stay pending.
+        Params: [depth, [[transaction, block], ...]] or [{depth, txBlockPairs}]. A
+        transaction is raw bytes or a request object from one of the accounts, and
+        `block` is its index among the new blocks. The old blocks' transactions are
+        dropped; pending transactions stay pending.
         """
         params = Params(raw, 2)
         options, pairs = params.required(0), params.raw(1)
@@ -254,7 +261,7 @@ def _asked_to_mine(raw: Any) -> tuple[int, int | None]:
 
 
 def _contents(pairs: Any, depth: int) -> list[list[Any]]:
-    """The transactions of each new block. Raises RpcError."""
+    """Group [transaction, block] pairs by block index. Raises RpcError."""
     contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
     if depth > MAX_REORG_BLOCKS:
         raise invalid_params(f"at most {MAX_REORG_BLOCKS} blocks are replaced")
@@ -272,11 +279,11 @@ def _contents(pairs: Any, depth: int) -> list[list[Any]]:
 
 
 BALANCE_OF, ALLOWANCE = bytes.fromhex("70a08231"), bytes.fromhex("dd62ed3e")
-"""Selectors of `balanceOf(address)` and `allowance(address,address)` of ERC-20."""
+"""The ERC-20 selectors of `balanceOf(address)` and `allowance(address,address)`."""
 MAX_GAS_LIMIT = 2**53 - 1
 MAX_CHAIN_ID = 2**53 - 1
 MAX_DEV_CODE_BYTES = 1_000_000
-"""Far above EIP-170: tests set what they like, within reason."""
+"""Maximum code size for setCode. It is far above EIP-170, so as not to limit tests."""
 
 
 class CheatMethods:
@@ -286,10 +293,10 @@ class CheatMethods:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self.is_logging = True
         self.fork_url: str | None = None
-        """The forked node's URL without its secrets."""
+        """The upstream node's URL, with its secrets removed."""
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         handlers: dict[str, Handler] = {
             "setBalance": self.set_balance,
             "addBalance": self.add_balance,
@@ -358,21 +365,23 @@ class CheatMethods:
         return True
 
     async def set_token_balance(self, raw: Any) -> None:
-        """[account, token, balance]"""
+        """Set an ERC-20 balance. Params: [account, token, balance]."""
         params = Params(raw, 3)
         data = BALANCE_OF + params.address(0).rjust(32, b"\0")
         await self._have_answer(params.address(1), data, params.quantity(2))
 
     async def set_allowance(self, raw: Any) -> None:
-        """[owner, spender, token, amount]"""
+        """Set an ERC-20 allowance. Params: [owner, spender, token, amount]."""
         params = Params(raw, 4)
         people = (params.address(at).rjust(32, b"\0") for at in (0, 1))
         data = ALLOWANCE + b"".join(people)
         await self._have_answer(params.address(2), data, params.quantity(3))
 
     async def _have_answer(self, token: Address, data: bytes, number: int) -> None:
-        """Change the slot that a token's answer comes from, wherever that is. Raises
-        RpcError."""
+        """Find and set the storage slot that makes a token's getter return `number`.
+
+        Raises RpcError if no single slot does.
+        """
         header, view = await self._chain.state_at(LATEST)
         env, call = BlockEnv.of(header), Call(ZERO_ADDRESS, token, data)
         wanted = number.to_bytes(32, "big")
@@ -397,7 +406,7 @@ class CheatMethods:
     async def _edit(self, at: Address, change: AccountOverride) -> None:
         await self._chain.edit({at: change})
 
-    # -- the environment
+    # -- block environment
 
     async def set_coinbase(self, raw: Any) -> None:
         self._set(coinbase=Params(raw, 1).address(0))
@@ -418,7 +427,7 @@ class CheatMethods:
         self._set(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
     async def set_min_gas_price(self, raw: Any) -> None:
-        """No effect, as in anvil: there is no minimum gas price since EIP-1559."""
+        """Reject the call as anvil does, since EIP-1559 has no minimum gas price."""
         Params(raw, 1).quantity(0)
         raise server_error(
             "anvil_setMinGasPrice is not supported when EIP-1559 is active: use "
@@ -433,7 +442,7 @@ class CheatMethods:
     def _set(self, **changes: Any) -> None:
         self._chain.environment = replace(self._chain.environment, **changes)
 
-    # -- who sends, what waits
+    # -- impersonation and the pool
 
     async def impersonate(self, raw: Any) -> None:
         self._chain.impersonated |= {Params(raw, 1).address(0)}
@@ -447,12 +456,12 @@ class CheatMethods:
         self._chain.impersonates_all = params.flag(0)
 
     async def drop_transaction(self, raw: Any) -> str | None:
-        """The hash if it was pending, else null."""
+        """Drop a pending transaction; return its hash, or null if it is not pending."""
         dropped = self._chain.forget([Params(raw, 1).hash(0)])
         return hex_data(dropped[0]) if dropped else None
 
     async def has_dropped_transaction(self, raw: Any) -> bool:
-        """As in Hardhat, whose network-helpers expect a boolean."""
+        """Drop a pending transaction and return a boolean, as Hardhat does."""
         return await self.drop_transaction(raw) is not None
 
     async def drop_all(self, raw: Any) -> None:
@@ -464,10 +473,10 @@ class CheatMethods:
         content = self._chain.pool_content()
         self._chain.forget([e.info.hash for e in content if e.info.sender == sender])
 
-    # -- the whole
+    # -- state dumps and metadata
 
     async def dump_state(self, raw: Any) -> str:
-        """The accounts of the newest state, in anvil's format."""
+        """Return the accounts of the latest state, in anvil's dump format."""
         Params(raw, 1)
         try:
             return hex_data(await self._chain.blocking(lambda: dump_state(self._chain)))
@@ -475,7 +484,7 @@ class CheatMethods:
             raise server_error(str(error)) from None
 
     async def load_state(self, raw: Any) -> bool:
-        """Merge the accounts of a dump (also anvil's) into the newest state."""
+        """Merge the accounts of a dump, ours or anvil's, into the latest state."""
         data = Params(raw, 1).data(0)
         try:
             dump = await asyncio.to_thread(load_state, data)
@@ -548,13 +557,13 @@ OpenFork = Callable[[ForkSettings], Awaitable[ForkBase]]
 
 
 class Resetting:
-    """`anvil_reset`: back to the first block, or on from a block of another chain.
+    """Handles `anvil_reset`, which returns to the first block or starts a new fork.
 
         {"forking": {"jsonRpcUrl": URL, "blockNumber": N}}
 
-    `transactionHash` instead of a number forks at a transaction. Without a URL it is
-    the chain that is forked now; with neither its newest block, or where the fork was
-    opened.
+    `transactionHash` in place of `blockNumber` forks at a transaction. Without a URL,
+    the current upstream node is used. Without a block or transaction, a given URL is
+    forked at its latest block, and otherwise the current fork's settings are reused.
     """
 
     def __init__(
@@ -568,10 +577,11 @@ class Resetting:
         self._open = open_fork
         self.on_forked = Topic[ForkSettings]()
         self.is_kept = False
-        """In a directory, which has the steps from one first block."""
+        """Whether the chain is journaled in a directory, which rules out a new base."""
         self.plain: Callable[[], ForkBase] | None = None
-        """Makes the base that a reset without `forking` leads to from a fork, as it
-        does in Hardhat; None stays on the fork."""
+        """Creates the non-fork base to which a reset without `forking` switches a fork,
+        as in Hardhat. If it is None, such a reset stays on the fork.
+        """
 
     async def __call__(self, raw: Any) -> None:
         forking = Params(raw, 1).object(0, optional=True).get("forking")

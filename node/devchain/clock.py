@@ -19,22 +19,22 @@ class ClockState:
     next_s: int | None = None
     step_s: int | None = None
     set_s: int = 0
-    """The time that was set last; a fixed distance counts from there."""
+    """The time that `set_time` last set; a fixed step is counted from it."""
     is_moved: bool = False
-    """Whether the time was changed since the newest block."""
+    """Whether the time has been changed since the latest block."""
 
 
 class TimeGoesBack(ValueError):
-    """The requested timestamp is not above the newest block's."""
+    """The requested timestamp is too early to follow the latest block."""
 
 
 def wall_s() -> int:
-    """Seconds since 1970."""
+    """Return the current Unix time in whole seconds."""
     return int(time.time())
 
 
 def clock_from(start_s: int | None) -> Callable[[], int]:
-    """A clock that shows this time now, and goes on; None is the wall's."""
+    """Return a running clock that starts at `start_s`, or the wall clock for None."""
     if start_s is None:
         return wall_s
     ahead = start_s - wall_s()
@@ -42,18 +42,18 @@ def clock_from(start_s: int | None) -> Callable[[], int]:
 
 
 class DevClock:
-    """Gives the timestamp of the next block; `now` is the wall clock."""
+    """Chooses the timestamp of the next block; `now` is the wall clock."""
 
     def __init__(
         self, now: Callable[[], int] = wall_s, is_shared: bool = False
     ) -> None:
         self._now = now
         self._least_s = 0 if is_shared else 1
-        """From a block to the next."""
+        """Minimum number of seconds between two blocks."""
         self.state = ClockState()
 
     def next_timestamp(self, parent_s: int) -> int:
-        """The timestamp of the next block, without consuming any setting."""
+        """Return the next block's timestamp, without consuming any setting."""
         state = self.state
         if state.next_s is not None:
             return state.next_s
@@ -63,12 +63,14 @@ class DevClock:
 
     @property
     def spacing_s(self) -> int:
-        """Seconds between blocks that are mined in quick succession."""
+        """The seconds between blocks that are mined in quick succession."""
         return self._least_s if self.state.step_s is None else self.state.step_s
 
     def sealed(self, timestamp_s: int) -> None:
-        """A block was mined with this timestamp; a timestamp that was set also moves
-        the clock."""
+        """Record that a block was mined with this timestamp.
+
+        If the timestamp was set explicitly, the clock continues from it.
+        """
         if self.state.next_s is not None:
             offset = timestamp_s - self._now()
             self.state = replace(self.state, next_s=None, offset_s=offset, set_s=0)
@@ -76,29 +78,30 @@ class DevClock:
             self.state = replace(self.state, is_moved=False)
 
     def increase(self, by_s: int, parent_s: int) -> int:
-        """Increase the offset and return it. Counts from the newest block's time if
-        that is ahead, as after many blocks in one second."""
+        """Advance the clock by `by_s`, and return its offset from the wall clock.
+
+        If the latest block is ahead of the clock, as it is after many blocks in one
+        second, the increase starts from that block's time.
+        """
         now = self._now()
         from_s = max(now + self.state.offset_s, parent_s)
         self.state = replace(self.state, offset_s=from_s + by_s - now, is_moved=True)
         return self.state.offset_s
 
     def set_time(self, to_s: int) -> int:
-        """Set the current time; returns by how much that advances it, 0 for a step
-        back."""
+        """Set the current time; return the seconds gained, or 0 for a step back."""
         now = self._now()
         ahead = max(0, to_s - now - self.state.offset_s)
         self.state = ClockState(to_s - now, None, self.state.step_s, to_s, True)
         return ahead
 
     def go_on_from(self, head_s: int) -> None:
-        """Continue as if the newest block had been mined now, without any setting for
-        the next."""
+        """Set the clock to `head_s`, and clear any timestamp set for the next block."""
         offset = head_s - self._now()
         self.state = ClockState(offset, None, self.state.step_s)
 
     def set_next(self, to_s: int, parent_s: int) -> None:
-        """The timestamp of the next block alone. Raises TimeGoesBack."""
+        """Set the timestamp of the next block only. Raises TimeGoesBack."""
         if to_s < parent_s + self._least_s:
             least = "above" if self._least_s else "at or above"
             raise TimeGoesBack(
@@ -108,8 +111,7 @@ class DevClock:
         self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:
-        """Set a fixed interval between blocks, or none; returns whether there was
-        one."""
+        """Set or remove the fixed timestamp step; return whether one was set."""
         had = self.state.step_s is not None
         self.state = replace(self.state, step_s=step_s)
         return had

@@ -20,13 +20,15 @@ OF_NUMBERS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
 )
-"""Methods that take no data which may be empty."""
+"""The methods whose parameters are never empty data, so "0x" can be read as zero."""
 
 
 def add_hardhat(dispatcher: Dispatcher) -> None:
-    """Have methods take and answer what Hardhat's own chain does, where this one is to
-    pass for it: its network-helpers and ethers write zero as 0x00, of which the helpers
-    leave 0x. Intervals in milliseconds, and leaving a fork, are in `cheats`."""
+    """Make the methods accept and return the same values as Hardhat Network.
+
+    Hardhat's network-helpers strip the zeros from 0x00 and send 0x for zero. Intervals
+    in milliseconds and leaving a fork are handled in `cheats`.
+    """
 
     async def with_numbers(name: str, handler: Handler, raw: Any) -> Any:
         if isinstance(raw, list):
@@ -58,7 +60,7 @@ class DevMethods:
         ).values()
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_sendTransactionSync": self.send_sync,
             "rpc_modules": self.modules,
@@ -66,7 +68,7 @@ class DevMethods:
         }
 
     async def send_sync(self, raw: Any) -> Any:
-        """As eth_sendTransaction, but waits for the receipt and returns it."""
+        """Send like eth_sendTransaction, then wait for the receipt and return it."""
         params = Params(raw, 2)
         timeout_ms = receipt_timeout_ms(params)
         sent = await self._send([params.object(0)])
@@ -84,14 +86,17 @@ class DevMethods:
         return receipt
 
     async def modules(self, raw: Any) -> dict[str, str]:
-        """The namespaces of all methods."""
+        """Return the namespaces of all methods, for `rpc_modules`."""
         Params(raw, 0)
         names = sorted(name.partition("_")[0] for name in self._dispatcher.methods)
         return dict.fromkeys(names, "1.0")
 
     async def priority_fee(self, raw: Any) -> str:
-        """Clients offer the newest block's base fee plus this tip. After a block whose
-        base fee was waived, the tip has to cover the next block's base fee too."""
+        """Return the suggested priority fee.
+
+        Clients offer the latest block's base fee plus this tip. If that base fee was
+        waived, the tip must cover the next block's base fee as well.
+        """
         head, tip = self._chain.head, int(await self._tip(raw), 16)
         if not head.base_fee_per_gas:
             tip += self._chain.rules.base_fee_after(head)
@@ -100,22 +105,22 @@ class DevMethods:
 
 NAMING_BLOCKS = ("eth_", "debug_", "trace_")
 EPOCHS = {"safe": 1, "finalized": 2}
-"""How many lie above the block."""
+"""Number of epochs by which each block tag lags the head."""
 EARLIEST = "earliest"
 
 
 def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
-    """Have every method that may name a block know what the tags mean here.
+    """Resolve the tags `earliest`, `safe` and `finalized` in every method's params.
 
-    `earliest` is the first block, also where `--number` begins with a later one than 0.
-    By itself whatever is in a block is final. With N slots in an epoch the newest safe
-    block is N below the newest one, and the newest final one 2 N, as on Ethereum.
+    `earliest` is the first block, even if `--number` starts the chain above 0. By
+    default every block is final. With N `slots` per epoch, `safe` is N blocks behind
+    the head and `finalized` is 2N behind, as on Ethereum.
     """
 
     def plain(value: Any) -> Any:
         if isinstance(value, dict):
             return {name: plain(item) for name, item in value.items()}
-        if value == EARLIEST and chain.forked is None:  # else it is the origin's
+        if value == EARLIEST and chain.forked is None:  # A fork's upstream resolves it.
             return hex(chain.sealed.first)
         if not slots or not isinstance(value, str) or value not in EPOCHS:
             return value
@@ -132,19 +137,18 @@ def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
 
 BEACON_ROOTS = "BEACON_ROOTS_ADDRESS"
 KZG = 10
-"""The precompile of cancun; those behind it came with prague."""
+"""The address of Cancun's KZG precompile. Higher addresses were added later."""
 
 
 class HardforkMethods:
-    """Describes the hard fork in eth_config (EIP-7910), where it is older than those
-    that a node has."""
+    """Adjusts the eth_config response (EIP-7910) for hard forks before Prague."""
 
     def __init__(self, fork: Hardfork, config: Handler) -> None:
         self._fork = fork
         self._config = config
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {} if self._fork >= Hardfork.PRAGUE else {"eth_config": self.config}
 
     async def config(self, raw: Any) -> Any:

@@ -1,12 +1,11 @@
-"""Reads and writes state dumps in anvil's format: gzipped JSON of accounts and
-environment.
+"""Reads and writes state dumps in anvil's format: gzipped JSON of the accounts.
 
-`accounts` is address -> {nonce, balance, code, storage}. Dumps of `anvil --dump-state`
-and `anvil_dumpState` can be loaded, gzipped or not. Of their blocks, only the number
-and time of the newest are used, since they belong to another genesis.
+`accounts` maps each address to {nonce, balance, code, storage}. Dumps from `anvil
+--dump-state` and `anvil_dumpState` can be loaded, gzipped or not. Their blocks belong
+to another genesis, so only the latest block's number and timestamp are used.
 
-Dumps and loads have the same limits, which bound the memory that a dump takes when
-unpacked and parsed; so every dump written here can be loaded.
+The size limits bound the memory needed to unpack and parse a dump. They apply to both
+writing and loading, so every dump written here can be loaded.
 """
 
 import gzip
@@ -27,33 +26,34 @@ from chandlery.node.rpc.params import MAX_UINT64, MAX_UINT256
 
 GZIP_MAGIC = b"\x1f\x8b"
 PACKING_LEVEL = 1
-"""Higher ones take three times as long to save a twentieth."""
+"""The gzip level. Higher levels take three times as long and save only 5 %."""
 MAX_DUMP_BYTES = 256_000_000
-"""Size of the unpacked JSON: two million accounts or slots."""
+"""Maximum size of the unpacked JSON, enough for two million accounts or slots."""
 MAX_PACKED_BYTES = 125_000_000
-"""In a request it is twice that, as hexadecimal digits."""
+"""Maximum size of a gzipped dump. Hex encoding doubles it in a request."""
 SPARE_VALUES = 1_000_000
 BYTES_A_VALUE = 16
-"""Least size of a value in the JSON, on average, beyond so many: an empty list has two
-bytes there and takes seventy in memory."""
+"""Minimum average size of a JSON value, beyond the first SPARE_VALUES. It bounds memory
+use: an empty list takes two bytes in JSON but seventy in memory.
+"""
 MAX_TIME = 2**43
 MAX_BLOCKS_TO_DUMP = 10_000
 
 
 class DumpTooLarge(Exception):
-    """The state exceeds the limits of a dump; the text says what to do instead."""
+    """The state exceeds the limits of a dump. The message suggests an alternative."""
 
 
 class StateFileError(Exception):
-    """A file with a state cannot be read or written; the text says why."""
+    """A state dump file cannot be read or written."""
 
     exit_code = 2
 
 
 def dump_state(chain: MiningChain) -> bytes:
-    """The newest state. Raises DumpTooLarge."""
+    """Return a gzipped dump of the latest state. Raises DumpTooLarge."""
     head, rules = chain.head, chain.rules
-    # Genesis accounts that were deleted must be deleted where this is loaded, too.
+    # Genesis accounts that were deleted must also be deleted by loading the dump.
     first = {} if chain.forked else chain.genesis.alloc
     emptied = dict.fromkeys(first, GenesisAccount())
     document = {
@@ -95,7 +95,7 @@ def dump_state(chain: MiningChain) -> bytes:
 
 
 class Dump(NamedTuple):
-    """A parsed dump: the accounts as changes, the height and the time of its chain."""
+    """A parsed dump: its accounts as overrides, its height and its timestamp."""
 
     accounts: dict[Address, AccountOverride]
     height: int
@@ -103,9 +103,11 @@ class Dump(NamedTuple):
 
 
 async def lay_over(chain: MiningChain, dump: Dump) -> None:
-    """Merge the accounts of a dump into the newest state, at the dump's height: empty
-    blocks are mined to reach it, if it is not too far. The clock advances to the dump's
-    time if that is later."""
+    """Merge a dump's accounts into the latest state.
+
+    Empty blocks are first mined up to the dump's height, if that takes at most
+    MAX_BLOCKS_TO_DUMP. The clock advances to the dump's time if that is later.
+    """
     missing = dump.height - chain.head.number
     if 0 < missing <= MAX_BLOCKS_TO_DUMP:
         await chain.mine(missing, is_empty=True)
@@ -115,7 +117,7 @@ async def lay_over(chain: MiningChain, dump: Dump) -> None:
 
 
 async def load_file(chain: MiningChain, path: Path) -> None:
-    """Lay the accounts of a file over the state. Raises StateFileError."""
+    """Merge a dump file's accounts into the state. Raises StateFileError."""
     try:
         dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
     except ValueError as error:
@@ -124,8 +126,10 @@ async def load_file(chain: MiningChain, path: Path) -> None:
 
 
 async def dump_file(chain: MiningChain, path: Path) -> None:
-    """Write the accounts as anvil reads them: JSON that is not packed. A file that is
-    there is whole at every moment. Raises StateFileError."""
+    """Atomically write the state as plain JSON, which anvil can read.
+
+    Raises StateFileError.
+    """
     beside = path.with_name(f"{path.name}.new")
     try:
         packed = await chain.blocking(lambda: dump_state(chain))
@@ -136,7 +140,7 @@ async def dump_file(chain: MiningChain, path: Path) -> None:
 
 
 def load_state(data: bytes) -> Dump:
-    """Read a dump. Raises ValueError."""
+    """Parse a dump, gzipped or not. Raises ValueError."""
     document = parse_json(_unpack(data), "its JSON")
     if not isinstance(document, dict) or not isinstance(document.get("accounts"), dict):
         raise ValueError("it has no accounts")
@@ -144,7 +148,7 @@ def load_state(data: bytes) -> Dump:
     if not isinstance(block, dict):
         block = {}
     height = document.get("best_block_number")
-    if height is None:  # older dumps of anvil
+    if height is None:  # Older anvil dumps lack this field.
         height = block.get("number", 0)
     try:
         return Dump(

@@ -1,13 +1,14 @@
-"""An executor over another chain's state, which fetches what it lacks and runs again.
+"""An executor on top of another chain's state, which it fetches lazily.
 
-Whatever is asked of it is run on what is known. If something of the origin was missing,
-all of that is fetched in one go, and the same is run again, until nothing is missing.
-One that reads slot after slot would take as many requests: the origin's node is asked
-for the access list that the call would have there. If the call reads something else
-here, that is fetched when it is missing.
+Each operation first runs on the state that is already known. If it needed upstream
+(origin) state, all the missing entries are fetched in one batch and the operation runs
+again, until nothing is missing. A call that reads slot after slot would need one
+request per slot, so the upstream node is asked for the call's access list. Anything
+else that the call reads on the fork is fetched on demand.
 
-All this may wait for the network: `Chain.read` and `Chain.blocking` are for it. What a
-short read needs is mostly known, so it is tried on the event loop first (`at_once`).
+These operations may block on the network, so they go through `Chain.read` and
+`Chain.blocking`. Short reads usually find their state cached and are first tried on the
+event loop (`at_once`).
 """
 
 import asyncio
@@ -56,36 +57,44 @@ REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
 PREFETCH_TURN = 2
-"""Most runs are complete after two fetches, code and slots: no access list."""
+"""The attempt after which an access list is requested. Most calls need only two
+fetches, one for code and one for slots.
+"""
 METHOD = "eth_createAccessList"
 MAX_REFUSALS = 3
-"""Nodes that do not make access lists are soon left in peace."""
+"""After this many consecutive failures, access lists are no longer requested."""
 RICH = hex(2**128)
-"""Balance for senders in the origin's dry run: they may be funded only on the fork."""
+"""The balance given to senders in the upstream dry run, since they may be funded only
+on the fork.
+"""
 
 
 class FetchingExecutor:
-    """A `DevExecutor` that completes what it runs. Whatever is not here is the inner
-    executor's own."""
+    """A `DevExecutor` that fetches missing state and retries.
+
+    Attributes that are not defined here are delegated to the inner executor.
+    """
 
     def __init__(self, inner: ForkedExecutor, origin: Origin) -> None:
         self._inner = inner
         self.origin = origin
         self._learning = threading.Lock()
         self._learned = 0
-        """Rises before and after something is learned: who ran meanwhile runs again."""
+        """A counter that rises before and after fetched state is added, so that an
+        operation that ran concurrently notices and retries.
+        """
         self._accounts: set[Address] = set()
         self._slots: set[tuple[Address, int]] = set()
         self._prefetch = AccessListPrefetch(origin)
         self._hurried: int | None = None
-        """The thread of the event loop while it must not wait."""
+        """The event loop's thread id while `at_once` is running; None otherwise."""
         self._learn(origin.remembered())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def prepare(self, accounts: Sequence[Address]) -> None:
-        """Fetch accounts, and what every block needs. Blocks."""
+        """Fetch `accounts` and the system contracts. Blocks on network I/O."""
         named = dict.fromkeys((*accounts, BEACON_ROOTS, HISTORY, *REQUESTS))
         slots = tuple((at, slot) for at in REQUESTS for slot in REQUEST_SLOTS)
         self._fetch(Missing(tuple(named), slots))
@@ -95,7 +104,8 @@ class FetchingExecutor:
         try:
             known = self.origin.fetch(missing)
         finally:
-            self._learn(known)  # also nothing, or the next question would fail as well
+            # Do this even on failure, or the next operation would fail too.
+            self._learn(known)
 
     def _learn(self, known: Known) -> None:
         with self._learning:
@@ -111,15 +121,18 @@ class FetchingExecutor:
         calls: Callable[[], Sequence[Call]] = tuple,
         undo: Callable[[T], object] | None = None,
     ) -> T:
-        """The result on all that is needed. `calls` are those that it is of; `undo`
-        drops one that does not count. Blocks. Raises RemoteFailed."""
+        """Call `run` until no upstream state is missing, and return its result.
+
+        `calls` returns the calls that `run` makes, for prefetching. `undo` discards the
+        result of an incomplete attempt. Blocks on network I/O. Raises RemoteFailed.
+        """
         if self._hurried == threading.get_ident():
             return run()
         for turn in count():
             learned, failure = self._learned, None
             try:
                 result = run()
-            except Exception as error:  # it counts only if nothing was missing
+            except Exception as error:  # It counts only if no state was missing.
                 failure = error
             missing = self._inner.missing()
             if not missing and learned == self._learned:
@@ -137,13 +150,15 @@ class FetchingExecutor:
     def at_once(
         self, work: Callable[[], T], undo: Callable[[T], object] | None = None
     ) -> tuple[T] | None:
-        """The result of short work that waits for nothing; None if something of the
-        origin was missing, and then `undo` drops it."""
+        """Run `work` without fetching, and return its result in a 1-tuple.
+
+        If upstream state was missing, pass the result to `undo` and return None.
+        """
         learned, failure = self._learned, None
         self._hurried = threading.get_ident()
         try:
             result = work()
-        except Exception as error:  # it counts only if nothing was missing
+        except Exception as error:  # It counts only if no state was missing.
             failure = error
         finally:
             self._hurried = None
@@ -163,7 +178,7 @@ class FetchingExecutor:
             self._fetch(Missing(accounts, slots))
 
     def calls_of(self, raws: Sequence[bytes]) -> list[Call]:
-        """The calls that transactions make."""
+        """Return the top-level call of each valid transaction."""
         found = []
         for raw, info in zip(raws, self._inner.recover(raws), strict=True):
             if isinstance(info, TxInfo):
@@ -172,8 +187,11 @@ class FetchingExecutor:
         return found
 
     def open_block(self, number: int, timestamp: int) -> None:
-        """Every block overwrites these slots before any transaction reads them, so what
-        the origin has there does not matter."""
+        """Mark the ring buffer slots that this block overwrites as known.
+
+        The block writes them before any transaction can read them, so their upstream
+        values need not be fetched.
+        """
         at = timestamp % RING_SLOTS
         ring = {(HISTORY, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0}
         ring |= {(BEACON_ROOTS, at): 0, (BEACON_ROOTS, at + RING_SLOTS): 0}
@@ -183,7 +201,7 @@ class FetchingExecutor:
     def built_at_once(
         self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
     ) -> BuiltBlock | None:
-        """A block for which all is known already; None if it has to wait."""
+        """Build a block without fetching; return None if state is missing."""
         self.open_block(number, timestamp)
         found = self.at_once(build, self._drop)
         return found[0] if found else None
@@ -222,7 +240,7 @@ class FetchingExecutor:
         view = self._inner.view(self._inner.head[1])
 
         def replaced() -> None:
-            """What an edit replaces has to be known, so that it can be put back."""
+            """Fetch the values that the edit replaces, so that it can be undone."""
             view.accounts(list(changes))
             for at, change in changes.items():
                 for slot in change.state_diff:
@@ -232,12 +250,12 @@ class FetchingExecutor:
         self._inner.edit(changes)
 
     def dump(self) -> Any:
-        """The accounts that were changed since the fork."""
+        """Return the accounts that have changed since the fork."""
         return self.settled(self._inner.dump)
 
 
 class FetchingView:
-    """A `StateView` of the inner executor, of which every read and call is settled."""
+    """A `StateView` whose reads and calls fetch missing state and retry."""
 
     def __init__(self, executor: FetchingExecutor, inner: StateView) -> None:
         self._executor, self._inner = executor, inner
@@ -251,7 +269,7 @@ class FetchingView:
         return settled
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        """What is here can prove nothing that anybody could check."""
+        """Raise RemoteFailed, because a fork's own state has no verifiable proofs."""
         raise RemoteFailed(
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
@@ -271,8 +289,10 @@ class FetchingView:
 
 
 class FetchingScratch:
-    """A `Scratch` of the inner executor. What lacked something does not count: each try
-    has a copy of its own."""
+    """A `Scratch` that fetches missing state and retries.
+
+    Each attempt runs on a copy, so an incomplete attempt leaves no changes.
+    """
 
     def __init__(self, executor: FetchingExecutor, inner: Scratch) -> None:
         self._executor, self._inner = executor, inner
@@ -302,7 +322,7 @@ def _calls(given: Sequence[Any]) -> list[Call]:
 
 
 class AccessListPrefetch:
-    """Asks the origin's node what calls would read there."""
+    """Asks the upstream node for the access lists of calls."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
@@ -310,7 +330,10 @@ class AccessListPrefetch:
         self._takes_overrides = True
 
     def touched_by(self, calls: Sequence[Call]) -> Missing:
-        """Accounts and slots. Blocks. Raises RemoteFailed."""
+        """Return the accounts and storage slots that the calls would access upstream.
+
+        Blocks on network I/O. Raises RemoteFailed.
+        """
         if not calls or self._refusals >= MAX_REFUSALS:
             return Missing()
         answers = self._ask(calls)
@@ -351,8 +374,9 @@ MIN_GAS_LIMIT = 21_000
 MAX_GAS_LIMIT = 2**53 - 1
 
 MakeGenesis = Callable[[int, int, Callable[[], Hardfork]], Genesis]
-"""From a chain id, a gas limit and a way to ask for the origin's hard fork to the rules
-of a chain."""
+"""A function that builds the fork's genesis from a chain id, a gas limit and a callback
+that returns the upstream's hard fork.
+"""
 
 
 async def open_fork(
@@ -363,10 +387,13 @@ async def open_fork(
     number_ahead: int | None = None,
     has_gas_cap: bool = True,
 ) -> ForkBase:
-    """The accounts get these balances, in wei, and keep their nonces. Code that they
-    are delegated to (EIP-7702) is gone: everyone has their keys. `number_ahead` is that
-    of ForkedExecutor, by itself as on the origin. Raises RemoteFailed, ForkRefused and
-    ExecutorUnavailable."""
+    """Open a fork of an upstream chain, and return its base.
+
+    `accounts` get the given balances in wei and keep their nonces. Their EIP-7702
+    delegations are removed, because their keys are public and anyone may have set one.
+    `number_ahead` is passed to ForkedExecutor and defaults to the upstream's value.
+    Raises RemoteFailed, ForkRefused or ExecutorUnavailable.
+    """
     client = OriginClient(settings)
     work = partial(
         _opened, client, kind, make_genesis, accounts, number_ahead, has_gas_cap
@@ -374,7 +401,7 @@ async def open_fork(
     try:
         return await asyncio.to_thread(work)
     except BaseException:
-        client.close()  # the thread may still wait for an answer
+        client.close()  # The thread may still be waiting for a response.
         raise
 
 

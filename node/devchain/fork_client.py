@@ -1,11 +1,11 @@
-"""Asks a node of another chain, many questions in one request.
+"""A batching JSON-RPC client for the upstream node of a fork.
 
     [balance, code] = client.ask([("eth_getBalance", [at, "0x7"]), ("eth_getCode", ..)])
 
-Timeouts, broken connections and refusals for a rate limit are tried again; whatever
-else goes wrong raises RemoteFailed at once, with a sentence that names the cause. A
-node that takes no batches, or only small ones, gets smaller ones. The work is done on
-an event loop of its own: any thread may wait for it, except those that have a loop.
+Timeouts, broken connections and rate limit errors are retried. Any other failure raises
+RemoteFailed immediately, with a message that names the cause. The batch size shrinks if
+the node rejects a batch. The client runs its own event loop on a background thread; do
+not block on it from a thread that runs an event loop.
 """
 
 import asyncio
@@ -32,16 +32,16 @@ from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
 
 Question: TypeAlias = tuple[str, list[Any]]
-"""Method and parameters."""
+"""A JSON-RPC request: the method name and its parameters."""
 
 MAX_BATCH = 100
 MAX_ANSWER_BYTES = 250_000_000
 UNITS_A_QUESTION = 17
-"""On average, as anvil counts them."""
+"""The average cost of one request in a provider's compute units, as anvil assumes."""
 BUSY = frozenset({429, 502, 503, 504, 520, 522, 524})
 REFUSES_BATCHES = frozenset({400, 405, 413, 422})
 LIMIT_CODES = frozenset({429, -32005, -32007})
-"""Error codes of Alchemy, Infura and QuickNode for who asks too much."""
+"""The rate limit error codes of Alchemy, Infura and QuickNode."""
 LIMIT_WORDS = (
     "rate limit",
     "rate exceeded",
@@ -49,23 +49,25 @@ LIMIT_WORDS = (
     "compute units",
     "request limit",
     "credits limited",
-    "request timed out",  # geth's for those of a batch that it had no time for
+    "request timed out",  # geth says this of batch items that it had no time for.
 )
 TOO_MUCH = ("results", "range", "more than")
-"""Words of nodes that will not give so many logs at once, with codes of limits."""
+"""Phrases of errors about oversized log queries, which share the rate limit codes."""
 LAGS = "header not found"
-"""One of a provider's nodes does not have the block yet that another one told of."""
+"""The error from a load-balanced provider whose backend does not have the block yet."""
 BATCH_REFUSED = -32600
 PROGRESS_S = 2.0
 SECRET_CHARACTERS = 8
-"""Shorter parts of a URL are words such as "v3"."""
+"""Minimum length of a URL part that is masked as a secret. Shorter parts are words such
+as "v3".
+"""
 
 log = logging.getLogger("chandlery.dev")
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An error answer to one question."""
+    """A JSON-RPC error response to one request."""
 
     code: int
     message: str
@@ -73,7 +75,7 @@ class Failure:
 
     @property
     def is_limit(self) -> bool:
-        """True if the same question may be answered later."""
+        """Whether this is a rate limit error, so that a retry may succeed."""
         said = self.message.lower()
         if any(word in said for word in TOO_MUCH):
             return False
@@ -81,11 +83,11 @@ class Failure:
 
 
 class NodeUnreachable(RemoteFailed):
-    """Nobody answers."""
+    """The upstream node does not respond."""
 
 
 class _Again(Exception):
-    """A try that may succeed later; the text says what happened."""
+    """A transient failure, after which the request is retried."""
 
     def __init__(self, message: str, wait_s: float = 0.0, is_limit: bool = False):
         super().__init__(message)
@@ -94,14 +96,14 @@ class _Again(Exception):
 
 
 class _TooMany(Exception):
-    """The node does not take a batch of this size."""
+    """The node does not accept a batch of this size."""
 
 
 class OriginClient:
-    """A connection to one node; it is made with the first question."""
+    """A client for one upstream node. It connects on the first request."""
 
     def __init__(self, settings: ForkSettings) -> None:
-        """Raises ForkRefused."""
+        """Start the client's thread. Raises ForkRefused for a malformed header."""
         self.settings = settings
         self._headers = settings.header_fields
         self.shown = shown_url(settings.url)
@@ -115,7 +117,7 @@ class OriginClient:
         self._thread.start()
 
     def close(self) -> None:
-        """Close the connection; who still waits for an answer gets RemoteFailed."""
+        """Close the connection. Callers that are still waiting get RemoteFailed."""
         with self._closing:
             if self._loop.is_closed():
                 return
@@ -133,14 +135,17 @@ class OriginClient:
             await self._session.close()
 
     def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """The result of each, or its Failure. Blocks. Raises RemoteFailed."""
+        """Return each request's result or Failure.
+
+        Blocks on network I/O. Raises RemoteFailed.
+        """
         try:
             return self.begin(questions).result()
         except CancelledError:
             raise self._closed() from None
 
     def begin(self, questions: Sequence[Question]) -> "Future[list[Any]]":
-        """The same without waiting; cancelled when the client is closed."""
+        """Start the requests and return a future, which `close` cancels."""
         if self._loop.is_closed():
             raise self._closed()
         return asyncio.run_coroutine_threadsafe(self._ask(questions), self._loop)
@@ -226,8 +231,11 @@ class OriginClient:
         return self._in_order(answers)
 
     def _limit_in(self, found: Any) -> Failure | None:
-        """A rate limit that answers the whole request. Gateways in front of a node send
-        it as a bare error, or in an envelope without the request's id."""
+        """Return the rate limit error if it applies to the whole request.
+
+        Proxies send it as a bare error object, or in a response without the request's
+        id.
+        """
         if not isinstance(found, Mapping) or "result" in found:
             return None
         failure = self._failure(found.get("error") or found)
@@ -239,7 +247,7 @@ class OriginClient:
             self._most = max(1, self._most // 2)
 
     def _in_order(self, answers: list[dict[str, Any]]) -> list[Any]:
-        """By question. Raises _Again if a limit was reached within."""
+        """Return the results in request order. Raises _Again on a transient error."""
         found: list[Any] = [None] * len(answers)
         for answer in answers:
             error = answer.get("error")
@@ -266,14 +274,17 @@ class OriginClient:
         )
 
     def _secrets(self) -> list[str]:
-        """Parts of URL and headers that an error may repeat."""
+        """Return the parts of the URL and headers to mask in error messages."""
         parts = urlsplit(self.settings.url)
         words = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
         words += [parts.username or "", parts.password or "", *self._headers.values()]
         return [word for word in words if len(word) >= SECRET_CHARACTERS]
 
     async def _post(self, request: Any) -> tuple[int, bytes, Mapping[str, str]]:
-        """Status, body and headers. Raises _Again and NodeUnreachable."""
+        """Send a request and return the response's status, body and headers.
+
+        Raises _Again or NodeUnreachable.
+        """
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 headers={"Content-Type": "application/json", **self._headers},
@@ -314,7 +325,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def _is_refused(found: Any) -> bool:
-    """Whether a batch was refused as a whole; geth and Erigon do so in an array."""
+    """Return whether a whole batch was rejected (in an array by geth and Erigon)."""
     if not isinstance(found, list):
         return isinstance(found, dict)
     errors = [answer.get("error") for answer in found if isinstance(answer, dict)]
@@ -323,12 +334,12 @@ def _is_refused(found: Any) -> bool:
 
 
 def _is_answer(answers: Any, count: int) -> bool:
-    """True for one JSON-RPC answer to each of `count` questions."""
+    """Return whether `answers` holds one JSON-RPC response per request."""
     if not isinstance(answers, list) or len(answers) != count:
         return False
     if not all(isinstance(answer, dict) for answer in answers):
         return False
-    if count == 1 and answers[0].get("id", 0) is None:  # an error about no question
+    if count == 1 and answers[0].get("id", 0) is None:  # An error may have a null id.
         answers[0]["id"] = 0
     ids = {answer["id"] for answer in answers if type(answer.get("id")) is int}
     return ids == set(range(count)) and all(
@@ -348,12 +359,13 @@ PORTS = {"http": 80, "https": 443}
 
 
 def has_restarted(url: str, since_s: float) -> bool:
-    """Whether the server of a URL on this machine began after a moment. Chains for
-    development begin anew with their process, on the same port: what was kept of the
-    one before would be wrong. Nodes elsewhere are taken for chains that last.
+    """Return whether the local server at `url` started after the time `since_s`.
 
-    True also for the server of another user, whose age is not known; False if nobody
-    listens.
+    A restarted dev chain is a new chain on the same port, so responses cached from its
+    predecessor would be wrong. Remote nodes are assumed to serve lasting chains.
+
+    The result is True for another user's server, whose start time is unknown, and False
+    if nothing listens on the port.
     """
     parts = urlsplit(url)
     if not _is_here(parts.hostname or ""):

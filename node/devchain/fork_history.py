@@ -1,8 +1,8 @@
-"""Answers for what happened before the fork, from the origin.
+"""Forwards requests about pre-fork history to the upstream (origin) node.
 
-Each method is wrapped: if it asks for a block, transaction or state from before the
-fork, the node of the origin answers it, once for all runs. Everything else goes to the
-chain's own method.
+Every method is wrapped. A request for a block, transaction or state from before the
+fork goes to the upstream node, whose response is cached across runs. All other requests
+go to the dev chain's own handler.
 """
 
 import asyncio
@@ -22,20 +22,22 @@ from chandlery.node.rpc.methods.tracing import page_of
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 
 Ask = Callable[[str, list[Any]], Awaitable[Any]]
-"""The origin."""
+"""A function that sends one request to the upstream node and returns its result."""
 
 TOO_WIDE = ("range", "limit", "too many", "too large", "more than", "exceed", "timeout")
-"""Words of nodes that give only some logs at once."""
+"""Phrases in the errors of nodes that limit the size of a log query."""
 JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
 OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
-"""These tell one block more: the next."""
+"""The fee history fields that have an extra entry for the next block."""
 
 
 async def logs_before(
     ask: Ask, forked: int, request: Mapping[str, Any], head: int
 ) -> tuple[list[Any], bool]:
-    """Logs of eth_getLogs up to the forked block, and whether these are all. `head` is
-    the newest block, which a request means that names none."""
+    """Return the logs up to the forked block, and whether they complete the request.
+
+    `head` is the default for a missing `fromBlock` or `toBlock`.
+    """
     if request.get("blockHash") is not None:
         return await ask("eth_getLogs", [dict(request)]), True
     first, last = (
@@ -48,7 +50,7 @@ async def logs_before(
 
 
 def _height(value: Any, head: int) -> int:
-    """The height of a block that is named by its number or a tag."""
+    """Resolve a block number or tag to a height."""
     block_id = parse_block_id("latest" if value is None else value, "block")
     if block_id.number is not None:
         return block_id.number
@@ -58,7 +60,7 @@ def _height(value: Any, head: int) -> int:
 
 
 async def _logs(ask: Ask, criteria: dict[str, Any], first: int, last: int) -> list[Any]:
-    """Hosted nodes give only so many at once: those are asked for two halves."""
+    """Fetch logs upstream, splitting the range in half if the node rejects its size."""
     request = {**criteria, "fromBlock": hex(first), "toBlock": hex(last)}
     try:
         found: list[Any] = await ask("eth_getLogs", [request])
@@ -76,7 +78,10 @@ async def _logs(ask: Ask, criteria: dict[str, Any], first: int, last: int) -> li
 async def fee_history(
     ask: Ask, heights: tuple[int, int], params: list[Any], handler: Handler
 ) -> Any:
-    """eth_feeHistory; `heights` are those of the forked block and of the newest."""
+    """Answer eth_feeHistory from both the upstream node and the fork.
+
+    `heights` holds the numbers of the forked block and of the head.
+    """
     forked, head = heights
     count, newest, rest = parse_quantity(params[0], "argument 0"), params[1], params[2:]
     last = _height(newest, head)
@@ -100,8 +105,11 @@ async def fee_history(
 async def traces_across(
     ask: Ask, heights: tuple[int, int], request: Mapping[str, Any], handler: Handler
 ) -> Any:
-    """trace_filter; `heights` are those of the forked block and of the newest. Without
-    a first block, only the fork's own blocks are searched."""
+    """Answer trace_filter from both the upstream node and the fork.
+
+    `heights` holds the numbers of the forked block and of the head. Without
+    `fromBlock`, only the fork's own blocks are searched.
+    """
     forked, head = heights
     given = request.get("fromBlock")
     first = forked + 1 if given is None else _height(given, head)
@@ -139,7 +147,9 @@ OF_BLOCKS = {
     "trace_block": 0,
     "trace_replayBlockTransactions": 0,
 }
-"""Where each names its block. The forked one is the origin's, too."""
+"""The index of the block parameter in each method that reads a block. The upstream node
+answers for the forked block too.
+"""
 OF_STATE = {
     "eth_getBalance": 1,
     "eth_getTransactionCount": 1,
@@ -154,8 +164,9 @@ OF_STATE = {
     "eth_simulateV1": 1,
     "debug_traceCall": 1,
 }
-"""Where each names the block of a state; that of the forked block may have been edited
-here."""
+"""The index of the block parameter in each method that reads state. The state at the
+forked block is answered locally, because it may have been edited.
+"""
 BLOCKS = ("eth_getBlockByNumber", "eth_getBlockByHash")
 READS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode", "eth_getStorageAt")
 OF_TRANSACTIONS = frozenset(
@@ -171,11 +182,11 @@ OF_TRANSACTIONS = frozenset(
     }
 )
 HERE = object()
-"""Not from before the fork."""
+"""A sentinel for a request that the dev chain answers itself."""
 
 
 class ForkHistory:
-    """Wraps the methods of one dev chain; without a fork they are as they were."""
+    """Wraps a dev chain's methods. Without a fork, they behave as before."""
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
@@ -213,7 +224,7 @@ class ForkHistory:
             raise server_error(str(error)) from None
 
     def _remember(self, name: str, request: Mapping[str, Any]) -> None:
-        """The request of a filter, which may name blocks from before the fork."""
+        """Store a filter's criteria, which may cover blocks from before the fork."""
         self._filters[name] = request
         if len(self._filters) > MAX_FILTERS:
             del self._filters[next(iter(self._filters))]
@@ -223,7 +234,7 @@ class ForkHistory:
     async def _from_origin(
         self, origin: Origin, name: str, params: list[Any], handler: Handler
     ) -> Any:
-        """The answer, or HERE."""
+        """Return the result if the request needs the upstream node, or else HERE."""
         if name in OF_TRANSACTIONS and params:
             return await self._transaction(origin, name, params)
         ask, head = partial(_ask, origin), self._chain.head.number
@@ -233,7 +244,7 @@ class ForkHistory:
             found, is_all = await logs_before(ask, origin.number, params[0], head)
             if is_all or not found:
                 return found if is_all else HERE
-            # The chain itself has none of the forked block's logs.
+            # The fork does not store the forked block's logs, so none is repeated.
             own = {**params[0], "fromBlock": hex(origin.number)}
             return found + await handler([own])
         if name == "eth_getFilterLogs" and params and params[0] in self._filters:
@@ -263,12 +274,11 @@ class ForkHistory:
         return answer
 
     async def _number(self, origin: Origin, value: Any) -> int | None:
-        """The height of a block that a request names; None for those that are to come
-        or not of the origin."""
+        """Resolve a block parameter to a height; None if it is pending or unknown."""
         try:
             block_id: BlockId = parse_block_id(value, "block")
         except RpcError:
-            return None  # the chain's own method says what is wrong
+            return None  # The dev chain's own handler reports the error.
         if block_id.number is not None:
             return block_id.number
         if block_id.digest is None:
@@ -284,7 +294,7 @@ class ForkHistory:
         return int(block["number"], 16) if isinstance(block, Mapping) else None
 
     async def _is_own(self, origin: Origin, digest: Any) -> bool:
-        """True for the hash of a block that was made here."""
+        """Return whether `digest` is the hash of a block mined on the fork."""
         number = None if digest is None else await self._number(origin, digest)
         return number is not None and number > origin.number
 
@@ -302,14 +312,14 @@ class ForkHistory:
         found = await _ask(origin, "eth_getTransactionByHash", [wanted])
         number = found.get("blockNumber") if isinstance(found, Mapping) else None
         if number is None or int(number, 16) > origin.number:
-            return HERE  # it is not from before the fork
+            return HERE  # The transaction is not from before the fork.
         if name == "eth_getTransactionByHash":
             return found
         return await _ask(origin, name, params)
 
 
 async def _ask(origin: Origin, method: str, params: list[Any]) -> Any:
-    """The origin's answer. Raises RpcError and RemoteFailed."""
+    """Return the upstream node's result. Raises RpcError or RemoteFailed."""
     [answer] = await asyncio.to_thread(origin.ask, [(method, params)])
     if isinstance(answer, Failure):
         raise RpcError(answer.code, answer.message, answer.data)

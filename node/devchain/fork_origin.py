@@ -1,10 +1,10 @@
-"""The chain that is forked: one block of it, its state, and what lies before.
+"""The upstream (origin) chain of a fork: the forked block, its state and its history.
 
-    origin = Origin.open(Client(ForkSettings("http://127.0.0.1:8545", block=7)))
+    origin = Origin.open(OriginClient(ForkSettings("http://127.0.0.1:8545", block=7)))
     known = origin.fetch(missing)
 
-Every answer about the forked block and those before it is asked for once and kept on
-disk, so that the next run needs no network. Methods block: call them on a thread.
+Responses about the forked block and earlier blocks are cached on disk, so that the next
+run needs no network. Methods block on network I/O, so call them on a worker thread.
 """
 
 import contextlib
@@ -57,22 +57,22 @@ log = logging.getLogger("chandlery.dev")
 
 
 def folder_of_caches() -> Path:
-    """Where the files of all forks are."""
+    """Return the directory that holds the cache files of all forks."""
     return cache_folder("forks")
 
 
 def file_of(url: str) -> Path:
-    """The file of a node's answers."""
+    """Return the path of the cache file for the node at `url`."""
     name = hashlib.sha256(url.encode()).hexdigest()[:32]
     return folder_of_caches() / f"{name}.sqlite"
 
 
 class Cache:
-    """A node's answers about blocks that are made, which never change, on disk.
+    """An on-disk cache of one node's responses about past blocks.
 
-    There is one SQLite file for each URL, named by the URL's hash, since it may hold a
-    key. Several processes may share it. A cache that cannot be used is done without;
-    None as the path keeps nothing.
+    Each URL has one SQLite file, named by the URL's hash because the URL may contain an
+    API key. Several processes may share the file. If it cannot be used or `path` is
+    None, nothing is cached.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -80,7 +80,7 @@ class Cache:
         self._db: sqlite3.Connection | None = None
         self.path = path
         self.written_s = 0.0
-        """When something was last written to it before now; 0 if never."""
+        """The file's modification time before it was opened; 0 if it did not exist."""
         if path is None:
             return
         for name in (path, path.with_name(path.name + "-wal")):
@@ -92,20 +92,20 @@ class Cache:
             if isinstance(error, sqlite3.OperationalError):
                 self._give_up(error)
                 return
-            path.unlink()  # no database: a cache is made anew
+            path.unlink()  # The file is corrupt, so a new cache replaces it.
             self._db = _opened(path)
         except OSError as error:
             self._give_up(error)
 
     def close(self) -> None:
-        """Release the file."""
+        """Close the database."""
         with self._lock:
             if self._db is not None:
                 self._db.close()
             self._db = None
 
     def find(self, block: int, questions: Sequence[Question]) -> list[bytes | None]:
-        """The JSON of each answer, None for those that are not known."""
+        """Return each request's cached result as JSON, or None if it is not cached."""
         query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
         found: list[bytes | None] = []
         for question in questions:
@@ -114,7 +114,7 @@ class Cache:
         return found
 
     def put(self, block: int, answers: Iterable[tuple[Question, Any]]) -> None:
-        """Keep answers."""
+        """Cache pairs of a request and its result under `block`."""
         rows = [
             (block, _key(question), orjson.dumps(answer).decode())
             for question, answer in answers
@@ -130,29 +130,29 @@ class Cache:
                 self._give_up(error)
 
     def all(self, block: int, methods: Iterable[str]) -> Iterator[tuple[Question, Any]]:
-        """Everything that these methods told about a block."""
+        """Yield the requests and results of `methods` that are cached for `block`."""
         query = (
             "SELECT question, answer FROM answers "
             "WHERE block = ? AND question BETWEEN ? AND ?"
         )
-        for name in methods:  # a range of the key: logs and traces may be large
+        for name in methods:  # Use key ranges, to avoid reading large logs and traces.
             start = f'["{name}"'
             for question, answer in self._rows(query, (block, start, start + "~")):
                 method, params = orjson.loads(question)
                 yield (method, params), orjson.loads(answer)
 
     def has_state(self, block: int) -> bool:
-        """Whether any account of a block is cached."""
+        """Return whether any account is cached for `block`."""
         query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
         return bool(self._rows(query, (block, '["eth_getBalance"%')))
 
     def newest(self) -> int | None:
-        """The highest block that something is known about."""
+        """Return the highest block number with a cache entry, or None."""
         [(block,)] = self._rows("SELECT max(block) FROM answers", ()) or [(None,)]
         return block if block is not None and block >= 0 else None
 
     def forget(self) -> None:
-        """Remove everything."""
+        """Delete all cache entries."""
         with self._lock:
             if self._db is not None:
                 with self._db:
@@ -199,21 +199,23 @@ FEES: dict[int, Sequence[str]] = {
     DYNAMIC_FEE: ("maxPriorityFeePerGas", "maxFeePerGas"),
     SET_CODE: ("maxPriorityFeePerGas", "maxFeePerGas"),
 }
-"""What each type that can run here offers."""
+"""The fee fields of each transaction type that can be replayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A block of the origin up to one of its transactions, so that a fork can begin
-    there: they run again after the block before, at their block's time, price and
-    coinbase. The new block has them with their hashes and receipts."""
+    """An upstream block up to one of its transactions, for forking at that point.
+
+    The transactions are re-executed on the parent block with their original timestamp,
+    base fee and coinbase. They keep their hashes in the resulting block.
+    """
 
     header: Header
-    """Stands in for the origin's."""
+    """A stand-in for the upstream block's header."""
     transactions: tuple[bytes, ...]
 
     def run(self, executor: DevExecutor, parent: Header) -> Sealed:
-        """Make the block, and commit it. Blocks. Raises RemoteFailed."""
+        """Build and commit the block. Blocks on network I/O. Raises RemoteFailed."""
         try:
             return remade(executor, parent, self.header, self.transactions)
         except BlockInvalid as error:
@@ -225,8 +227,11 @@ class Replay:
 
 
 def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
-    """Transactions that can run here, from a node's JSON. Raises RemoteFailed if the
-    last one cannot, and KeyError, TypeError and ValueError for what no node tells."""
+    """Return the raw encodings of the JSON transactions that can be replayed.
+
+    Raises RemoteFailed if the last one cannot be, and KeyError, TypeError or ValueError
+    for malformed JSON.
+    """
     *before, last = transactions
     kind = _kind(last)
     if kind not in FEES:
@@ -241,7 +246,7 @@ def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
             raws.append(encoded(tx, kind))
             if keccak256(raws[-1]) != _bytes(tx["hash"]):
                 raise ValueError(f"transaction {tx['hash']} has another hash")
-        elif kind == BLOB:  # all of it but what it says of blobs
+        elif kind == BLOB:  # Replay it as an EIP-1559 transaction, without blobs.
             log.warning("fork: %s runs without its blobs", tx["hash"])
             sender = _bytes(tx["from"]).lstrip(b"\0")
             raws.append(_typed(tx, DYNAMIC_FEE, [b"", sender, MARK]))
@@ -251,17 +256,20 @@ def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
 
 
 def _kind(tx: Mapping[str, Any]) -> int:
-    """Old nodes name none."""
+    """Return a JSON transaction's type. Old nodes omit it for legacy transactions."""
     return _int(tx.get("type") or "0x0")
 
 
 def encoded(tx: Mapping[str, Any], kind: int) -> bytes:
-    """A transaction as it was sent, from its JSON. Raises KeyError, TypeError and
-    ValueError."""
+    """Return the raw, signed encoding of a JSON transaction.
+
+    Raises KeyError, TypeError or ValueError.
+    """
     signature = [_integer(tx["r"]), _integer(tx["s"])]
     if kind == LEGACY:
         return rlp.encode([*_common(tx, kind), _integer(tx["v"]), *signature])
-    parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]  # older nodes: v
+    # Older nodes send only `v`.
+    parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]
     return _typed(tx, kind, [_integer(parity), *signature])
 
 
@@ -277,7 +285,7 @@ def _typed(tx: Mapping[str, Any], kind: int, signature: list[rlp.Item]) -> bytes
 
 
 def _common(tx: Mapping[str, Any], kind: int) -> list[rlp.Item]:
-    """What all types have, in the same order."""
+    """Return the fields that all transaction types share, in encoding order."""
     fees = [_integer(tx[name]) for name in FEES[kind]]
     to = _bytes(tx.get("to") or "0x")
     value, data = _integer(tx["value"]), _bytes(tx["input"])
@@ -309,9 +317,9 @@ def _bytes(text: str) -> bytes:
 
 
 ANY_BLOCK = -1
-"""Where the cache keeps what is true of the whole chain."""
+"""The block number under which block-independent responses are cached."""
 DEFAULT_BASE_FEE = 10**9
-"""Base fee of the first block after one that had none."""
+"""The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
 LATEST = "latest"
 CLZ_OF_ONE = "0x60011e60005260206000f3"
@@ -319,20 +327,21 @@ CLZ_OF_ONE = "0x60011e60005260206000f3"
 
 
 class Origin:
-    """The forked block, its state and its past; make it with `open`."""
+    """The forked block with its state and history. Create it with `open`."""
 
     def __init__(self, client: OriginClient, cache: Cache) -> None:
         self.client = client
         self._cache = cache
         self._is_certain = False
-        """Whether the node was asked for the block that was forked."""
+        """Whether the upstream node has confirmed the forked block's hash in this run.
+        """
         self._replay: Replay | None = None
         self.chain_id = self.number_ahead = 0
         self.header = stand_in({"hash": "0x" + "00" * 32})
 
     @classmethod
     def open(cls, client: OriginClient) -> "Origin":
-        """Find the block. Raises RemoteFailed."""
+        """Look up the block to fork and return its Origin. Raises RemoteFailed."""
         settings = client.settings
         cache = Cache(file_of(settings.url) if settings.caches else None)
         origin = cls(client, cache)
@@ -352,7 +361,7 @@ class Origin:
         return origin
 
     def close(self) -> None:
-        """Release connection and cache."""
+        """Close the connection and the cache."""
         self.client.close()
         self._cache.close()
 
@@ -362,7 +371,7 @@ class Origin:
         return self.header.number
 
     def _newest(self) -> int:
-        """The node's newest block, or that of the cache if there is no node."""
+        """Return the upstream head's number, or the latest cached one if offline."""
         try:
             [block] = self.client.ask([("eth_getBlockByNumber", [LATEST, False])])
         except NodeUnreachable as error:
@@ -380,12 +389,12 @@ class Origin:
         return number
 
     def _may_be_another(self) -> bool:
-        """Whether the server began anew since its answers were kept."""
+        """Return whether a local upstream restarted after the cache was written."""
         since_s = self._cache.written_s
         return since_s > 0 and has_restarted(self.client.settings.url, since_s)
 
     def _look_again(self, number: int) -> None:
-        """The chain may be another one than when its answers were kept."""
+        """Fetch block `number` again, and clear the cache if the chain has changed."""
         with contextlib.suppress(NodeUnreachable):
             [block] = self.client.ask([_block_question(number)])
             if isinstance(block, Mapping):
@@ -396,7 +405,7 @@ class Origin:
                 self._cache.forget()
 
     def _keep_if_new(self, number: int, block: Mapping[str, Any]) -> None:
-        """A chain that began anew has another block at this height."""
+        """Cache a block, first clearing the cache if it has another at this height."""
         question = _block_question(number)
         [known] = self._cache.find(number, [question])
         if known is not None and block["hash"].encode() not in known:
@@ -419,7 +428,7 @@ class Origin:
             return stand_in(block)
 
     def _find_replay(self, transaction: str) -> int:
-        """Find what leads to a transaction; returns the height before its block."""
+        """Prepare the replay up to `transaction`; return its parent block's number."""
         if self._may_be_another():
             self._cache.forget()
         question: Question = "eth_getTransactionByHash", [transaction]
@@ -444,8 +453,10 @@ class Origin:
         return theirs.number - 1
 
     def replayed(self, executor: DevExecutor) -> Sealed | None:
-        """The block up to the transaction that is to be forked at; None without one.
-        The executor is left with the origin's chain id. Raises RemoteFailed."""
+        """Replay and return the block up to the fork's transaction, if it has one.
+
+        The executor is left with the upstream's chain id. Raises RemoteFailed.
+        """
         if self._replay is None:
             return None
         if self._replay.header.parent_hash != self.header.digest:
@@ -458,9 +469,11 @@ class Origin:
         return self._replay.run(executor, self.header)
 
     def hardfork(self) -> Hardfork:
-        """Osaka if the forked block has its opcode CLZ, else prague, which runs the
-        contracts of all earlier forks. A block that was cached without this answer
-        stays with prague, so that the same run needs no network."""
+        """Return Osaka if the upstream supports the CLZ opcode, and otherwise Prague.
+
+        Prague runs the contracts of all earlier forks. A block that was cached without
+        this probe gets Prague, so that a cached run still needs no network.
+        """
         question: Question = "eth_call", [{"data": CLZ_OF_ONE}, hex(self.number)]
         [kept] = self._cache.find(self.number, [question])
         answer = None if kept is None else orjson.loads(kept)
@@ -474,11 +487,14 @@ class Origin:
             return int(answer, 16)
 
     def ask(self, questions: Sequence[Question], block: int | None = None) -> list[Any]:
-        """Answers, from the cache where they are there: results, and Failures, which
-        are not kept. All must be about blocks that never change. Raises
-        RemoteFailed."""
+        """Return each request's result or Failure, from the cache where possible.
+
+        All requests must be about immutable blocks. Failures and null results are not
+        cached. Raises RemoteFailed.
+        """
         about = self.number if block is None else block
-        # Earlier releases kept a null, which says that a node has pruned the state.
+        # Earlier releases cached null results, which only mean that a node has pruned
+        # the state.
         found = self._cache.find(about, questions)
         kept = [None if answer == b"null" else answer for answer in found]
         wanted = [q for q, known in zip(questions, kept, strict=True) if known is None]
@@ -491,7 +507,7 @@ class Origin:
         return [next(rest) if known is None else orjson.loads(known) for known in kept]
 
     def _ask_node(self, questions: Sequence[Question]) -> list[Any]:
-        """The first time also whether the chain is still the one that was kept."""
+        """Send requests upstream. The first batch also checks the fork block hash."""
         if self._is_certain or not self.number:
             return self.client.ask(questions)
         block, *answers = self.client.ask([_block_question(self.number), *questions])
@@ -509,7 +525,7 @@ class Origin:
     # -- state
 
     def fetch(self, missing: Missing) -> Known:
-        """What an executor lacks. Raises RemoteFailed."""
+        """Fetch the state that an executor is missing. Raises RemoteFailed."""
         at_block = hex(self.number)
         questions: list[Question] = []
         for at in missing.accounts:
@@ -522,12 +538,12 @@ class Origin:
         for answer in answers:
             if isinstance(answer, Failure):
                 raise self.no_state(answer, self.number)
-            if answer is None:  # so does Besu say it
+            if answer is None:  # Besu reports pruned state as null.
                 raise self.no_state(Failure(0, "its answer is null"), self.number)
         return self._known(zip(questions, answers, strict=True))
 
     def remembered(self) -> Known:
-        """Everything that is known of the state from earlier runs."""
+        """Return all state that earlier runs cached for the forked block."""
         return self._known(self._cache.all(self.number, STATE_METHODS))
 
     def _known(self, answers: Any) -> Known:
@@ -553,10 +569,10 @@ class Origin:
                     accounts[at] = _account(found)
         return Known(accounts, slots, digests)
 
-    # -- what may go wrong
+    # -- errors
 
     def no_state(self, failure: Failure, number: int) -> RemoteFailed:
-        """What to say of a node that has no old states."""
+        """Return the error for a node that lacks the state of block `number`."""
         return RemoteFailed(
             f"{self.client.shown} does not tell the state of block {number} "
             f"({failure.message}): forking it takes an archive node, or a newer "
@@ -579,7 +595,7 @@ class Origin:
 
 
 def _is_final(answer: Any) -> bool:
-    """False for what may be answered otherwise later, or by another node."""
+    """Return whether a result can be cached. Errors and null may change later."""
     return answer is not None and not isinstance(answer, Failure)
 
 
@@ -605,7 +621,7 @@ def _address(text: str) -> Address:
 
 
 def _number(text: str) -> int:
-    """Some nodes write nothing as 0x."""
+    """Parse a hex quantity. Some nodes write zero as "0x"."""
     return 0 if text == "0x" else int(text, 16)
 
 
@@ -617,14 +633,20 @@ def _hash(text: str) -> Hash32:
 
 
 def _number_ahead(block: Mapping[str, Any]) -> int:
-    """On Arbitrum contracts see the number of a block of the chain below."""
+    """Return the offset of `block.number` as contracts see it.
+
+    On Arbitrum they see the L1 block number. On other chains the offset is 0.
+    """
     below = block.get("l1BlockNumber")
     return 0 if below is None else int(below, 16) - int(block["number"], 16)
 
 
 def stand_in(block: Mapping[str, Any]) -> Header:
-    """A header with the hash of a block of another chain, whose own fields may be
-    others. Raises KeyError, TypeError and ValueError."""
+    """Return a local header for an upstream block, with that block's real hash.
+
+    The hash is not computed, because the upstream header may have other fields. Raises
+    KeyError, TypeError or ValueError.
+    """
 
     def number(name: str, default: int = 0) -> int:
         value = block.get(name)

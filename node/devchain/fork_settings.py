@@ -1,6 +1,6 @@
-"""Settings of a fork; names and defaults are those of anvil.
+"""The settings of a fork, with anvil's names and defaults.
 
-The URL and the headers may hold a provider's key, so they are never shown.
+The URL and the headers may contain a provider's API key, so they are never shown.
 """
 
 import re
@@ -16,37 +16,38 @@ HASH = re.compile("0x[0-9a-fA-F]{64}")
 
 
 class ForkRefused(Exception):
-    """Settings that cannot be meant; the text says what to do."""
+    """The fork settings are invalid or contradictory."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class ForkSettings:
-    """What to fork, and how to ask for it."""
+    """The chain and block to fork, and how to connect to the upstream node."""
 
     url: str = field(repr=False)
     block: int | None = None
-    """None is the newest."""
+    """The number of the block to fork; None selects the latest block."""
     transaction_hash: str | None = None
-    """Instead of a block: the fork begins with this transaction applied."""
+    """An alternative to `block`: the fork starts right after this transaction."""
     chain_id: int | None = None
-    """The forked chain's id, where its node is not to be asked for it."""
+    """The upstream's chain id. If it is None, the node is asked for it."""
     own_chain_id: int | None = None
-    """The fork's own chain id, where it is another one."""
+    """The fork's own chain id; None keeps the upstream's."""
     headers: tuple[str, ...] = field(default=(), repr=False)
-    """"Name: value", sent with each request."""
+    """HTTP headers in the form "Name: value", sent with each request."""
     timeout_ms: int = 45_000
     retries: int = 5
     retry_backoff_ms: int = 1_000
     compute_units_per_second: int = 330
-    """What a provider grants; it sets the pace once requests were refused. 0 is
-    unlimited."""
+    """The provider's rate limit, used to pace retries after a rate limit error. 0 means
+    unlimited.
+    """
     caches: bool = True
-    """Keep what was fetched on disk."""
+    """Whether to cache upstream responses on disk."""
 
     def __post_init__(self) -> None:
-        """Raises ForkRefused."""
+        """Raise ForkRefused for a malformed hash, or if `block` is set as well."""
         if self.transaction_hash is None:
             return
         if self.block is not None:
@@ -61,13 +62,15 @@ class ForkSettings:
         object.__setattr__(self, "transaction_hash", self.transaction_hash.lower())
 
     def starting(self, start: Mapping[str, Any]) -> "ForkSettings":
-        """The same chain from another `block` or `transaction_hash`; from its newest
-        block if neither is named. Raises ForkRefused."""
+        """Return these settings with the `block` or `transaction_hash` in `start`.
+
+        With neither, the fork starts at the latest block. Raises ForkRefused.
+        """
         return replace(self, **{"block": None, "transaction_hash": None, **start})
 
     @property
     def header_fields(self) -> dict[str, str]:
-        """The headers by name. Raises ForkRefused."""
+        """The headers by name. Raises ForkRefused if one is malformed."""
         found = {}
         for text in self.headers:
             name, colon, value = text.partition(":")
@@ -78,8 +81,10 @@ class ForkSettings:
 
 
 def named_settings(named: Mapping[str, Any], own_chain_id: int | None) -> ForkSettings:
-    """Settings from names without "fork_", as marks of tests have them. Raises
-    TypeError and ForkRefused."""
+    """Build settings from a test mark's `fork_*` arguments, without that prefix.
+
+    Raises TypeError or ForkRefused.
+    """
     known = [f.name for f in fields(ForkSettings)]
     for name in named:
         if name not in known:
@@ -92,16 +97,17 @@ def named_settings(named: Mapping[str, Any], own_chain_id: int | None) -> ForkSe
 
 
 def with_start(named: Mapping[str, Any]) -> dict[str, Any]:
-    """Settings whose URL may name a block, which holds where nothing else says where
-    the fork begins. Raises ForkRefused."""
+    """Split a `URL@BLOCK` setting into `url` and `block`. Raises ForkRefused.
+
+    An explicit block or transaction hash takes precedence over the URL's block.
+    """
     url, block = parse_fork_url(named["url"])
     is_named = named.get("transaction_hash") is not None
     return {"block": None if is_named else block, **named, "url": url}
 
 
 def parse_fork_url(text: str) -> tuple[str, int | None]:
-    """The URL and the block of `URL` or `URL@BLOCK`, as anvil takes them. Raises
-    ForkRefused."""
+    """Parse `URL` or `URL@BLOCK`, as anvil does. Raises ForkRefused."""
     url, at, block = text.strip().rpartition("@")
     is_block = bool(at) and (block.isdecimal() or block == LATEST)
     if not is_block:

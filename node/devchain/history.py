@@ -1,20 +1,20 @@
-"""The ways back of a dev chain: snapshots, rollback, reset, and checkpoints of tests.
+"""Reverts a dev chain: snapshots, rollback, reset, and checkpoints for tests.
 
     number = await snapshots.snapshot()
     await snapshots.revert(number)
 
     kept = await checkpoints.keep()
-    ...  # anything, also anvil_reset
+    ...  # anything, even anvil_reset
     await checkpoints.restore(kept)
 
-A snapshot refers to a state that must still exist, but a reset, a rollback, a reorg and
-a return to an older snapshot remove blocks and edits. So checkpoints record all steps,
-and replay those that are missing.
+A snapshot refers to a state that must still exist, but a reset, a rollback, a reorg or
+a revert to an older snapshot removes blocks and edits. Checkpoints therefore record
+every step and replay the ones that are missing.
 
-Blocks are also made again on another state than they were made on: a fixture that
-several tests share may be made while the first of them runs. Its blocks lie above those
-of the test, which are undone: they are made again without these, with the same
-transactions, numbers and times.
+Blocks can also be replayed on a different state. A shared fixture may be set up while
+the first test that uses it is running, so its blocks lie on top of that test's blocks.
+After the test is undone, the fixture's blocks are mined again with the same
+transactions, numbers and timestamps.
 """
 
 from collections.abc import Mapping, Sequence
@@ -50,7 +50,7 @@ MAX_GAS = 2**53 - 1
 MAX_BYTES = 2**30
 MAX_MS = 600_000
 MAX_EMPTY = 1_000
-"""Blocks without transactions that are made so that the others keep their numbers."""
+"""Maximum number of empty blocks mined to give a replayed block its original number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +71,11 @@ class Snapshots:
     def __init__(self, chain: MiningChain) -> None:
         self.chain = chain
         self.kept: dict[int, Snapshot] = {}
-        """Snapshots that can be reverted to, by number."""
+        """The snapshots that can still be reverted to, by number."""
         self._next = 0
 
     async def snapshot(self) -> int:
-        """Store a snapshot; returns its number. Raises RpcError."""
+        """Store a snapshot and return its number. Raises RpcError at the limit."""
         if len(self.kept) >= MAX_SNAPSHOTS:
             raise server_error(
                 f"{MAX_SNAPSHOTS} snapshots are kept; revert to one of them first"
@@ -86,7 +86,7 @@ class Snapshots:
         return number
 
     async def now(self) -> Snapshot:
-        """A snapshot that is not stored."""
+        """Return a snapshot of the current state without storing it."""
         chain = self.chain
         async with chain.lock:
             return Snapshot(
@@ -99,7 +99,7 @@ class Snapshots:
             )
 
     async def revert(self, number: int) -> bool:
-        """Revert to a snapshot; deletes it and later ones."""
+        """Revert to a snapshot, deleting it and all later ones; False if unknown."""
         async with self.chain.lock:
             found = self.kept.get(number)
             if found is None:
@@ -110,7 +110,7 @@ class Snapshots:
             return True
 
     def set_as(self, found: Snapshot) -> None:
-        """Restore a snapshot's settings, without the state."""
+        """Restore a snapshot's settings and pool, but not its accounts or blocks."""
         chain, chain_id = self.chain, found.environment.chain_id
         if chain_id != chain.chain_id:
             chain.do(("chain_id", chain_id))
@@ -120,8 +120,10 @@ class Snapshots:
         chain.fill_pool(found.waiting)
 
     async def rollback(self, depth: int) -> None:
-        """Remove the newest blocks; time and gas limit continue from the remaining
-        block, as in anvil. Raises RpcError."""
+        """Remove the latest `depth` blocks. Raises RpcError if there are too few.
+
+        As in anvil, the clock and the gas limit continue from the new head.
+        """
         chain = self.chain
         async with chain.lock:
             height = chain.head.number - depth
@@ -146,7 +148,7 @@ class Snapshots:
             chain.fill_pool(chain.waiting)
 
     async def reset(self) -> None:
-        """Back to the first block, with the initial settings."""
+        """Return the chain to its first block and its initial settings."""
         chain = self.chain
         async with chain.lock:
             first = chain.first
@@ -156,18 +158,18 @@ class Snapshots:
             chain.begin_anew()
 
     async def move_to(self, base: ForkBase) -> None:
-        """Go on from another chain's block, or back from there."""
+        """Switch the chain to another base, and delete all snapshots."""
         async with self.chain.lock:
             self.chain.move_to(base)
             self.kept = {}
 
 
 class CannotBringBack(Exception):
-    """The state cannot be restored; the text says what to do."""
+    """A checkpoint cannot be restored. The message suggests a workaround."""
 
 
 class _Made(NamedTuple):
-    """One step, its predecessors, and the position it led to."""
+    """A node in the linked list of steps, with the position that the step led to."""
 
     before: "_Made | None"
     step: Step
@@ -185,14 +187,16 @@ class Checkpoint(NamedTuple):
 
 
 class Checkpoints:
-    """Records the steps of a chain from its creation on."""
+    """Records every step of a chain, so that any checkpoint can be restored."""
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._snapshots, self._chain = snapshots, snapshots.chain
         self._first = self._chain.place
         self._newest: _Made | None = None
         self._left: tuple[ChainPosition, _Made | None] = self._first, None
-        """Where the chain was when it left its home for another base."""
+        """The starting position and latest step of the home base, while on another
+        base.
+        """
         self._chain.on_step.subscribe(self._remember)
 
     def _remember(self, step: Step) -> None:
@@ -204,7 +208,7 @@ class Checkpoints:
         while newest and newest.place.mark > place.mark:
             newest = newest.before
         if kind == "chain_id" and newest and newest.step[0] == kind:
-            newest = newest.before  # only the last one matters
+            newest = newest.before  # Only the last chain id change matters.
         if kind != "rewind":
             depth = newest.depth + 1 if newest else 1
             newest = _Made(newest, step, place, depth)
@@ -221,7 +225,7 @@ class Checkpoints:
 
     @property
     def steps(self) -> list[Step]:
-        """What led from the first block to the present state."""
+        """The steps that led from the first block to the current state."""
         found, newest = [], self._newest
         while newest:
             found.append(newest.step)
@@ -229,13 +233,13 @@ class Checkpoints:
         return found[::-1]
 
     async def keep(self) -> Checkpoint:
-        """Record the current state."""
+        """Return a checkpoint of the current state."""
         now = await self._snapshots.now()
         base = self._chain.home = self._chain.base
         return Checkpoint(now, dict(self._snapshots.kept), self._newest, base)
 
     async def restore(self, kept: Checkpoint) -> None:
-        """Go back to a recorded state. Raises CannotBringBack."""
+        """Restore a checkpoint. Raises CannotBringBack if its steps fail to replay."""
         chain = self._chain
         async with chain.lock:
             if chain.executor is not kept.base.executor:
@@ -254,10 +258,10 @@ class Checkpoints:
                 ) from error
             self._snapshots.set_as(kept.now)
             self._snapshots.kept = dict(kept.numbered)
-        self._newest = kept.newest  # those made again are the same
+        self._newest = kept.newest  # The replayed steps equal the original ones.
 
     async def _replay(self, place: ChainPosition, steps: Sequence[Step]) -> None:
-        """Go back to a position, and do these steps from there."""
+        """Rewind to `place`, and apply `steps` from there."""
         chain = self._chain
         chain.do(("rewind", (place.height, place.mark)))
         if steps:
@@ -268,7 +272,7 @@ class Checkpoints:
 
 
 def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[Step]]:
-    """The last common step, and the steps from there to `then`."""
+    """Return the last common step of two histories, and the rest of `then`."""
     lost: list[Step] = []
     while now is not then:
         if then and (not now or then.depth >= now.depth):
@@ -279,18 +283,18 @@ def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[S
     return now, lost[::-1]
 
 
-# -- blocks made again on another state
+# -- replaying blocks on a different state
 
 
 class Made(NamedTuple):
-    """A step, and the receipts of its block."""
+    """A step, with its receipts if it is a block."""
 
     step: Step
     receipts: tuple[bytes, ...]
 
 
 def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
-    """The chain's newest steps with what came of them."""
+    """Pair each of the chain's latest `steps` with its receipts."""
     found = []
     for kind, content in steps:
         sealed = chain.sealed.at(content.header.number) if kind == "block" else None
@@ -301,8 +305,10 @@ def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
 def remade(
     executor: DevExecutor, parent: Header, like: Header, raws: Sequence[bytes]
 ) -> Sealed:
-    """Make a block of these transactions after the newest one, with the number, time,
-    price and coinbase of another. Blocks. Raises BlockInvalid if one cannot run."""
+    """Mine `raws` on `parent` with the number, time, fee and coinbase of `like`.
+
+    This call is blocking. Raises BlockInvalid if a transaction cannot be included.
+    """
     env = replace(BlockEnv.of(like), gas_limit=min(like.gas_limit, MAX_GAS))
     mark, limits = executor.mark(), BuildLimits(env.gas_limit, MAX_BYTES, MAX_MS)
     built = executor.build(parent, env, tuple(raws), limits)
@@ -316,8 +322,11 @@ def remade(
 
 
 async def repeat(chain: MiningChain, made: Sequence[Made]) -> bool:
-    """Do steps again on the newest state. False, with nothing changed, if a transaction
-    has another receipt now, as one that needs what was undone."""
+    """Replay steps on the latest state, and return whether that succeeded.
+
+    Nothing changes if a transaction now has a different receipt, for example because it
+    depended on state that was undone.
+    """
     async with chain.lock:
         start = chain.place
         try:
@@ -365,7 +374,7 @@ async def _add(
 def _nonces_before(
     chain: MiningChain, raws: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
-    """What senders lack whose earlier transactions were undone."""
+    """Return the nonce overrides for senders whose earlier transactions were undone."""
     first: dict[Address, int] = {}
     for info in chain.executor.recover(raws):
         if not isinstance(info, TxError):

@@ -1,11 +1,11 @@
 """Persists a dev chain as a journal: one JSON line per step, replayed on restart.
 
-The first line is the genesis, and the block that was forked, if one was; then follow
-blocks, runs of skipped blocks, edits and changes of the chain id in order, and "rewind"
-lines that undo steps.
-Lines are written after each step but not synced: the journal survives the process, not
-necessarily the machine. Settings for future blocks (coinbase, time, gas limit, base
-fee) are not persisted.
+The first line holds the genesis and, for a fork, the forked block. The other lines
+record blocks, runs of skipped blocks, edits, chain id changes and rewinds, in order.
+
+Each line is written after its step but not synced, so the journal survives a process
+crash but not necessarily a power loss. Settings for future blocks (coinbase, time, gas
+limit, base fee) are not persisted.
 """
 
 import json
@@ -40,17 +40,17 @@ REFUSALS = (
     TypeError,
     ValueError,
 )
-"""What a step raises that this chain never made."""
+"""The exceptions that replaying a damaged or foreign step can raise."""
 
 
 class JournalError(Exception):
-    """The directory cannot be used; the text says what to do."""
+    """The journal's directory cannot be used, or the journal is damaged."""
 
     exit_code = 4
 
 
 class Journal:
-    """Open it and restore the chain; afterwards every step is written."""
+    """A dev chain's journal. After `open` and `restore`, every step is appended."""
 
     def __init__(self, path: Path, steps: list[dict[str, Any]]) -> None:
         self._path = path
@@ -68,14 +68,14 @@ class Journal:
 
     @classmethod
     def open(cls, directory: Path) -> "Journal":
-        """Read an existing journal. Raises JournalError."""
+        """Read the journal in `directory`, if there is one. Raises JournalError."""
         path = directory / FILE_NAME
         try:
             directory.mkdir(parents=True, exist_ok=True)
             data = path.read_bytes() if path.exists() else b""
             *complete, rest = data.split(b"\n")
             if rest:
-                with path.open("r+b") as file:  # a crash left a partial last line
+                with path.open("r+b") as file:  # A crash left a partial last line.
                     file.truncate(len(data) - len(rest))
         except OSError as error:
             raise JournalError(f"{directory} cannot be used: {error}") from None
@@ -90,8 +90,11 @@ class Journal:
         return cls(path, steps)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
-        """Settings for the fork that the chain was begun as, if it was one. Raises
-        ForkRefused."""
+        """Return the stored chain's fork settings, or None if it is not a fork.
+
+        For a new chain, return `asked`. Raises ForkRefused if `asked` contradicts the
+        journal.
+        """
         if not self._steps:
             return asked
         place, forked = self._path.parent, self._steps[0].get("forked")
@@ -119,8 +122,10 @@ class Journal:
 
     @property
     def number_ahead(self) -> int | None:
-        """What contracts saw beyond the height of a kept fork's blocks
-        (`ForkedExecutor`); earlier releases wrote none. None for a new chain."""
+        """The stored fork's offset of `block.number` (see `ForkedExecutor`).
+
+        It is 0 for journals of earlier releases, and None for a new chain.
+        """
         if not self._steps:
             return None
         return int(self._steps[0].get("forked", {}).get("number_ahead", 0))
@@ -156,7 +161,7 @@ class Journal:
 
 
 def _first(chain: MiningChain) -> dict[str, Any]:
-    """The first line."""
+    """Return the journal's first line, which describes the chain's starting point."""
     line: dict[str, Any] = {"genesis": chain.genesis.to_json()}
     if chain.genesis.header.number:
         line["number"] = chain.genesis.header.number
@@ -166,9 +171,9 @@ def _first(chain: MiningChain) -> dict[str, Any]:
             "hash": chain.forked.digest.hex(),
         }
         begun = chain.sealed.at(chain.first.height)
-        if begun is not None and begun.hashes:  # at a transaction
+        if begun is not None and begun.hashes:  # The fork starts at a transaction.
             block["transaction"] = f"0x{begun.hashes[-1].hex()}"
-        ahead = getattr(chain.executor, "number_ahead", 0)  # forks have it
+        ahead = getattr(chain.executor, "number_ahead", 0)  # Only a fork has it.
         if ahead:
             block["number_ahead"] = ahead
         line["forked"] = block

@@ -1,7 +1,7 @@
-"""Finds opcodes and precompiles in a trace that only a later hard fork has.
+"""Finds opcodes and precompiles in a trace that need a later hard fork.
 
-Such an opcode is a bare "invalid opcode", and such a precompile is an empty account
-that accepts every call, so neither shows that the chain's settings are the cause.
+Such an opcode fails with a bare "invalid opcode", and such a precompile is an empty
+account that accepts every call. Neither shows that the chain's hard fork is the cause.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ SPELLINGS = {
     for name, (code, _) in OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
 }
-"""How the struct logger names each of these opcodes."""
+"""Maps the struct logger's names for these opcodes to their keys in OPCODES."""
 LATER_PRECOMPILES = {
     f"0x{at:040x}": (name, fork)
     for prefix, fork in (
@@ -39,7 +39,7 @@ LATER_PRECOMPILES = {
 
 
 def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
-    """Whether a call, or one within it, ended with an invalid opcode."""
+    """Return whether a call or any of its subcalls hit an invalid opcode."""
     errors = (str(frame.get("error", "")) for frame in _frames(call))
     return any(error.startswith(INVALID_OPCODE) for error in errors)
 
@@ -47,9 +47,10 @@ def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
 def hints(
     fork: Hardfork, call: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]
 ) -> tuple[str, ...]:
-    """One sentence for each opcode or precompile that `fork` lacks. `call` is the
-    result of callTracer, and `steps` that of the struct logger, which may be left
-    empty."""
+    """Return a hint for each opcode or precompile used that `fork` lacks.
+
+    `call` is the callTracer result. `steps` is the struct logger's and may be empty.
+    """
     used = {}
     for step in steps:
         if name := SPELLINGS.get(step["op"]):

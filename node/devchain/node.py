@@ -1,7 +1,7 @@
-"""Assembles a dev chain: genesis, executor, chain, methods, JSON-RPC.
+"""Assembles a dev chain: genesis, executor, chain and JSON-RPC methods.
 
-`DevNode.open` needs no directory and no socket: `dispatcher` answers requests within
-the process. `serve` adds HTTP and WebSocket.
+`DevNode.open` needs no directory and no socket, because `dispatcher` handles requests
+in process. `serve` adds HTTP and WebSocket.
 """
 
 import asyncio
@@ -67,20 +67,20 @@ from chandlery.node.rpc.service import RpcService
 CHAIN_ID = 31_337
 CONFIG, GAS_PRICE = "eth_config", "eth_gasPrice"
 RISING, SHARED = "rising", "shared"
-"""How the timestamps of blocks follow each other."""
+"""The timestamp modes: strictly increasing, or allowed to equal the parent's."""
 GAS_LIMIT = 30_000_000
 SINCE_PRAGUE = (HISTORY, WITHDRAWALS, CONSOLIDATIONS)
 MAX_BATCH = 1_000
-"""Requests in one body."""
+"""Maximum number of requests in one JSON-RPC batch."""
 MAX_LOGS = 10_000_000
 """Maximum number of logs in a response. The only client is the chain's owner."""
 ALL_BLOCKS = 2**63 - 1
 MAX_BODY_BYTES = 2 * MAX_PACKED_BYTES + 1_000
-"""`loadState` takes every dump that there is."""
+"""Maximum size of a request body, large enough to pass any dump to `loadState`."""
 
 
 def dev_rpc(**settings: Any) -> RpcConfig:
-    """JSON-RPC settings for a dev chain, with limits for a single trusted client."""
+    """Return a dev chain's JSON-RPC settings, with limits for one trusted client."""
     limits = {
         "max_batch": MAX_BATCH,
         "max_body_bytes": MAX_BODY_BYTES,
@@ -92,52 +92,61 @@ def dev_rpc(**settings: Any) -> RpcConfig:
 
 @dataclass(frozen=True, slots=True)
 class DevSettings:
-    """The options of `chandlery dev` and the fixtures."""
+    """The options of `chandlery dev`, `DevChain` and the pytest fixtures."""
 
     chain_id: int = CHAIN_ID
     executor: str = "auto"
     block_time_s: float = 0.0
-    """0 seals at once."""
+    """The seconds between blocks for interval mining; 0 disables interval mining."""
     automine: bool = True
-    """False, without a block time: only `evm_mine` seals."""
+    """Whether each transaction is mined immediately. If it is False and there is no
+    block time, blocks are mined only on request.
+    """
     timestamps: str = RISING
-    """SHARED lets a block have its parent's, as on a network."""
+    """"rising" or "shared". With "shared", a block may have its parent's timestamp, as
+    on a validator network.
+    """
     gas_limit: int = GAS_LIMIT
     hardfork: str | None = None
-    """None is osaka, or for a fork the rules of the forked block."""
+    """The hard fork's name. None selects osaka, or the forked block's rules on a fork.
+    """
     code_size_limit: int = MAX_CODE_BYTES
-    """Bytes of a contract; its creation may have twice as many."""
+    """Maximum size of a contract's code in bytes. Creation code may be twice as large.
+    """
     compat: str = ""
-    """What the client version begins with, for tools that look at it: "anvil"."""
+    """The dev chain to imitate, such as "anvil" or "hardhat". It prefixes the client
+    version, which some tools check.
+    """
     mnemonic: str = field(default=MNEMONIC, repr=False)
     accounts: int = ACCOUNTS
     balance: int = BALANCE_WEI
-    """What each account has, in wei."""
+    """The initial balance of each account, in wei."""
     timestamp: int | None = None
-    """Time of the first block, which goes on from there; None is now."""
+    """The Unix time of the first block, from which the clock runs; None means now."""
     number: int = 0
-    """Number of the first block."""
+    """The number of the first block."""
     base_fee: int | None = None
-    """Base fee of the next block."""
+    """The base fee of the first mined block, in wei per gas; None uses EIP-1559."""
     gas_price: int = 0
-    """The least that `eth_gasPrice` suggests."""
+    """The minimum price that `eth_gasPrice` suggests, in wei per gas."""
     auto_impersonate: bool = False
     mixed_mining: bool = False
-    """With a block time, transactions are in a block at once as well."""
+    """Whether transactions are mined immediately even though a block time is set."""
     slots_in_an_epoch: int = 0
-    """How far `safe` is behind; 0 makes all final."""
+    """Number of blocks by which `safe` lags the head; `finalized` lags by twice that.
+    """
     print_traces: bool = False
     directory: Path | None = None
-    """Where the chain lives on; None forgets it."""
+    """The directory in which the chain is persisted; None keeps it in memory only."""
     fork: ForkSettings | None = None
-    """The chain that this one goes on from."""
+    """The upstream chain to fork; None starts from a new genesis."""
     sources: Sources = field(default_factory=Sources)
-    """Contracts whose failures are logged with their line."""
+    """The contracts whose failures are logged with their source line."""
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc())
     enable_tx_gas_limit: bool = False
-    """Cap the gas of a transaction (EIP-7825), as naming osaka explicitly does."""
+    """Whether to cap a transaction's gas (EIP-7825), as an explicit osaka also does."""
     derivation_path: str = ""
-    """The path of the accounts' keys; empty is m/44'/60'/0'/0."""
+    """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
 
     @property
     def has_gas_cap(self) -> bool:
@@ -146,7 +155,7 @@ class DevSettings:
 
 
 class DevChainExposed(Exception):
-    """It would listen beyond this machine without a token."""
+    """The dev chain would listen on a non-loopback address without a token."""
 
     exit_code = 3
 
@@ -195,7 +204,7 @@ class DevNode:
             self.sealer.set_interval(settings.block_time_s)
 
     def _begin(self, settings: DevSettings) -> None:
-        """What is asked of the first moment, and of some methods."""
+        """Apply the initial chain settings and install the optional method wrappers."""
         chain, dispatcher = self.chain, self.dispatcher
         chain.impersonates_at_first = settings.auto_impersonate
         chain.impersonates_all = settings.auto_impersonate
@@ -219,7 +228,9 @@ class DevNode:
             print_traces(self.chain, self.report.explainer, settings.sources)
 
     def _add_forking(self, settings: DevSettings) -> None:
-        """Wrapped, the methods cost a little: only once there is a fork."""
+        """Register `anvil_reset`. The wrappers for pre-fork history add overhead, so
+        they are installed only once there is a fork.
+        """
         self._has_history = False
 
         def open_fork(fork: ForkSettings) -> Awaitable[ForkBase]:
@@ -244,8 +255,10 @@ class DevNode:
 
     @classmethod
     async def open(cls, settings: DevSettings) -> "DevNode":
-        """A chain at genesis, or restored from its directory. Raises JournalError and
-        ExecutorUnavailable."""
+        """Start a chain at its genesis, or restore it from its directory.
+
+        Raises JournalError or ExecutorUnavailable.
+        """
         if settings.timestamps not in (RISING, SHARED):
             raise ValueError(f"timestamps are {RISING!r} or {SHARED!r}")
         if settings.hardfork not in (None, *HARDFORKS):
@@ -258,7 +271,7 @@ class DevNode:
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
         if journal is not None and journal.has_gas_cap is not None:
-            cap = journal.has_gas_cap  # a stored chain keeps its rules
+            cap = journal.has_gas_cap  # A stored chain keeps its rules.
             settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
         if forks is not None:
             ahead = journal.number_ahead if journal else None
@@ -271,8 +284,10 @@ class DevNode:
         return cls(chain, keys, settings)
 
     async def serve(self) -> str:
-        """Listen; returns the URL. Raises RpcAddressTaken, DevChainExposed and
-        TokenTooShort."""
+        """Start the JSON-RPC server and return its URL.
+
+        Raises RpcAddressTaken, DevChainExposed or TokenTooShort.
+        """
         # Imported here, because in-process chains need no HTTP.
         from chandlery.node.rpc.access import is_loopback
 
@@ -285,7 +300,7 @@ class DevNode:
         return f"http://{host}:{self.rpc.port}"
 
     async def close(self) -> None:
-        """Stop mining and answering."""
+        """Stop mining, stop the server and close the chain."""
         self.sealer.stop()
         self.report.stop()
         await self.rpc.stop()
@@ -295,8 +310,10 @@ class DevNode:
 def plain_base(
     settings: DevSettings, keys: list[PrivateKey], genesis: Genesis | None = None
 ) -> ForkBase:
-    """The base of a chain that is no fork, with the genesis of one that goes on, if
-    any. Raises ExecutorUnavailable."""
+    """Return the base of a non-fork chain. Raises ExecutorUnavailable.
+
+    Pass `genesis` to resume a stored chain.
+    """
     genesis = genesis or dev_genesis(settings, keys)
     executor = open_dev_executor(settings.executor, genesis, settings.has_gas_cap)
     return ForkBase.of(genesis, executor)
@@ -309,8 +326,10 @@ def fork_for(
     genesis: Genesis | None = None,
     number_ahead: int | None = None,
 ) -> Awaitable[ForkBase]:
-    """Open a fork with these settings, or with the genesis and the numbers of one that
-    goes on. Raises RemoteFailed and ForkRefused."""
+    """Open a fork with these settings. Raises RemoteFailed or ForkRefused.
+
+    Pass `genesis` and `number_ahead` to resume a stored fork.
+    """
     from chandlery.node.devchain.fork import open_fork
 
     def make(chain_id: int, gas_limit: int, theirs: Callable[[], Hardfork]) -> Genesis:
@@ -329,8 +348,9 @@ def fork_for(
 
 
 def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
-    """Block 0: the accounts, the system contracts of the hard fork, and the CREATE2
-    deployer."""
+    """Return a genesis with the funded accounts, the hard fork's system contracts and
+    the CREATE2 deployer.
+    """
     size = settings.code_size_limit
     consensus = ConsensusConfig(
         gas_limit=settings.gas_limit,

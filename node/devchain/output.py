@@ -1,4 +1,4 @@
-"""What a dev chain logs: transactions, what contracts print, and why they fail."""
+"""The dev chain's log: transactions, contracts' console output and failure reasons."""
 
 import asyncio
 import contextlib
@@ -43,34 +43,38 @@ PLAIN_STEPS = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
 Trace = Callable[[Mapping[str, Any]], Awaitable[Any]]
-"""From the options of debug_traceCall to its answer."""
+"""A function that runs debug_traceCall with the given options and returns the result.
+"""
 
 
 class Explained(NamedTuple):
-    """One transaction; `failure` is empty if it succeeded."""
+    """A transaction's console output and failure reason, which is empty on success."""
 
     printed: list[str]
     failure: str = ""
     line: str | None = None
-    """Where it began to fail, if the source is known."""
+    """The source line at which the failure began, if the source is known."""
     hints: tuple[str, ...] = ()
-    """What it used of a later hard fork, and how to enable that."""
+    """Hints about features of later hard forks that the transaction tried to use."""
 
 
 class Traced(NamedTuple):
-    """What ran: a transaction, or a call that is in no block."""
+    """The trace of a mined transaction or of a call."""
 
     digest: Hash32
-    """The block whose state has the contracts."""
+    """The hash of the block whose state contains the called contracts."""
     calls: Mapping[str, Any]
-    """The answer of callTracer."""
+    """The result of callTracer."""
     steps: Sequence[Mapping[str, Any]] | None
-    """The struct logger's steps, if they were asked for and are not too many."""
+    """The struct logger's steps; None if they were not needed or were too many."""
     is_transaction: bool
 
 
 class Explainer:
-    """Traces blocks; `prints` says whether any contract of the chain may print."""
+    """Traces transactions and calls to explain their output and failures.
+
+    `prints` is True once any contract on the chain may use console.log.
+    """
 
     def __init__(self, chain: MiningChain, sources: Sources) -> None:
         self._chain = chain
@@ -84,12 +88,12 @@ class Explainer:
         chain.on_step.subscribe(self._look)
 
     def follow(self, call: Callable[[Traced], None], with_steps: bool) -> None:
-        """Tell of everything that runs from now on, which takes a trace each."""
+        """Trace every transaction and call from now on, and pass each to `call`."""
         self._on_traced, self._needs_steps = call, with_steps
 
     @property
     def traces_all(self) -> bool:
-        """True if also what succeeds has to be explained."""
+        """Whether successful transactions and calls must be traced as well."""
         return self.prints or self._on_traced is not None or self._is_outdated
 
     @property
@@ -108,12 +112,14 @@ class Explainer:
 
     @property
     def knows_sources(self) -> bool:
-        """True if source lines can be given."""
+        """Whether any contract's source lines are known."""
         return bool(self._sources)
 
     def _look(self, step: Step) -> None:
-        """Code that prints contains the console's address, and so does code that
-        deploys it. Without any, blocks need no traces."""
+        """Set `prints` if a step adds code that contains the console's address.
+
+        Until then, successful transactions need no trace for console output.
+        """
         kind, content = step
         if self.prints:
             return
@@ -123,8 +129,10 @@ class Explainer:
             self.prints = any(NAME in (c.code or b"") for c in content.values())
 
     async def explain(self, block: Block) -> list[Explained]:
-        """Explain each transaction; empty if the block no longer exists or takes too
-        long to trace."""
+        """Explain each transaction of a block.
+
+        The list is empty if the block no longer exists or takes too long to trace.
+        """
         chain, encoded = self._chain, block.encode()
         try:
             view = chain.view(block.header.parent_hash)
@@ -144,10 +152,10 @@ class Explainer:
         ]
 
     async def explain_call(self, trace: Trace) -> Explained:
-        """Explain a call; `trace` runs it again. Raises RpcError."""
+        """Explain a call, which `trace` re-executes. Raises RpcError."""
         tree, steps = await trace({"tracer": CALL_TRACER.name}), None
         if self._wants_steps(tree):
-            with contextlib.suppress(RpcError):  # there are too many
+            with contextlib.suppress(RpcError):  # The call has too many steps.
                 steps = await trace(PLAIN_STEPS.options)
         return self._explained(self._chain.head.digest, tree, steps)
 
@@ -158,7 +166,7 @@ class Explainer:
         steps: Any,
         is_transaction: bool = False,
     ) -> Explained:
-        """`digest` is the block whose state contains the contracts."""
+        """Explain a trace, reading contract code from the state of block `digest`."""
         ran = steps["structLogs"] if steps else None
         if self._on_traced is not None:
             self._on_traced(Traced(digest, trace, ran, is_transaction))
@@ -181,8 +189,7 @@ class Explainer:
 
 
 def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
-    """The struct logger's answer for each transaction; None for one that runs too
-    long."""
+    """Return each transaction's struct logger result, or None if it is too long."""
     try:
         return view.trace_block(block, PLAIN_STEPS)
     except ValueError:
@@ -198,8 +205,10 @@ def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
 
 
 def origin_of(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
-    """The call in which a failure began, and its depth below the top: a caller that
-    fails with its last call's words only passes them on."""
+    """Return the call in which a failure began, and its depth below the top call.
+
+    A caller that reverts with the same data as its last subcall only propagates it.
+    """
     where, depth = trace, 0
     while where.get("calls"):
         last = where["calls"][-1]
@@ -215,8 +224,7 @@ def failing_line(
     steps: Sequence[Mapping[str, Any]],
     code_of: Callable[[Address], bytes],
 ) -> str | None:
-    """The source line at which a traced call began to fail, from the steps of the
-    struct logger."""
+    """Return the source line at which a traced call began to fail, if known."""
     where, depth = origin_of(trace)
     counters = last_counters(steps, depth)
     if not counters:
@@ -229,7 +237,7 @@ def failing_line(
 
 
 def failure_of(trace: Mapping[str, Any], errors: Interface | None = None) -> str:
-    """Why a traced call failed: the decoded reason, and the contract where it began."""
+    """Return a failed call's decoded reason and the contract in which it arose."""
     where, _ = origin_of(trace)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
     known = errors.error(output) if errors else None
@@ -239,7 +247,7 @@ def failure_of(trace: Mapping[str, Any], errors: Interface | None = None) -> str
 
 
 def _selector(output: bytes) -> str:
-    """A custom error: its selector and undecoded arguments."""
+    """Format an unknown custom error as its selector and raw arguments."""
     return f"custom error 0x{output[:4].hex()} {output[4:].hex()}" if output else ""
 
 
@@ -247,8 +255,7 @@ log = logging.getLogger("chandlery.dev")
 
 
 def print_traces(chain: MiningChain, explainer: Explainer, sources: Sources) -> None:
-    """Log the tree of calls of every transaction from now on, as `chandlery trace`
-    shows one."""
+    """Log every transaction's call tree from now on, as `chandlery trace` shows it."""
 
     def show(traced: Traced) -> None:
         if not traced.is_transaction:
@@ -273,13 +280,16 @@ def _called(call: Mapping[str, Any]) -> Iterator[Address]:
 
 
 WRITE_EVERY_S = 0.02
-"""Lines of one moment are one record: each costs more than all that is said in it, a
-sixth of a transaction."""
+"""The interval at which buffered lines are logged as one record. A record per
+transaction would cost a sixth of the transaction's own CPU time.
+"""
 
 
 class ChainLog:
-    """Logs the chain's events while logging is enabled. Topic of `on_explained`
-    always receive the contracts' output."""
+    """Logs the chain's blocks, transactions and console output.
+
+    Subscribers of `on_explained` receive the output even while logging is disabled.
+    """
 
     def __init__(
         self, chain: MiningChain, cheats: CheatMethods, sources: Sources
@@ -291,7 +301,7 @@ class ChainLog:
         self._tasks: set[asyncio.Task[None]] = set()
         self._lines: list[str] = []
         self.logs_hints = True
-        """False if a subscriber shows the hints about later forks instead."""
+        """Whether to log hints about later forks; False if a subscriber shows them."""
         self._hinted: set[str] = set()
         self._stop = chain.heads.subscribe(self._on_head)
 
@@ -303,12 +313,12 @@ class ChainLog:
             task.cancel()
 
     async def settled(self) -> None:
-        """Return once everything that happened is explained."""
+        """Wait until all mined transactions have been explained."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
     def tell(self, source: str, explained: Explained) -> None:
-        """Log what something printed, and why it failed; `source` names it."""
+        """Log the console output and failure of the transaction or call `source`."""
         self.on_explained.publish((source, explained))
         for hint in explained.hints:
             if self.logs_hints and hint not in self._hinted:
@@ -378,20 +388,21 @@ EXPLAINED = (CALL, "eth_estimateGas", SEND, TRANSACT)
 
 
 class ExplainedCalls:
-    """Wraps methods that run a call, and logs its output. Their results are
-    unchanged."""
+    """Wraps the methods that run a call, to log its console output and failure."""
 
     def __init__(
         self, report: ChainLog, methods: Mapping[str, Handler], sender: str
     ) -> None:
-        """`methods` has the methods to wrap, and the one that traces a call; `sender`
-        is the default sender of transactions."""
+        """Wrap the EXPLAINED handlers in `methods`, which must also hold TRACE.
+
+        `sender` is the default sender of transactions.
+        """
         self._report = report
         self._methods = methods
         self._sender = sender
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {name: self._explained(name) for name in EXPLAINED}
 
     def _explained(self, name: str) -> Handler:
@@ -405,7 +416,7 @@ class ExplainedCalls:
                 is_invalid = error.message.startswith(INVALID_OPCODE)
                 if has_words and (is_invalid or error.code == EXECUTION_REVERTED):
                     later = await self._tell(name, raw)
-                    if later and is_invalid:  # clients parse the message of a revert
+                    if later and is_invalid:  # Clients parse revert messages.
                         raise server_error(f"{error.message}: {later[0]}") from None
                 raise
             if name == CALL and explainer.traces_all:
@@ -415,7 +426,7 @@ class ExplainedCalls:
         return run
 
     async def _tell(self, name: str, raw: Any) -> tuple[str, ...]:
-        """Trace the call and report it; returns its hints about later forks."""
+        """Trace and log the call, and return its hints about later forks."""
         params = Params(raw, 4)
         request = params.object(0)
         if name == SEND:
@@ -425,7 +436,7 @@ class ExplainedCalls:
             "blockOverrides": params.raw(3),
         }
         block = params.raw(1) or ("latest" if name == CALL else "pending")
-        with contextlib.suppress(RpcError):  # it takes too long to trace
+        with contextlib.suppress(RpcError):  # The call takes too long to trace.
             explained = await self._report.explainer.explain_call(
                 lambda options: self._methods[TRACE](
                     [request, block, {**overrides, **options}]

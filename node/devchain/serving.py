@@ -1,4 +1,4 @@
-"""Runs a dev chain with a JSON-RPC server until a signal, and prints its accounts."""
+"""Serves a dev chain over JSON-RPC until a signal arrives, and prints its accounts."""
 
 import asyncio
 import gc
@@ -23,8 +23,9 @@ from chandlery.node.primitives.keccak import to_checksum_address
 TOKEN_VARIABLE = f"{PREFIX}RPC_TOKEN"
 NOISY = ("eth", "aiohttp", "asyncio")
 GC_THRESHOLDS = (20_000, 20, 50)
-"""A chain only grows: to look for garbage among its blocks as often as Python does by
-itself costs a tenth of every transaction."""
+"""Higher garbage collection thresholds. A chain only grows, and scanning its blocks at
+Python's default rate would cost a tenth of each transaction's time.
+"""
 
 
 def run_dev(
@@ -33,8 +34,11 @@ def run_dev(
     load: Path | None = None,
     dump: Path | None = None,
 ) -> int:
-    """Serve until SIGINT or SIGTERM; returns the exit code. `load` and `dump` are
-    anvil's files of accounts, for the beginning and the end."""
+    """Serve until SIGINT or SIGTERM, and return the exit code.
+
+    `load` and `dump` are state files in anvil's format, read at startup and written at
+    shutdown.
+    """
     level = logging.WARNING if quiet else logging.INFO
     logging.basicConfig(level=level, format="%(message)s", stream=sys.stdout)
     for name in NOISY:
@@ -52,8 +56,8 @@ async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> N
     try:
         stopped = asyncio.Event()
         loop = asyncio.get_running_loop()
-        # Before anything is printed, because a reader of the URL may stop the chain at
-        # once.
+        # Install the handlers first: a program that reads the URL may send a signal
+        # immediately.
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stopped.set)
         url = await node.serve()
@@ -66,8 +70,10 @@ async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> N
 
 
 def banner(node: DevNode, settings: DevSettings, url: str) -> str:
-    """The information for developers: accounts, keys, URL, settings. User-provided keys
-    and tokens from the environment are not shown."""
+    """Return the startup banner: accounts, keys, settings and URL.
+
+    The keys of a user's own mnemonic and a token from the environment are not shown.
+    """
     lines = ["Accounts (everyone knows their keys: never send real value to them)"]
     is_own = settings.mnemonic != MNEMONIC
     if is_own:
@@ -100,8 +106,7 @@ def _fork_lines(settings: DevSettings) -> list[str]:
 
 
 def _token_lines(settings: DevSettings) -> list[str]:
-    """The header that clients must send, if the chain is reachable from other
-    machines."""
+    """Return the banner line with the bearer token, if one is required."""
     token = settings.rpc.token
     if token and token == os.environ.get(TOKEN_VARIABLE):
         token = f"that of {TOKEN_VARIABLE}"

@@ -1,9 +1,9 @@
 """Long runs of empty blocks, which a dev chain skips instead of executing them.
 
-A header of such a run is computed when somebody asks for it. Hashing the headers in
-order would take as long as mining them, so a block's hash is a prefix that identifies
-the run, followed by the block's number. Only the last block has the real hash of its
-header, because the executor builds on it.
+The headers of such a run are computed on demand. Hashing them in order would take as
+long as mining them, so a block's hash is a prefix that identifies the run, followed by
+the block's number. Only the last block has the real hash of its header, because the
+executor builds on it.
 """
 
 from dataclasses import replace
@@ -29,7 +29,7 @@ class SkippedBlocks:
         self._templates = _until_fees_settle(parent, last - parent.number, rules)
 
     def header(self, number: int) -> Header:
-        """The header at a height within the run."""
+        """Return the header of block `number`, which must be in the run."""
         distance = number - self.parent.number
         parent_hash = self._digest(number - 1)
         header = replace(
@@ -44,13 +44,13 @@ class SkippedBlocks:
         return header
 
     def number_of(self, digest: Hash32) -> int | None:
-        """The height of a block of the run other than the last."""
+        """Return the height of a block in the run, except the last; otherwise None."""
         number = int.from_bytes(digest[PREFIX_BYTES:])
         is_inside = self.parent.number < number < self.last
         return number if is_inside and digest.startswith(self._prefix) else None
 
     def recent_digests(self) -> list[Hash32]:
-        """The hashes that contracts can read after the run, oldest first."""
+        """Return the hashes that BLOCKHASH can read after the run, oldest first."""
         first = max(self.parent.number, self.last - VISIBLE_HASHES) + 1
         earlier = map(self._digest, range(first, self.last))
         return [*earlier, self.header(self.last).digest]
@@ -62,8 +62,10 @@ class SkippedBlocks:
 
 
 def _until_fees_settle(parent: Header, most: int, rules: HeaderRules) -> list[Header]:
-    """Empty headers with the falling fees of consecutive blocks; all later blocks have
-    the fees of the last one."""
+    """Return consecutive empty headers until their fees stop falling.
+
+    All later blocks of the run have the same fees as the last header.
+    """
     found: list[Header] = []
     while len(found) < most:
         header = replace(

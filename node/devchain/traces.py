@@ -1,11 +1,11 @@
-"""Traces of transactions as text: the tree of calls, and what contracts print.
+"""Formats transaction traces as text: the call tree and contracts' console output.
 
     [64,310] Shop.buy(candle=3, amount=2) {1.5 ether} -> 7
     |- [2,300] Oracle.price() static -> 5
     '- emit Bought(buyer=0xf39F..., number=7)
 
-Both are read from the answer of geth's callTracer. Interfaces of contracts decode the
-tree; without one, data appear as hex.
+Both come from the result of geth's callTracer. Calls are decoded with the contracts'
+ABIs; without an ABI, data appears as hex.
 """
 
 import re
@@ -33,17 +33,17 @@ from chandlery.node.primitives.types import Address
 
 CONSOLE = "0x000000000000000000636f6e736f6c652e6c6f67"
 NAME = b"console.log"
-"""The address in ASCII: code that prints has it somewhere."""
+"""The console's address in ASCII. Any code that prints contains these bytes."""
 PRINTABLE = ("uint256", "string", "bool", "address")
 SINGLE = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
 MOST_VALUES = 4
 MAX_CHARACTERS = 10_000
-"""Longest line that is shown of what a contract prints."""
+"""Maximum length of a line of console output; longer lines are truncated."""
 _PLACE = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
 
 
 def printed(trace: Mapping[str, Any]) -> Iterator[str]:
-    """The output lines of a traced call (callTracer), in order."""
+    """Yield the console output lines in a callTracer result, in order."""
     for call in trace.get("calls", ()):
         if call.get("to") == CONSOLE:
             yield line_of(bytes.fromhex(call["input"][2:]))[:MAX_CHARACTERS]
@@ -52,8 +52,9 @@ def printed(trace: Mapping[str, Any]) -> Iterator[str]:
 
 
 def line_of(data: bytes) -> str:
-    """The values of one call as text; unknown signatures as hex."""
-    from eth_abi.abi import decode  # slow to import: a third of a dev chain's start
+    """Format one console.log call as text, or as hex if its signature is unknown."""
+    # Importing eth_abi would be a third of a dev chain's startup time.
+    from eth_abi.abi import decode
     from eth_abi.exceptions import DecodingError, ParseError
     from eth_abi.grammar import parse
 
@@ -73,7 +74,7 @@ def line_of(data: bytes) -> str:
 
 @cache
 def _signatures() -> dict[bytes, tuple[str, ...]]:
-    """Selector -> the types of the values."""
+    """Return the argument types of each console.log selector."""
     known: list[tuple[str, ...]] = [(), ("string", "bytes"), ("string", "int256")]
     known += [(kind,) for kind in SINGLE]
     for count in range(1, MOST_VALUES + 1):
@@ -82,13 +83,13 @@ def _signatures() -> dict[bytes, tuple[str, ...]]:
     selectors = {}
     for types in known:
         for spelt in (types, [names.get(kind, kind) for kind in types]):
-            # Older versions of Hardhat's file hash the short names of numbers.
+            # Older versions of Hardhat's console.sol hash `uint` and `int`.
             selectors[keccak256(f"log({','.join(spelt)})".encode())[:4]] = types
     return selectors
 
 
 def _formatted(values: Sequence[Any]) -> str:
-    """Values side by side; a first text may contain placeholders, as in JavaScript."""
+    """Join values with spaces. A leading string may have JavaScript placeholders."""
     if len(values) > 1 and isinstance(values[0], str):
         rest = list(values[1:])
 
@@ -102,7 +103,7 @@ def _formatted(values: Sequence[Any]) -> str:
 
 
 def _filled(place: re.Match[str], value: Any) -> str:
-    """As Foundry does: %x is hexadecimal, %e scientific, %18e shifts the point."""
+    """Format a value as Foundry does: %x is hex, %e scientific, %18e fixed-point."""
     if type(value) is not int:
         return _text(value)
     if place[0] == "%x":
@@ -135,14 +136,14 @@ PRECOMPILES = (
     *("bls12_g2add", "bls12_g2msm", "bls12_pairing", "bls12_map_fp_to_g1"),
     "bls12_map_fp2_to_g2",
 )
-"""By their addresses, from 1 on."""
+"""The precompiles' names, indexed by address."""
 
 Paint = Callable[[str, str], str]
-"""(what it is, text) -> the text as it is shown."""
+"""A function that styles text for display, given the text's role and the text."""
 
 
 class _Branch(NamedTuple):
-    """An event or a call, where it happened."""
+    """A line of the call tree: an event, or a call with its trace."""
 
     line: str
     calls: Mapping[str, Any] | None = None
@@ -157,8 +158,10 @@ class Contracts:
         codes: Mapping[Address, bytes],
         published: Mapping[str, Abi],
     ) -> None:
-        """`published` are further interfaces, by name: they decode what no source
-        does."""
+        """Match the contracts in `codes` against `sources`.
+
+        `published` holds further ABIs by name, for data that no source decodes.
+        """
         self._sources = sources
         self.names: dict[Address, str] = {}
         maps = {at: found for at, code in codes.items() if (found := sources.of(code))}
@@ -173,24 +176,24 @@ class Contracts:
         self._all = Interface(merged, self.name)
 
     def name(self, at: Address) -> str:
-        """The contract's name, or the address itself."""
+        """Return the contract's name, or its checksummed address if it is unknown."""
         return self.names.get(at) or to_checksum_address(at)
 
     def interfaces(self, at: Address | None) -> Iterator[Interface]:
-        """The contract's own, then what is known of others."""
+        """Yield the contract's own interface, then the merged one of all contracts."""
         if at in self._own:
             yield self._own[at]
         yield self._all
 
     def creating(self, code: bytes) -> SourceMap | None:
-        """The contract that this code and its arguments create."""
+        """Return the source map of creation code, which arguments may follow."""
         return self._sources.creating(code)
 
 
 def tree_lines(
     trace: Mapping[str, Any], contracts: Contracts, paint: Paint
 ) -> Iterator[str]:
-    """The lines of a traced transaction."""
+    """Yield the lines of a transaction's call tree."""
     printer = _Printer(contracts, paint)
     yield printer.call(trace)
     yield from printer.below(trace, "")
@@ -202,7 +205,7 @@ class _Printer:
         self._paint = paint
 
     def below(self, call: Mapping[str, Any], indent: str) -> Iterator[str]:
-        """What happened inside a call."""
+        """Yield the lines for a call's events and subcalls, recursively."""
         branches = list(self._branches(call))
         for at, branch in enumerate(branches, 1):
             is_last = at == len(branches)
@@ -212,7 +215,7 @@ class _Printer:
                 yield from self.below(branch.calls, indent + rest)
 
     def _branches(self, call: Mapping[str, Any]) -> Iterator[_Branch]:
-        """Events and calls in their order."""
+        """Yield a call's events and subcalls in execution order."""
         calls: Sequence[Mapping[str, Any]] = call.get("calls") or ()
         logs = [(_position(log, len(calls)), log) for log in call.get("logs") or ()]
         for at in range(len(calls) + 1):
@@ -223,7 +226,7 @@ class _Printer:
                 yield _Branch(self.call(calls[at]), calls[at])
 
     def call(self, call: Mapping[str, Any]) -> str:
-        """One call in a line: gas, function, value, result."""
+        """Format one call on a line: gas, function, value and result."""
         data, output = _bytes(call.get("input")), _bytes(call.get("output"))
         if call.get("to") == CONSOLE:
             return self._paint("event", f"console.log {printable(line_of(data))}")
@@ -244,7 +247,7 @@ class _Printer:
         return f"{line} → {result}" if result else line
 
     def failure(self, call: Mapping[str, Any]) -> str:
-        """Why a call failed."""
+        """Format the reason why a call failed."""
         output = _bytes(call.get("output"))
         at = address_of(call["to"]) if call.get("to") else None
         reason = revert_reason(output) or self._first(at, "error", output)
@@ -254,7 +257,7 @@ class _Printer:
         return f"✗ {text}"
 
     def _first(self, at: Address | None, method: str, *data: Any) -> str | None:
-        """What the first interface says that knows it."""
+        """Return the result of `method` from the first interface that can decode."""
         for interface in self._contracts.interfaces(at):
             found: str | None = getattr(interface, method)(*data)
             if found is not None:
@@ -265,7 +268,7 @@ class _Printer:
         known = self._contracts.creating(data)
         at = address_of(call["to"]) if call.get("to") else None
         name, values = "contract", None
-        if at in self._contracts.names:  # a copy of another one
+        if at in self._contracts.names:  # Its runtime code matches a known contract.
             name = self._contracts.names[at]
         if known is not None:
             interface = Interface(known.abi, self._contracts.name)
@@ -300,7 +303,7 @@ class _Printer:
 
 
 def amount(wei: int) -> str:
-    """In ether, or in wei where that is hardly anything."""
+    """Format an amount in ether, or in wei if it is very small."""
     if wei < SMALLEST_SHOWN_AS_ETHER:
         return f"{wei:,} wei"
     whole, rest = divmod(wei, ETHER)
@@ -314,7 +317,7 @@ def _undecoded(data: bytes) -> str:
 
 
 def _position(log: Mapping[str, Any], default: int) -> int:
-    """How many calls came before an event, where the node says it."""
+    """Return how many subcalls preceded an event, or `default` if not reported."""
     found = log.get("position")
     return default if found is None else _number(found)
 

@@ -1,13 +1,13 @@
-"""`chandlery_transact`: the transactions of the Python contract API.
+"""`chandlery_transact`, the method behind the Python contract API's transactions.
 
-It differs from eth_sendTransaction so that a transaction does what its call does.
+It differs from eth_sendTransaction so that a transaction behaves like its call. Without
+a `gas` field it gets ample gas, because the minimum with which the outer call succeeds
+may starve an inner call whose failure is caught.
 
-Without a `gas` field it gets ample gas: the least gas with which the outermost call
-succeeds may starve an inner call whose failure is caught.
-
-Any address can send it, and no balance is topped up for that. Instead, the transaction
-is free if its sender has no key or cannot pay. It is also free if the contract depends
-on the sender's balance, from which the EVM deducts the whole gas limit while it runs.
+Any address can send it, and no balance is topped up. Instead, the transaction is free
+if its sender has no key or cannot pay. It is also free if paying would change its
+outcome, because the EVM deducts the cost of the whole gas limit from the sender's
+balance during execution.
 """
 
 from collections.abc import Sequence
@@ -38,11 +38,11 @@ from chandlery.node.rpc.signing import fill
 
 TRANSACT = "chandlery_transact"
 SPARE_GAS = 50_000
-"""Added for transactions that share a block, whose state may still change."""
+"""Extra gas for a transaction that shares a block, since the state may still change."""
 
 
 class AnySenderMethods:
-    """The method `chandlery_transact`."""
+    """Implements the method `chandlery_transact`."""
 
     def __init__(
         self,
@@ -55,12 +55,15 @@ class AnySenderMethods:
         self._with_keys = {key.address for key in keys}
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {TRANSACT: self.transact}
 
     async def transact(self, raw: Any) -> str:
-        """[transaction]; returns its hash. Unless it names its gas, a transaction that
-        would fail is refused with the error of its call."""
+        """Send a transaction and return its hash. Params: [transaction].
+
+        Unless it has a `gas` field, a transaction that would fail is rejected with its
+        call's error.
+        """
         chain, request = self._chain, dict(Params(raw, 1).object(0))
         call = parse_call(request, self._gas_cap)
         has_key = call.sender in self._with_keys
@@ -96,12 +99,15 @@ class AnySenderMethods:
     def _with_gas(
         self, call: Call, env: BlockEnv, view: StateView
     ) -> tuple[Call, CallResult]:
-        """The call with all the gas that a transaction may have, and its outcome.
-        Without automine, transactions have to share a block, so it gets an amount that
-        gives the same outcome. Blocks. Raises RpcError if the call fails."""
+        """Return the call with its gas limit set, and the call's outcome.
+
+        With automine, it gets the maximum gas. Otherwise transactions must share a
+        block, so it gets a smaller amount that gives the same outcome. This call is
+        blocking. Raises RpcError if the call fails.
+        """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
         ample = _outcome(view, call, env, {})
-        if ample.error:  # tracers word some failures differently
+        if ample.error:  # Rerun it, because tracers word some errors differently.
             raise_on_failure(view.call(call, env, {}))
         gas = max(ample.gas_spent, ample.gas_used) * 3 // 2 + SPARE_GAS
         while gas < call.gas and not self._chain.automine:
@@ -114,7 +120,7 @@ class AnySenderMethods:
 def _outcome(
     view: StateView, call: Call, env: BlockEnv, overrides: Overrides
 ) -> CallResult:
-    """The result of a call, with the storage slots that it used as its `trace`."""
+    """Return a call's result, with the storage slots that it used as its `trace`."""
     scratch = view.scratch(env)
     if overrides:
         scratch.edit(overrides)

@@ -22,7 +22,7 @@ from chandlery.node.networks.supervisor import run_foreground
 
 
 def run_network(plan: NetworkPlan, directory: Path | None) -> int:
-    """Run the validators until Ctrl-C; without a directory, in a temporary one."""
+    """Run the validators until Ctrl-C, in a temporary directory if none is given."""
     with contextlib.ExitStack() as stack:
         if directory is None:
             made = stack.enter_context(tempfile.TemporaryDirectory(prefix="chandlery-"))
@@ -40,7 +40,7 @@ def network_plan(
     executor: str = "auto",
     mnemonic: str = MNEMONIC,
 ) -> NetworkPlan:
-    """A network on free peer ports whose demo accounts are those of a dev chain."""
+    """Return the plan of a network with a dev chain's accounts, on free peer ports."""
     consensus = calibrate(executor).fit(ConsensusConfig(), validators)
     return NetworkPlan(
         validators=validators,
@@ -55,5 +55,5 @@ def network_plan(
 
 
 def on_host(plan: NetworkPlan, host: str) -> NetworkPlan:
-    """A plan whose nodes listen on another address."""
+    """Return a copy of `plan` whose nodes listen on `host`."""
     return replace(plan, host=host)

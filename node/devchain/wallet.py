@@ -1,6 +1,4 @@
-"""Methods of the dev chain's accounts: signing, and sending with or without a
-signature.
-"""
+"""The JSON-RPC methods that sign and send with the dev chain's accounts."""
 
 import asyncio
 import re
@@ -43,7 +41,7 @@ DOMAIN_FIELDS = {
     "verifyingContract": "address",
     "salt": "bytes32",
 }
-"""What the domain's type is made of where it is not given."""
+"""The standard EIP712Domain fields, used when a request does not define the type."""
 FALSE = ("", "0", "false", "False")
 
 _ARRAY = re.compile(r"(.+)\[(\d*)\]", re.DOTALL)
@@ -53,17 +51,17 @@ _ADDRESS = re.compile(r"0[xX][0-9a-fA-F]{40}")
 _HEX = re.compile(r"0[xX]([0-9a-fA-F]*)")
 
 Fields = list[tuple[str, str]]
-"""Name and type of each."""
+"""The fields of a struct type, as (name, type) pairs."""
 
 
 def digest_of(document: object) -> Hash32:
-    """The digest of typed data (EIP-712), given as an object or as JSON text, as
-    `eth_signTypedData_v4` has it. Raises ValueError.
+    """Return the EIP-712 digest of typed data, given as an object or as JSON text.
 
-    Types and values are untrusted, may be recursive, and are limited by MAX_DEPTH,
-    MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms that wallets use:
-    numbers also as text, bytes also as text or a number. Numbers that JSON has rounded
-    are rejected, because the signature would be for another amount.
+    Types and values are untrusted and may be recursive, so they are limited by
+    MAX_DEPTH, MAX_VALUES and MAX_TYPES_BYTES. Values are accepted in the forms that
+    wallets use: numbers also as strings, and bytes also as text or a number.
+    Floating-point numbers are rejected, because JSON may have rounded them and the
+    signature would be for another amount. Raises ValueError.
     """
     if isinstance(document, str):
         if len(document) > MAX_TEXT_CHARACTERS:
@@ -100,7 +98,7 @@ def _types_of(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
 
 
 class _Encoder:
-    """Hashes values of the given types."""
+    """Encodes and hashes values of the given EIP-712 types."""
 
     def __init__(self, types: dict[str, Fields]) -> None:
         self._types = types
@@ -108,7 +106,7 @@ class _Encoder:
         self._left = MAX_VALUES
 
     def hash_struct(self, name: Any, value: object) -> bytes:
-        """hashStruct of the standard; values without a field are ignored."""
+        """Return EIP-712's hashStruct. Keys that the type lacks are ignored."""
         if not isinstance(name, str) or name not in self._types:
             raise ValueError("its primaryType is none of its types")
         if not isinstance(value, dict):
@@ -135,8 +133,7 @@ class _Encoder:
         return _atomic(kind, value, at)
 
     def _type_hash(self, name: str) -> bytes:
-        """The hash of the type, followed by the types it refers to, in alphabetical
-        order."""
+        """Return EIP-712's typeHash, which includes the referenced types, sorted."""
         known = self._type_hashes.get(name)
         if known is None:
             found, unseen = {name}, [name]
@@ -156,7 +153,7 @@ class _Encoder:
 
 
 def _atomic(kind: str, value: Any, at: str) -> bytes:
-    """The 32-byte word of a value that is neither struct nor array."""
+    """Return the 32-byte encoding of a value that is neither struct nor array."""
     if kind == "bool":
         return (value not in FALSE and bool(value)).to_bytes(32, "big")
     if kind == "string":
@@ -205,18 +202,18 @@ def _bytes_of(value: Any, at: str) -> bytes:
 
 
 def _short(name: str) -> str:
-    """A name, truncated for error messages."""
+    """Truncate a name for an error message."""
     return name if len(name) <= 40 else name[:40] + "..."
 
 
 Encode = Callable[[Transaction, Address], bytes]
-"""From a whole transaction and its sender to what the pool takes."""
+"""A function that encodes a complete transaction from a sender for the pool."""
 
 PERSONAL_PREFIX = b"\x19Ethereum Signed Message:\n"
 
 
 class WalletMethods:
-    """eth_accounts, eth_sendTransaction and related methods, signatures."""
+    """eth_accounts, eth_sendTransaction, the signing methods and related methods."""
 
     def __init__(
         self, chain: MiningChain, keys: Sequence[PrivateKey], gas_cap: int
@@ -227,7 +224,7 @@ class WalletMethods:
         self.sender_locks = SenderLocks()
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_accounts": self.accounts,
             "personal_listAccounts": self.accounts,
@@ -249,23 +246,28 @@ class WalletMethods:
         return _hash_of(await self.submit(Params(raw, 1).object(0)))
 
     async def submit(self, request: Mapping[str, Any]) -> Hash32 | TxError:
-        """Send the transaction of a request, signed or from an impersonated account.
-        Raises RpcError."""
+        """Send a request's transaction from a known or impersonated account.
+
+        Raises RpcError.
+        """
         sender = parse_address(self._with_sender(request)["from"], "from")
         if not self._is_impersonated(sender):
-            self._key(sender)  # unknown accounts are reported before funds or gas
+            self._key(sender)  # Report an unknown account before funds or gas.
             has_blobs = request.get("blobs") is not None
             if self._chain.has_blobs and request.get(HASHES) and not has_blobs:
                 raise invalid_params("blob transaction without its blobs")
         return await self._submit(request, self.encode)
 
     async def send_unsigned(self, raw: Any) -> str:
-        """Send from any account, without a signature."""
+        """Send a transaction from any account, without a signature."""
         return _hash_of(await self._submit(Params(raw, 1).object(0), _marked))
 
     async def sign_transaction(self, raw: Any) -> str | dict[str, Any]:
-        """{raw, tx} as in geth and as expected by web3.py, or only the raw transaction
-        as in anvil. The next nonce is filled in but not consumed."""
+        """Sign a transaction and return {raw, tx}, as geth does and web3.py expects.
+
+        In anvil compatibility mode, return only the raw transaction. The next nonce is
+        filled in but not consumed.
+        """
         request = self._with_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
         key = self._key(sender)
@@ -290,8 +292,8 @@ class WalletMethods:
         request = _naming(request, await self._sidecar_of(request))
         if request.get("nonce") is not None:
             return await self._fill_and_submit(request, sender, encode)
-        # Held until the transaction is mined or pending, because the gas, outcome and
-        # nonce of the next one may depend on it.
+        # The lock is held until the transaction is mined or pending, because the gas,
+        # outcome and nonce of the sender's next transaction may depend on it.
         async with self.sender_locks.of(sender):
             return await self._fill_and_submit(request, sender, encode)
 
@@ -306,13 +308,13 @@ class WalletMethods:
         return answer
 
     async def _sidecar_of(self, request: Mapping[str, Any]) -> Sidecar | None:
-        """The blobs that come with a request, checked. Raises RpcError."""
+        """Return the request's verified blob sidecar, if any. Raises RpcError."""
         if not self._chain.has_blobs or request.get("blobs") is None:
             return None
         return await asyncio.to_thread(Sidecar.of_request, request)
 
     def encode(self, tx: Transaction, sender: Address) -> bytes:
-        """The raw transaction: signed, or marked if the sender is impersonated."""
+        """Return the raw transaction: signed, or marked for an impersonated sender."""
         if self._is_impersonated(sender):
             return _marked(tx, sender)
         return _signed(tx, self._key(sender))
@@ -330,7 +332,7 @@ class WalletMethods:
         return self._personal(params.address(1), params.data(0))
 
     async def sign_typed_data(self, raw: Any) -> str:
-        """EIP-712; ethers and wallets send the object as text."""
+        """Sign EIP-712 typed data, which ethers and wallets send as a JSON string."""
         params = Params(raw, 2)
         key = self._key(params.address(0))
         try:
@@ -360,7 +362,7 @@ class WalletMethods:
 
 
 def _naming(request: Mapping[str, Any], sidecar: Sidecar | None) -> Mapping[str, Any]:
-    """The request with the hashes of its blobs."""
+    """Return the request with the versioned hashes of its sidecar added."""
     if sidecar is None:
         return request
     return {**request, HASHES: list(map(hex_data, sidecar.hashes))}

@@ -1,9 +1,9 @@
-"""Decodes calls, answers, events and errors with the interfaces (ABI) of contracts.
+"""Decodes calls, return values, events and errors with the ABI of a contract.
 
     interface = Interface(abi)
     interface.call(data)  # "buy(candle=3, amount=2)"
 
-Texts come from strangers: what would steer a terminal is escaped.
+Decoded strings are untrusted, so terminal control characters in them are escaped.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,11 +19,11 @@ MAX_SHOWN_CHARACTERS = 200
 
 Abi = Sequence[Mapping[str, Any]]
 Name = Callable[[Address], str]
-"""From an address to what it is shown as."""
+"""A function that returns the display name of an address."""
 
 
 class Value(NamedTuple):
-    """A parameter: its type as in signatures, its name, and a tuple's parts."""
+    """An ABI parameter: its canonical type, its name and any tuple components."""
 
     kind: str
     name: str
@@ -40,7 +40,7 @@ class AbiEntry(NamedTuple):
 
     @classmethod
     def of(cls, item: Mapping[str, Any]) -> "AbiEntry":
-        """From an item of a JSON ABI."""
+        """Parse one item of a JSON ABI."""
         inputs, outputs = (
             _values(item.get(key) or ()) for key in ("inputs", "outputs")
         )
@@ -48,12 +48,12 @@ class AbiEntry(NamedTuple):
 
     @property
     def signature(self) -> str:
-        """Name and types: what selectors and topics are hashes of."""
+        """The canonical signature, whose hash gives the selector or the event topic."""
         return f"{self.name}({','.join(value.kind for value in self.inputs)})"
 
 
 class Interface:
-    """The entries of one interface, or of several: the first of a selector counts."""
+    """A decoder for one or more merged ABIs. If selectors collide, the first wins."""
 
     def __init__(self, abi: Abi, name: Name = to_checksum_address) -> None:
         self._name = name
@@ -82,32 +82,32 @@ class Interface:
             found.setdefault(digest[:SELECTOR_BYTES], entry)
 
     def call(self, data: bytes) -> str | None:
-        """A function with its arguments; None for an unknown one."""
+        """Format call data as a function with its arguments; None if it is unknown."""
         entry = self.functions.get(data[:SELECTOR_BYTES])
         return self._shown(entry, data[SELECTOR_BYTES:])
 
     def answer(self, data: bytes, output: bytes) -> str | None:
-        """What a function returned; empty for nothing, None for an unknown one."""
+        """Format the return values of the call `data`; None if it is unknown."""
         entry = self.functions.get(data[:SELECTOR_BYTES])
         return None if entry is None else self.values(entry.outputs, output)
 
     def error(self, output: bytes) -> str | None:
-        """A custom error with its arguments; None for an unknown one."""
+        """Format a custom error with its arguments; None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
         return self._shown(entry, output[SELECTOR_BYTES:])
 
     def error_entry(self, output: bytes) -> AbiEntry | None:
-        """The custom error whose selector the output begins with."""
+        """Return the custom error whose selector `output` starts with, if any."""
         return self._errors.get(output[:SELECTOR_BYTES])
 
     def error_parts(self, output: bytes) -> tuple[str, Sequence[Any]] | None:
-        """Name and arguments of a custom error; None for an unknown one."""
+        """Return a custom error's name and arguments, or None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
         found = _decode(entry.inputs, output[SELECTOR_BYTES:]) if entry else None
         return None if entry is None or found is None else (entry.name, found)
 
     def event(self, topics: Sequence[bytes], data: bytes) -> str | None:
-        """An event with its arguments; None for an unknown one."""
+        """Format an event with its arguments; None if it is unknown."""
         entry = self._events.get((topics[0], len(topics) - 1)) if topics else None
         if entry is None:
             return None
@@ -125,7 +125,7 @@ class Interface:
         return f"{entry.name}({_named(entry.inputs, shown)})"
 
     def values(self, kinds: Sequence[Value], data: bytes) -> str | None:
-        """Values with their names; None if the data are something else."""
+        """Format ABI-encoded values with their names; None if they do not decode."""
         found = _decode(kinds, data)
         if found is None:
             return None
@@ -139,7 +139,7 @@ class Interface:
         return None if entry is None or values is None else f"{entry.name}({values})"
 
     def _indexed(self, value: Value, word: bytes) -> str:
-        """The topic is only a hash of what takes more than a word."""
+        """Format an indexed argument. For a reference type, only its hash is known."""
         is_hashed = value.kind in ("string", "bytes") or value.kind[-1] in ")]"
         found = None if is_hashed else _decode([value], word)
         return f"0x{word.hex()}" if found is None else self._text(value, found[0])
@@ -157,7 +157,7 @@ class Interface:
 
 
 def shown(item: object) -> str:
-    """A number, truth value, text or bytes in one short line."""
+    """Format a number, boolean, string or bytes value on one short line."""
     if isinstance(item, bytes):
         if len(item) <= MAX_SHOWN_BYTES:
             return f"0x{item.hex()}"
@@ -171,7 +171,7 @@ def shown(item: object) -> str:
 
 
 def printable(text: str) -> str:
-    """A stranger's text without what would steer a terminal or reverse a line."""
+    """Escape the terminal control and text direction characters in untrusted text."""
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode()
         for char in text
@@ -179,7 +179,7 @@ def printable(text: str) -> str:
 
 
 def address_of(text: str) -> Address:
-    """An address from a node's answer."""
+    """Parse a hex address from a node's response."""
     return Address(bytes.fromhex(text.removeprefix("0x")))
 
 
@@ -195,7 +195,7 @@ def _value(item: Mapping[str, Any]) -> Value:
 
 
 def _decode(kinds: Sequence[Value], data: bytes) -> Sequence[Any] | None:
-    from eth_abi.abi import decode  # slow to import
+    from eth_abi.abi import decode  # eth_abi is slow to import.
     from eth_abi.exceptions import DecodingError, ParseError
 
     try:

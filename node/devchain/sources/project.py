@@ -1,12 +1,12 @@
-"""The contracts with known sources, and those of a project's folder by name.
+"""Looks up contracts by their code, and a project's contracts by name.
 
-    sources = Sources.read([Path("out")])     # files that compilers wrote
+    sources = Sources.read([Path("out")])     # compiler output
     sources.line_of(code, counters)           # where a contract failed
-    vault = Project(Path()).find("Vault")     # whatever compiled it
+    vault = Project(Path()).find("Vault")     # from any supported compiler
 
-Vyper's sources are compiled when they are asked for. Of Solidity there have to be
-artifacts, as Foundry and Hardhat write them; if a source was changed since, that is
-told: no old contract runs in its place.
+Vyper sources are compiled on demand. Solidity contracts need artifacts, such as those
+of Foundry and Hardhat. If a source changed after it was compiled, the lookup fails, so
+that an outdated contract never runs.
 """
 
 import os
@@ -43,12 +43,12 @@ from chandlery.node.execution.calls import ERROR, PANIC
 from chandlery.node.primitives.keccak import keccak256
 
 LAST_STEPS = 1000
-"""Before a failure, of which the last statement is looked for."""
+"""Maximum number of instructions before a failure that are searched for its line."""
 KNOWN_CODES = 1_000
 ABOUT_OTHERS = frozenset({"source_id_to_path", "buildInfo"})
-"""In files of Foundry and Hardhat that lie among artifacts and name others."""
+"""Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
 MAX_ARTIFACTS = 20_000
-"""Most JSON files that are looked at in one folder."""
+"""Maximum number of JSON files in a folder of artifacts."""
 HOW = (
     "make one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
     "--standard-json`, or name the folder that Hardhat (artifacts) or Foundry (out) "
@@ -64,10 +64,11 @@ class Sources:
         self._errors: Interface | None = None
         self._more = Interface(())
         self.more_errors: Callable[[], Interface] | None = None
-        """Finds the custom errors of contracts that were not read, such as a whole
-        project's. It is only called for an error that is otherwise unknown."""
+        """Returns further custom errors, such as those of a whole project. It is called
+        only for an error that is otherwise unknown.
+        """
         self.of = lru_cache(KNOWN_CODES)(self._of)
-        """The contract with this code, if it is known."""
+        """Returns the source map of the contract with the given code, or None."""
         self.add(map(Compiled.of, maps))
 
     def __bool__(self) -> bool:
@@ -75,14 +76,16 @@ class Sources:
 
     @classmethod
     def read(cls, paths: Sequence[Path]) -> "Sources":
-        """Read compilers' output: files, and folders of them. Raises SourcesError."""
+        """Read compiler output from files and folders. Raises SourcesError."""
         found = cls()
         for path in paths:
             found.add(contracts_in(path))
         return found
 
     def add(self, contracts: Iterable[Compiled]) -> None:
-        """Know more contracts. Of two records of one contract the richer one stays."""
+        """Add contracts. Of two records of one contract, the one with more source files
+        is kept.
+        """
         for made in contracts:
             key = made.path, made.name, made.runtime
             known = self._contracts.get(key)
@@ -93,36 +96,35 @@ class Sources:
 
     @property
     def contracts(self) -> Sequence[Compiled]:
-        """All, in the order of reading."""
+        """All known contracts, in the order in which they were added."""
         return list(self._contracts.values())
 
     @property
     def maps(self) -> list[SourceMap]:
-        """The lines of all, which are drawn for it."""
+        """The source maps of all contracts, which are built on first use."""
         return [made.map for made in self.contracts]
 
     def statements(self) -> Iterator[tuple[str, int]]:
-        """(path, line) of all that can run, also more than once."""
+        """Yield the (path, line) of every executable statement, with repetitions."""
         for known in self.maps:
             for made in (known, known.creation):
                 yield from made.statements().values() if made else ()
 
     def title_of(self, known: SourceMap) -> str:
-        """What reports call a contract: with its file where there are several of the
-        name."""
+        """Return a contract's name for reports, with its file if the name is shared."""
         paths = {made.path for made in self.contracts if made.name == known.name}
         return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
 
     @property
     def errors(self) -> Interface:
-        """The custom errors of all."""
+        """An interface with the custom errors of all known contracts."""
         if self._errors is None:
             entries = [entry for made in self.contracts for entry in made.abi]
             self._errors = Interface(entries)
         return self._errors
 
     def errors_for(self, output: bytes) -> Interface:
-        """The interface that decodes the output of a revert, if any does."""
+        """Return the interface to use for decoding the revert data `output`."""
         is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
             (ERROR, PANIC)
         )
@@ -133,15 +135,18 @@ class Sources:
         return self._more
 
     def creating(self, code: bytes) -> SourceMap | None:
-        """The map of a creation's code, which arguments may follow."""
+        """Return the source map of creation code, which arguments may follow."""
         made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
         return _longest([known for known in made if known])
 
     def line_of(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
     ) -> str | None:
-        """The source line of a contract's last instructions, given newest first, and of
-        what it answered."""
+        """Describe the source line at which the contract with `code` failed.
+
+        `counters` are its last program counters, newest first, and `output` is its
+        revert data.
+        """
         known = self.of(code)
         return known.describe(counters, output) if known else None
 
@@ -154,9 +159,10 @@ def _longest(maps: Sequence[SourceMap]) -> SourceMap | None:
 
 
 def contracts_in(path: Path) -> Iterator[Compiled]:
-    """Contracts that a compiler's output tells of: a file, or a folder of artifacts as
-    Hardhat and Foundry leave it, in which other files are passed over. Raises
-    SourcesError."""
+    """Yield the contracts in a compiler's output file or in a folder of artifacts.
+
+    Other files in a folder are ignored. Raises SourcesError.
+    """
     if not path.is_dir():
         yield from read_contracts(path)
         return
@@ -173,7 +179,7 @@ def contracts_in(path: Path) -> Iterator[Compiled]:
 
 
 def read_contracts(path: Path) -> list[Compiled]:
-    """The contracts of one file. Raises SourcesError."""
+    """Return the contracts in one file of compiler output. Raises SourcesError."""
     try:
         document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
         if is_solidity(document):
@@ -194,7 +200,7 @@ def read_contracts(path: Path) -> list[Compiled]:
 
 
 def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
-    """The entries of a file that has nothing but an interface."""
+    """Return the ABI entries of a document that holds only an ABI."""
     if isinstance(document, dict):
         document = document.get("abi")
     if not isinstance(document, list):
@@ -205,21 +211,23 @@ def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
 
 
 def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
-    """The program counters before a failure `depth` calls below the top (from the
-    struct logger's steps), newest first."""
+    """Return the last program counters at call depth `depth`, newest first.
+
+    `steps` come from the struct logger. The top-level call has depth 0.
+    """
     found: list[int] = []
     for step in reversed(steps):
         if step["depth"] == depth + 1:
             found.append(int(step["pc"]))
         elif found and step["depth"] <= depth:
-            break  # the call began here
+            break  # The call began here.
         if len(found) == LAST_STEPS:
             break
     return found
 
 
 PASSED_OVER = frozenset({"node_modules", "site-packages", "__pycache__", "venv"})
-"""So is what begins with a dot."""
+"""Directories that are not searched for contracts, in addition to hidden ones."""
 MAX_FILES = 100_000
 KINDS = (".vy", ".vyi", ".sol", ".json")
 ROOTS = (
@@ -231,29 +239,29 @@ ROOTS = (
     "pyproject.toml",
     ".git",
 )
-"""What tells that a folder is a project's own."""
+"""The files and directories that mark the root of a project."""
 HOW_TO_COMPILE = {
     "foundry.toml": "forge build",
     "hardhat.config.": "npx hardhat compile",
     "": "solc --combined-json abi,bin,bin-runtime,srcmap,srcmap-runtime {} > {}",
 }
 WITH_FILE = re.compile(r"(?P<path>.+\.(?:sol|vyi?))(?::(?P<own>\w+))?")
-"""How a contract is named together with its file."""
+"""Matches a source path with an optional contract name, as in src/Vault.sol:Vault."""
 ARTIFACT = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
 LIBRARY = re.compile(r"__(.{36})__")
 
 
 class Project:
-    """The contracts of a folder."""
+    """Finds and, for Vyper, compiles the contracts in a project's folder."""
 
     def __init__(self, root: Path, sources: Sources | None = None) -> None:
-        """`sources` has contracts that are known already, and learns of others."""
+        """Search `root`. Contracts that are found are added to `sources`."""
         self.root = root
         self.sources = Sources() if sources is None else sources
         self._files: dict[str, list[Path]] = {}
 
     def errors(self) -> Interface:
-        """The custom errors of every compiled contract in the folder."""
+        """Return an interface with the custom errors of all compiled contracts."""
         files = chain.from_iterable(self._index(again=True).values())
         outputs = [
             path
@@ -263,8 +271,10 @@ class Project:
         return Interface([entry for path in outputs for entry in _errors_in(path)])
 
     def find(self, name: str) -> Compiled:
-        """A contract by its name, such as "Vault", "src/Vault.sol:Vault" or
-        "src/Vault.vy", or by the path of its artifact. Raises SourcesError."""
+        """Return a contract by its name or its artifact's path. Raises SourcesError.
+
+        A name has the form "Vault", "src/Vault.sol:Vault" or "src/Vault.vy".
+        """
         if artifact := ARTIFACT.fullmatch(name):
             return self._from_artifact(self.root / artifact["path"], artifact["own"])
         named = WITH_FILE.fullmatch(name)
@@ -276,7 +286,7 @@ class Project:
         return self._the_one(found, path, own)
 
     def _from_artifact(self, file: Path, own: str | None) -> Compiled:
-        """The file may be anywhere, also among the dependencies."""
+        """Load a contract from an artifact at any path, even in a dependency."""
         if (
             not file.is_file()
             and len(same := self._index(True).get(file.name, [])) == 1
@@ -308,14 +318,18 @@ class Project:
         return made
 
     def libraries_of(self, made: Compiled) -> dict[str, Compiled]:
-        """Placeholder -> library, of what a contract is not linked with yet."""
+        """Return the library for each link placeholder in a contract's code."""
         found = {}
         for place in set(LIBRARY.findall(made.creation)):
             found[f"__{place}__"] = self._library(place, made)
         return found
 
     def _library(self, place: str, user: Compiled) -> Compiled:
-        """Its name is hashed since Solidity 0.5, and cut off before."""
+        """Return the library for a link placeholder. Raises SourcesError.
+
+        A placeholder holds a hash of the name since Solidity 0.5, and the truncated
+        name in earlier versions.
+        """
         for known in self._all_compiled():
             digest = f"${keccak256(known.full_name.encode()).hex()[:34]}$"
             if place in (digest, known.full_name[:36].ljust(36, "_")):
@@ -331,7 +345,7 @@ class Project:
                     yield from _read(path)
 
     def _candidates(self, path: str, own: str) -> Iterator[Compiled]:
-        """From the freshest source to the oldest."""
+        """Yield the contracts named `own`, from the most current kind of source."""
         for again in (False, True):
             files = self._index(again)
             sources = [at for at in files.get(f"{own}.vy", ()) if _is_at(path, at)]
@@ -339,7 +353,7 @@ class Project:
                 yield from self._compiled_vyper(sources)
                 return
             outputs = list(files.get(f"{own}.json", ()))
-            if again:  # a compiler's output may be called as anybody likes
+            if again:  # Manual compiler output may have any file name.
                 outputs += filter(_is_output, chain.from_iterable(files.values()))
             known = [*self.sources.contracts, *chain.from_iterable(map(_read, outputs))]
             named = [at for at in known if at.name == own and _is_at(path, at.path)]
@@ -357,7 +371,7 @@ class Project:
             yield from compile_vyper(source, self.root, modules)
 
     def _index(self, again: bool = False) -> dict[str, list[Path]]:
-        """Name -> files, of those that may tell of contracts."""
+        """Return the project's source and JSON files, grouped by file name."""
         if self._files and not again:
             return self._files
         self._files, count = {}, 0
@@ -402,23 +416,23 @@ class Project:
 
 
 def _is_at(wanted: str, path: str | Path) -> bool:
-    """Whether a file is the one that somebody named, if anybody did."""
+    """Return whether `path` ends with `wanted`; an empty `wanted` matches any path."""
     parts = Path(wanted).parts
     return not parts or Path(path).parts[-len(parts) :] == parts
 
 
 def _is_own(path: Path) -> bool:
-    """Whether it is a source, and no dependency."""
+    """Return whether `path` is a source file of the project, not of a dependency."""
     return path.suffix in (".vy", ".vyi", ".sol") and "lib" not in path.parts
 
 
 def _is_artifact(path: Path) -> bool:
-    """Whether it is one of Foundry or Hardhat: in a folder called as its source."""
+    """Return whether `path` is a Foundry or Hardhat artifact, in a *.sol folder."""
     return path.suffix == ".json" and path.parent.suffix == ".sol"
 
 
 def _is_output(path: Path) -> bool:
-    """Whether a compiler that was run by hand may have written it."""
+    """Return whether `path` may be the output of a manual compiler run."""
     is_tools = path.parent.name in ("build-info", "cache") or _is_artifact(path)
     return path.suffix == ".json" and not is_tools
 
@@ -426,14 +440,14 @@ def _is_output(path: Path) -> bool:
 def _read(path: Path) -> list[Compiled]:
     try:
         return read_contracts(path)
-    except SourcesError:  # somebody else's file
+    except SourcesError:  # The file is not compiler output.
         return []
 
 
 def _errors_in(path: Path) -> tuple[Mapping[str, Any], ...]:
     try:
         return _errors_as_of(path, path.stat().st_mtime_ns)
-    except OSError:  # a dangling link, or a build has just removed it
+    except OSError:  # The link is dangling, or a build has just removed the file.
         return ()
 
 
@@ -448,7 +462,7 @@ def _errors_as_of(path: Path, _changed_ns: int) -> tuple[Mapping[str, Any], ...]
 
 
 def project_root(start: Path) -> Path:
-    """The nearest folder at or above this one that is a project's own, else this."""
+    """Return the nearest project root at or above `start`, or else `start` itself."""
     for folder in (start, *start.absolute().parents):
         if any((folder / name).exists() for name in ROOTS):
             return folder

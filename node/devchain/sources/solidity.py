@@ -1,13 +1,13 @@
-"""Reads the output of solc, and of the tools that keep it.
+"""Reads the output of solc, and of the tools that wrap it.
 
-| file | from |
+| file | written by |
 |---|---|
 | `{"contracts": .., "sourceList": ..}` | `solc --combined-json` |
 | `{"contracts": .., "sources": ..}` | `solc --standard-json` |
-| `{"input": .., "output": ..}` | the build-info of Hardhat 2 and Foundry |
-| `{"input": ..}`, `{"output": ..}` | that of Hardhat 3, in two files |
+| `{"input": .., "output": ..}` | Hardhat 2 and Foundry (build-info) |
+| `{"input": ..}`, `{"output": ..}` | Hardhat 3 (build-info in two files) |
 
-Source: "Source Mappings" of the Solidity documentation.
+Source: "Source Mappings" in the Solidity documentation.
 """
 
 import re
@@ -33,26 +33,26 @@ from chandlery.node.devchain.sources.source_map import (
 from chandlery.node.execution.calls import PANIC, revert_reason
 from chandlery.node.primitives.keccak import keccak256
 
-# Code of Solidity whose position in the source means nothing. The optimizer keeps one
-# of several equal ends of a function, and with it the position of one of them: the last
-# steps of every `require` may have the line of another function. And the compiler's own
-# helpers contain constants with the line of one of their callers.
+# Some source positions in Solidity code are misleading. The optimizer merges identical
+# blocks and keeps the position of only one, so the last steps of a `require` may map to
+# a line of another function. The compiler's helper functions also contain constants
+# that map to the line of one of their callers.
 #
-# Code is shared if it can only fail and several places jump to it, if several calls
-# return to it, or if nothing but shared code leads there. Calls of functions are marked
-# in source maps, and are none of these. Source: libevmasm, BlockDeduplicator.
+# A block counts as shared if it can only fail and several places jump to it, if several
+# calls return to it, or if only shared blocks lead to it. Function calls are marked in
+# source maps and do not count. Source: libevmasm, BlockDeduplicator.
 
 JUMP, JUMPDEST, ISZERO = 0x56, 0x5B, 0x15
 FAILS = frozenset({0xFD, 0xFE})
 ENDS = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILS})
-"""What never goes on to the next instruction."""
+"""The opcodes that never fall through to the next instruction."""
 PUSH1, PUSH32 = 0x60, 0x7F
 INTO, BACK = "i", "o"
-"""How source maps mark jumps into functions, and back."""
+"""The source map's marks for a jump into a function and for a return from one."""
 
 
 class Instruction(NamedTuple):
-    """One, with the number that it pushes, if it does."""
+    """An EVM instruction, with the size and value of its operand if it is a PUSH."""
 
     at: int
     opcode: int
@@ -62,20 +62,20 @@ class Instruction(NamedTuple):
 
 @dataclass(slots=True)
 class _Block:
-    """Instructions that run one after the other, and how others lead there."""
+    """A basic block, with the edges that lead to it."""
 
     counters: list[int] = field(default_factory=list)
     last: int = 0
     target: int | None = None
-    """Where it always goes on, if that is written in the code."""
+    """The start of the block's only successor, if that is statically known."""
     jumps: list[int] = field(default_factory=list)
-    """Program counters of those that jump here, or go on here."""
+    """The program counters that jump or fall through to this block."""
     returns: list[int] = field(default_factory=list)
-    """Program counters of calls whose function returns here."""
+    """The program counters of the calls that return to this block."""
 
 
 def instructions_of(code: bytes) -> Iterator[Instruction]:
-    """All instructions, also what stands behind the code and is none."""
+    """Disassemble `code`. Data after the real code is decoded as instructions too."""
     at = 0
     while at < len(code):
         opcode = code[at]
@@ -88,9 +88,11 @@ def instructions_of(code: bytes) -> Iterator[Instruction]:
 def unclear_counters(
     instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
 ) -> frozenset[int]:
-    """Program counters that several statements share, and those of the compiler's own
-    functions. `jumps` has the source map's mark of each instruction, and `helpers`
-    those that have the position of a whole contract."""
+    """Return the program counters of shared blocks and of compiler-made helpers.
+
+    `jumps` holds each instruction's jump mark from the source map. `helpers` holds the
+    program counters that map to a whole contract.
+    """
     blocks, entries = _blocks(instructions, jumps)
     unclear, is_helper = set(), False
     for at, *_ in instructions:
@@ -119,7 +121,7 @@ def unclear_counters(
 
 
 def _fails(start: int | None, blocks: dict[int, _Block]) -> bool:
-    """Whether nothing but a failure can follow."""
+    """Return whether the block at `start` leads unconditionally to a failure."""
     seen = set()
     while start in blocks and start not in seen:
         seen.add(start)
@@ -132,7 +134,7 @@ def _fails(start: int | None, blocks: dict[int, _Block]) -> bool:
 def _blocks(
     instructions: Sequence[Instruction], jumps: Sequence[str]
 ) -> tuple[dict[int, _Block], set[int]]:
-    """Blocks by their start, and where functions begin."""
+    """Return the basic blocks by start offset, and the functions' entry points."""
     starts = {each.at for each in instructions if each.opcode == JUMPDEST}
     blocks: dict[int, _Block] = defaultdict(_Block)
     entries = set()
@@ -160,15 +162,15 @@ def _blocks(
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
 MAX_DEPTH = 500
-"""Build files hold syntax trees."""
+"""Maximum JSON nesting depth. It is high because build files contain syntax trees."""
 HARDHAT_PROJECT = "project/"
-"""Hardhat 3 compiles a project's own files below a folder of this name."""
+"""The path prefix under which Hardhat 3 compiles a project's own files."""
 PUSH20 = 0x73
-"""Zeros that this or PUSH32 push are a gap for a library's address or an immutable."""
+"""A PUSH20 or PUSH32 of zeros is a gap for a library address or an immutable."""
 PLACEHOLDER = re.compile(r"__.{36}__")
-"""Stands in the code for a library that is not linked yet."""
+"""Matches the placeholder for the address of an unlinked library."""
 TOKEN = re.compile(
-    rb"//[^\n]*|/\*.*?\*/"  # comments and texts, in which braces mean nothing
+    rb"//[^\n]*|/\*.*?\*/"  # Braces in comments and strings do not count.
     rb"|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
     rb"|\b(?:function|modifier|constructor|receive|fallback)\b|[{};]",
     re.DOTALL,
@@ -176,21 +178,21 @@ TOKEN = re.compile(
 END = re.compile(
     rb"//[^\n]*|/\*.*?\*/|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'|[(){};]", re.DOTALL
 )
-"""What ends a statement, if it is in no parentheses."""
+"""Matches the tokens that end a statement outside parentheses, and those to skip."""
 BLANK = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 CONTRACT = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
 IGNORED = (b"/", b'"', b"'")
 
 
 class MappedCode(NamedTuple):
-    """Code as hex, and its compressed source map."""
+    """Bytecode in hex, with its compressed source map."""
 
     hex: str
     positions: str
 
 
 class _Source:
-    """A file whose positions are counted in bytes."""
+    """A source file, in which positions are byte offsets."""
 
     def __init__(self, path: str, content: bytes) -> None:
         text = content.decode(errors="replace")
@@ -200,15 +202,15 @@ class _Source:
         self._bodies = list(_bodies(content))
 
     def line_at(self, position: int) -> int:
-        """The line of a position, from 1 on."""
+        """Return the 1-based line number of a position."""
         return bisect_right(self._starts, position)
 
     def column_of(self, position: int) -> int:
-        """The column of a position in its line, in bytes."""
+        """Return the column of a position, in bytes."""
         return position - self._starts[self.line_at(position) - 1]
 
     def shown_from(self, position: int) -> str:
-        """The first characters there."""
+        """Return the first ten bytes at a position, as text."""
         return self.content[position : position + 10].decode(errors="replace")
 
     @cached_property
@@ -221,36 +223,35 @@ class _Source:
         return [*ends, len(self.content)]
 
     def statement_at(self, position: int) -> tuple[int, int]:
-        """Where the statement around a position begins and ends."""
+        """Return the start and end of the statement that contains a position."""
         at = min(bisect_right(self._ends, position), len(self._ends) - 1)
         begun = BLANK.match(self.content, self._ends[at - 1])
         return begun.end() if begun else position, self._ends[at]
 
     def has_both(self, first: int, second: int) -> bool:
-        """Whether two positions are in the same function."""
+        """Return whether two positions are in the same function."""
         at, other = (bisect_right(self._bodies, (each, 0)) for each in (first, second))
         return at == other
 
     def statements(self) -> Iterator[tuple[int, int]]:
-        """Start and end of each, in functions."""
+        """Yield the start and end of each statement in a function body."""
         for end in self._ends[1:]:
             start, end = self.statement_at(end - 1)
             if self.is_inside(start, 0):
                 yield start, end
 
     def is_contract(self, start: int) -> bool:
-        """Whether a contract is defined at a position."""
+        """Return whether a contract or library definition begins at `start`."""
         return CONTRACT.match(self.content, start) is not None
 
     def is_inside(self, start: int, length: int) -> bool:
-        """Whether a range is within the body of a function."""
+        """Return whether a byte range is inside a function body."""
         at = bisect_right(self._bodies, (start, 0)) - 1
         return at >= 0 and start + length < self._bodies[at][1]
 
 
 class SourceFiles:
-    """The sources of one compilation by the compiler's numbers, each read when it is
-    first asked for."""
+    """The source files of one compilation by source id, each read on first use."""
 
     def __init__(
         self,
@@ -259,8 +260,11 @@ class SourceFiles:
         given: Mapping[str, Any] | None = None,
         hashes: Mapping[str, Any] | None = None,
     ) -> None:
-        """`given` has contents by path, and `hashes` what the metadata tell of them: a
-        file that was changed since gives no lines."""
+        """Index the files in `paths`, which are searched for near the file `near`.
+
+        `given` holds embedded contents and `hashes` the metadata's hashes, both by
+        path. A file that changed after compilation yields no source lines.
+        """
         self._paths = paths
         self._near = near
         self._given = given or {}
@@ -271,7 +275,7 @@ class SourceFiles:
         return len(self._paths)
 
     def get(self, number: int) -> _Source | None:
-        """The file with this number, where it can be read."""
+        """Return the file with source id `number`, or None if it cannot be read."""
         if number not in self._found:
             path = self._paths.get(number)
             content = None if path is None else self._content(path)
@@ -280,7 +284,7 @@ class SourceFiles:
         return self._found[number]
 
     def changed(self) -> list[str]:
-        """Sources whose file is another one now than when it was compiled."""
+        """Return the paths of the sources that changed after they were compiled."""
         known = [path for path in self._paths.values() if find_source(path, self._near)]
         return [path for path in known if self._from_disk(path) is None]
 
@@ -289,7 +293,7 @@ class SourceFiles:
         return given.encode() if isinstance(given, str) else self._from_disk(path)
 
     def _from_disk(self, path: str) -> bytes | None:
-        """What the file has, if it is what was compiled."""
+        """Return a file's content if it is the content that was compiled."""
         at = find_source(path, self._near)
         if at is None:
             return None
@@ -304,7 +308,7 @@ class SourceFiles:
         for content in (
             raw,
             raw.replace(b"\r\n", b"\n"),
-        ):  # Foundry compiles the latter
+        ):  # Foundry converts CRLF to LF before it compiles.
             if wanted is None or f"0x{keccak256(content).hex()}" == wanted:
                 return content
         return None
@@ -319,25 +323,25 @@ REASONS = {
     0x12: re.compile(rb"[/%]|mod\b"),
     0x32: re.compile(rb"\["),
 }
-"""What stands in statements that panic, by the code of the panic."""
+"""For each panic code, a pattern that the panicking statement must contain."""
 FUNCTION = re.compile(rb"(?:function|modifier)\s+(\w+)")
 
 
 class SourceRange(NamedTuple):
-    """What an instruction is for: bytes of a file."""
+    """The byte range in a source file that an instruction maps to."""
 
     start: int
     length: int
     file: int
 
     def holds(self, other: "SourceRange") -> bool:
-        """Whether the other one is a part of it."""
+        """Return whether this range contains `other`."""
         rest = self.start + self.length - other.start - other.length
         return self.file == other.file and self.start <= other.start and rest >= 0
 
 
 class Placed(NamedTuple):
-    """An instruction with what the source map says of it."""
+    """An instruction with its source range and jump mark."""
 
     code: Instruction
     place: SourceRange
@@ -345,12 +349,12 @@ class Placed(NamedTuple):
 
     @property
     def is_constant(self) -> bool:
-        """Whether it pushes a number."""
+        """Whether the instruction is a PUSH."""
         return PUSH0 <= self.code.opcode <= PUSH32
 
 
 def has_gone_on(earlier: Sequence[Placed], label: Placed) -> bool:
-    """Whether what ran before a label stands before it, and did not jump there."""
+    """Return whether execution fell through to `label` instead of jumping to it."""
     if not earlier:
         return False
     last = earlier[0].code
@@ -359,20 +363,20 @@ def has_gone_on(earlier: Sequence[Placed], label: Placed) -> bool:
 
 
 class _Unclear(Exception):
-    """Several statements may be meant."""
+    """The failure could belong to more than one statement."""
 
 
 class _Failures:
-    """Finds the statement that failed, from what the call answered and from its last
-    instructions. Where several may be meant, it finds none.
+    """Finds the failed statement from a call's revert data and last instructions.
 
-    Each instruction has a place in the source, but not always its own:
+    If the result is ambiguous, no statement is reported. Every instruction has a source
+    range, but not always that of its own statement:
 
-    - A number has the place where it is written, whatever it is pushed for.
-    - The compiler's own functions have that of a whole contract. What calls one has a
-      place; where the optimizer put one into a statement, what it compares has.
-    - Of equal ends of several statements the optimizer keeps one, with its place. Who
-      jumps there does so from a place of its own.
+    - A constant maps to where it is written, whichever statement pushes it.
+    - A compiler-generated helper maps to the whole contract. The call to it has a
+      usable range; if the helper was inlined, the comparison in it has one.
+    - The optimizer merges identical statement endings and keeps one range. Each jump to
+      the merged code still maps to its own statement.
     """
 
     def __init__(
@@ -389,7 +393,7 @@ class _Failures:
     def find(
         self, counters: Sequence[int], output: bytes
     ) -> tuple[SourceFile, int] | None:
-        """File and line; `counters` are newest first."""
+        """Return the failure's file and line, if known; `counters` are newest first."""
         if not self._code.keys() >= set(counters):
             return None
         said = self._said(output)
@@ -413,15 +417,16 @@ class _Failures:
     def _has_rival(
         self, counters: Sequence[int], found: SourceRange, said: Sequence[SourceRange]
     ) -> bool:
-        """Whether the last decision was that of another statement which says the same:
-        both may end in one place."""
+        """Return whether the last branch belongs to another statement with the same
+        revert data. The two statements may share their failure code.
+        """
         steps = [self._code[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
         compared = self._compared(steps, next(decisions, len(steps)))
         rival = compared and self._statement(compared)
         return rival != found and rival in said
 
-    # -- places
+    # -- source ranges
 
     def _text(self, place: SourceRange) -> bytes:
         source = self._files.get(place.file)
@@ -429,34 +434,34 @@ class _Failures:
         return source.content[place.start : end] if source else b""
 
     def _is_known(self, place: SourceRange) -> bool:
-        """Whether it is a function, or a part of one."""
+        """Return whether a range is in a readable file and is not a whole contract."""
         source = self._files.get(place.file)
         return source is not None and not source.is_contract(place.start)
 
     def _is_inside(self, place: SourceRange) -> bool:
-        """Whether it is in the body of a function."""
+        """Return whether a range is inside a function body."""
         source = self._files.get(place.file)
         return source is not None and source.is_inside(place.start, place.length)
 
     def _are_apart(self, step: Placed, other: SourceRange | None) -> bool:
-        """Whether an instruction is for another function than a place is in."""
+        """Return whether `step` maps to a different function than `other` does."""
         if other is None or step.place.file != other.file:
             return other is not None
         source = self._files.get(other.file)
         return source is None or not source.has_both(step.place.start, other.start)
 
     def _statement(self, place: SourceRange) -> SourceRange:
-        """The whole one that a place is in."""
+        """Return the range of the whole statement that contains `place`."""
         source = self._files.get(place.file)
         if source is None:
             return place
         start, end = source.statement_at(place.start)
         return SourceRange(start, end - start, place.file)
 
-    # -- what it said
+    # -- evidence from the revert data
 
     def _said(self, output: bytes) -> list[SourceRange]:
-        """The statements that may have said it."""
+        """Return the statements that could have produced this revert data."""
         words = self._words(output)
         if words is None:
             return []
@@ -467,8 +472,7 @@ class _Failures:
 
     @cached_property
     def _statements(self) -> Sequence[SourceRange]:
-        """All of the files that any of the code is for: the optimizer leaves some of
-        them without any code."""
+        """All statements of the mapped files, including those optimized away."""
         return [
             SourceRange(start, end - start, number)
             for number in {each.place.file for each in self._code.values()}
@@ -477,7 +481,7 @@ class _Failures:
         ]
 
     def _words(self, output: bytes) -> re.Pattern[bytes] | None:
-        """What stands in every statement that fails with this."""
+        """Return a pattern that every statement reverting with `output` contains."""
         if output.startswith(PANIC):
             return REASONS.get(int.from_bytes(output[len(PANIC) :], "big"))
         reason = revert_reason(output)
@@ -491,22 +495,22 @@ class _Failures:
     def _errors(self) -> Interface:
         return Interface(self._abi)
 
-    # -- what ran
+    # -- evidence from the executed instructions
 
     def _ran(self, counters: Sequence[int]) -> SourceRange:
-        """What ran last in the innermost function of the source. Raises _Unclear."""
+        """Return the last range run in the innermost user function. Raises _Unclear."""
         for steps, call in self._functions(counters):
             entry = steps[-1].place
             if call is None:
                 return self._last(steps)
             if self._is_known(entry):
                 if not self._is_call_of(call.place, entry):
-                    raise _Unclear  # of equal functions there is one
+                    raise _Unclear  # The optimizer merged identical functions.
                 return self._last(steps)
         raise _Unclear
 
     def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
-        """Whether it names the function, or is where a modifier goes on with it."""
+        """Return whether `call` names `function` or is a modifier's `_;`."""
         name = FUNCTION.match(self._text(function))
         asked = self._text(self._statement(call))
         is_named = name is None or name[1] in asked or asked == b"_;"
@@ -515,8 +519,11 @@ class _Failures:
     def _functions(
         self, counters: Sequence[int]
     ) -> Iterator[tuple[list[Placed], Placed | None]]:
-        """The functions that had not ended, innermost first: their instructions, newest
-        first, and what called them."""
+        """Yield the functions that had not returned, innermost first.
+
+        Each item holds the function's instructions, newest first, and the jump that
+        called it.
+        """
         steps: list[Placed] = []
         ended = 0
         for at in counters:
@@ -533,13 +540,13 @@ class _Failures:
         yield steps, None
 
     def _last(self, steps: Sequence[Placed]) -> SourceRange:
-        """What a function did last. Raises _Unclear."""
+        """Return the source range that a function executed last. Raises _Unclear."""
         found, is_near = None, steps[0].code.opcode in FAILS
         for at, step in enumerate(steps):
             is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
             found = found or self._own(steps, at)
             if is_near and self._is_own(step) and self._are_apart(step, found):
-                raise _Unclear  # the optimizer keeps one of equal refusals
+                raise _Unclear  # The optimizer merged identical reverts.
             if found and step.code.opcode == JUMPDEST:
                 found = self._before_jump(steps, at, found)
         if found is None:
@@ -547,12 +554,14 @@ class _Failures:
         return found
 
     def _is_own(self, step: Placed) -> bool:
-        """Whether an instruction has the place of the statement that it is for."""
+        """Return whether an instruction's range identifies its own statement."""
         return self._is_inside(step.place) and not step.is_constant
 
     def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """The place of an instruction, if it tells the statement. Raises _Unclear if
-        something was decided there for a statement that it does not tell."""
+        """Return the range of `steps[at]` if it identifies a statement, or else None.
+
+        Raises _Unclear for a branch whose statement cannot be identified.
+        """
         step = steps[at]
         if self._is_own(step):
             return step.place
@@ -565,8 +574,8 @@ class _Failures:
         raise _Unclear
 
     def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """The place of what a JUMPI decides by, if a statement may fail for it."""
-        for each in steps[at + 2 :]:  # before the number of where to jump
+        """Return the range of a JUMPI's condition, if it can make a statement fail."""
+        for each in steps[at + 2 :]:  # Skip the JUMPI and the PUSH of its target.
             if each.code.opcode != ISZERO or self._is_inside(each.place):
                 if self._is_refusal(each):
                     return each.place
@@ -574,8 +583,10 @@ class _Failures:
         return None
 
     def _demand(self, place: SourceRange) -> SourceRange | None:
-        """The `require(ok)` behind the `bool ok = ...` that a place is in, if nothing
-        else uses that."""
+        """Return the `require(ok)` for the `bool ok = ...` that contains `place`.
+
+        Return None unless that is the variable's only use.
+        """
         whole, source = self._statement(place), self._files.get(place.file)
         name = TRUTH.match(self._text(whole))
         if name is None or source is None:
@@ -593,7 +604,7 @@ class _Failures:
         return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
 
     def _is_refusal(self, step: Placed) -> bool:
-        """Whether it compares what a statement fails for, or a function as a whole."""
+        """Return whether `step` is part of a condition or a function's entry check."""
         if step.is_constant or not self._is_known(step.place):
             return False
         whole = self._statement(step.place)
@@ -604,8 +615,11 @@ class _Failures:
     def _before_jump(
         self, steps: Sequence[Placed], at: int, found: SourceRange
     ) -> SourceRange | None:
-        """What was found behind a label, or the other statement that jumped there; None
-        if that one has no place. Raises _Unclear if it went on to a further one."""
+        """Correct `found` for the jump that led to the label at `steps[at]`.
+
+        Return `found`, or the range of another statement that jumped there, or None if
+        the jump has no usable range. Raises _Unclear if several statements remain.
+        """
         label, *earlier = steps[at:]
         if self._has_one_way(label):
             return found
@@ -615,7 +629,7 @@ class _Failures:
         if not self._is_known(label.place):
             jumpers = self._jumpers[label.code.at]
             if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:at]):
-                return None  # they fail there, each for itself
+                return None  # Several statements share this failure code.
             known = [each for each in jumpers if self._is_inside(each.place)]
             is_other = jumper in known and self._are_apart(jumper, found)
             if is_other or len({self._statement(each.place) for each in known}) > 1:
@@ -632,14 +646,14 @@ class _Failures:
         return jumper.place if self._is_known(jumper.place) else None
 
     def _has_one_way(self, label: Placed) -> bool:
-        """Whether one place alone leads there: then nothing was joined at it."""
+        """Return whether `label` has one predecessor, so no code was merged there."""
         before = self._code.get(label.code.at - 1)
         is_apart = before is not None and before.code.opcode in ENDS
         return is_apart and len(self._jumpers[label.code.at]) == 1
 
     @cached_property
     def _jumpers(self) -> Mapping[int, Sequence[Placed]]:
-        """Label -> what pushes it."""
+        """Maps each pushed value, such as a label, to the instructions that push it."""
         found = defaultdict(list)
         for each in self._code.values():
             if each.code.size:
@@ -649,18 +663,21 @@ class _Failures:
 
 CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
 RUNTIME_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
-"""What artifacts call their code: solc and its tools, --combined-json, and ape."""
+"""The artifact keys for code, as used by solc and its tools, --combined-json and Ape.
+"""
 
 
 def is_solidity(document: object) -> bool:
-    """Whether it is one of the files above."""
+    """Return whether `document` has one of the formats in this module's docstring."""
     names = ({"contracts"}, {"output"}, {"input"})
     return isinstance(document, dict) and any(n <= document.keys() for n in names)
 
 
 def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
-    """The contracts of a document read from the file `near`. Raises ValueError,
-    LookupError, TypeError and AttributeError for another document."""
+    """Return the contracts in solc output that was read from the file `near`.
+
+    Raises ValueError, LookupError, TypeError or AttributeError for other documents.
+    """
     if "output" in document or "input" in document:
         return _build_info(document, near)
     if "sourceList" not in document:
@@ -679,7 +696,7 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
 
 
 def _build_info(document: Mapping[str, Any], near: Path) -> list[Compiled]:
-    """Hardhat 3 has what went into the compiler and what came out in two files."""
+    """Return the contracts of a build-info, which Hardhat 3 splits into two files."""
     name = near.name.removesuffix(".json").removesuffix(".output")
     asked = document if "input" in document else _beside(near, f"{name}.json")
     told = document if "output" in document else _beside(near, f"{name}.output.json")
@@ -702,7 +719,10 @@ def _standard(
     near: Path,
     names: Mapping[str, str] | None = None,
 ) -> list[Compiled]:
-    """`names` has what the user calls a file, where the compiler had another name."""
+    """Return the contracts in standard JSON output.
+
+    `names` maps the compiler's source names to the user's, where they differ.
+    """
 
     def shown(path: str) -> str:
         return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT))
@@ -724,15 +744,15 @@ def _standard(
 
 
 def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
-    """The interface of a contract's entry."""
+    """Return the ABI in a contract's entry."""
     abi = entry.get("abi", ())
-    if isinstance(abi, str):  # of --combined-json up to Solidity 0.7
+    if isinstance(abi, str):  # Up to Solidity 0.7, --combined-json has a string.
         abi = parse_json(abi, "an interface")
     return tuple(abi)
 
 
 def code_of(entry: object) -> MappedCode:
-    """The code of an entry, with its source map where it has one."""
+    """Return the code in an entry, with its source map if it has one."""
     if isinstance(entry, str):
         return MappedCode(entry, "")
     if not isinstance(entry, dict):
@@ -740,7 +760,7 @@ def code_of(entry: object) -> MappedCode:
     source_map = entry.get("sourceMap")
     return MappedCode(
         entry.get("object") or entry.get("bytecode") or "",
-        source_map if isinstance(source_map, str) else "",  # Vyper's is an object
+        source_map if isinstance(source_map, str) else "",  # Vyper's is an object.
     )
 
 
@@ -752,7 +772,7 @@ def compiled(
     creation: MappedCode,
     runtime: MappedCode,
 ) -> Compiled:
-    """One contract. Raises ValueError for code that is none."""
+    """Return a contract with a lazy source map. Raises ValueError for invalid hex."""
     for code in (creation, runtime):
         bytes.fromhex(_without_placeholders(code.hex))
 
@@ -772,7 +792,7 @@ def _without_placeholders(code: str) -> str:
 def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> SourceMap:
     runtime = bytes.fromhex(_without_placeholders(code.hex))
     instructions = list(instructions_of(runtime))
-    # Behind the code stand data, which have no position.
+    # The data that follows the code has no source positions.
     positions = zip(instructions, _positions(code.positions), strict=False)
     placed = [Placed(each, place, mark) for each, (place, mark) in positions]
     lines, places, headers, helpers = {}, {}, set(), set()
@@ -812,7 +832,7 @@ def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> Sourc
 
 
 def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
-    """Place and jump of each instruction; what is left out is as before."""
+    """Yield each instruction's range and jump mark; empty fields repeat the last."""
     fields = ["0", "0", "-1", "-"]
     for entry in text.split(";") if text else ():
         for at, value in enumerate(entry.split(":")[:4]):
@@ -822,8 +842,10 @@ def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
 
 
 def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
-    """(start, end) of the braces of each function, in order: of functions themselves an
-    optimizer leaves no position."""
+    """Yield the (start, end) of each function body, in order.
+
+    The source text is scanned because the optimizer leaves no range for functions.
+    """
     start = depth = 0
     is_head = False
     for token in TOKEN.finditer(content):
@@ -840,18 +862,19 @@ def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
             is_head = text not in (b"{", b"}", b";")
 
 
-# The artifact of one contract, as Hardhat and Foundry write one for each, has no
-# sources and, from Hardhat, no lines. Those are in files beside it, which are read when
-# a line is asked for: Hardhat's build-info, and Foundry's index, which names the files
-# that the artifact only numbers.
+# The per-contract artifacts of Hardhat and Foundry contain no sources, and Hardhat's
+# have no source maps. These come from neighbouring files, which are read when a line is
+# needed: Hardhat's build-info, and Foundry's index from source ids to paths.
 
 BUILD_INFO = "build-info"
 KEPT_BUILDS = 4
 
 
 def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
-    """The contract of an artifact read from the file `near`. Raises ValueError,
-    LookupError, TypeError and AttributeError for another document."""
+    """Return the contract in an artifact that was read from the file `near`.
+
+    Raises ValueError, LookupError, TypeError or AttributeError for other documents.
+    """
     metadata = document.get("metadata")
     metadata = metadata if isinstance(metadata, dict) else {}
     target = metadata.get("settings", {}).get("compilationTarget", {})
@@ -871,7 +894,7 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
 
 
 def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCode:
-    """The code under the first of these keys, at the top or in solc's `evm`."""
+    """Return the code under the first of `keys`, at the top level or in `evm`."""
     for table in (document, document.get("evm") or {}):
         for key in keys:
             if (code := code_of(table.get(key))).hex:
@@ -880,7 +903,7 @@ def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCo
 
 
 def is_artifact(document: object) -> bool:
-    """Whether a document describes one contract with its code."""
+    """Return whether `document` describes one contract with its code."""
     if not isinstance(document, dict):
         return False
     has_code = not {*CREATION_KEYS, "evm"}.isdisjoint(document)
@@ -888,7 +911,7 @@ def is_artifact(document: object) -> bool:
 
 
 def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:
-    """An artifact whose lines are in the build-info."""
+    """Return `made` with a source map that loads lazily from Hardhat's build-info."""
 
     def whole() -> Compiled:
         for path in _builds_of(document, near):
@@ -904,14 +927,16 @@ def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compil
 
 
 def _builds_of(document: Mapping[str, Any], near: Path) -> Iterator[Path]:
-    """The build-info that an artifact is from: named in it by Hardhat 3, and by Hardhat
-    2 in a file beside it."""
+    """Yield the possible paths of an artifact's build-info.
+
+    Hardhat 3 names it in the artifact, and Hardhat 2 in an adjacent .dbg.json file.
+    """
     if "buildInfoId" in document:
         for folder in near.absolute().parents[:MAX_PARENTS]:
             yield folder / BUILD_INFO / f"{document['buildInfoId']}.output.json"
     beside = near.with_name(f"{near.stem}.dbg.json")
     if beside.exists():
-        # Resolved, since sources are looked for in the folders above.
+        # Resolve the path, because sources are searched in its parent folders.
         yield (near.parent / str(read_json(beside).get("buildInfo", ""))).resolve()
 
 
@@ -923,8 +948,10 @@ def _built(path: Path, _changed: int) -> list[Compiled]:
 def _numbers(
     own: int, path: str, hashes: Mapping[str, Any], near: Path
 ) -> Mapping[int, str]:
-    """Number -> path of the files that were compiled together with one, from Foundry's
-    index; where several may be meant, of that one alone."""
+    """Return the paths by source id for an artifact, from Foundry's index.
+
+    If the index is missing or ambiguous, only the artifact's own file is returned.
+    """
     found = []
     for folder in near.absolute().parents[:MAX_PARENTS]:
         for index in (folder / BUILD_INFO).glob("*.json"):

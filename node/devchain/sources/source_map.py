@@ -1,7 +1,7 @@
-"""What a compiler says of one contract: its code with source lines, and its interface.
+"""A compiled contract: its code, its source map and its ABI.
 
-Contracts are recognised by their code: a deployment appends Vyper's immutables to it,
-and writes Solidity's, and the addresses of libraries, into gaps of zeros.
+Contracts are recognized by their code. Deployment appends Vyper's immutables to the
+code, and writes Solidity's immutables and library addresses into gaps of zeros.
 """
 
 import re
@@ -12,42 +12,47 @@ from pathlib import Path
 from typing import Any
 
 LOOKED_AT_STEPS = 16
-"""Before the end: what failed jumps to code that all failures share."""
+"""Number of instructions before a revert that are searched for its cause, since a
+failed check jumps to revert code that all checks share.
+"""
 CHOICE = re.compile(r"(?:if|elif|for|while|require|assert)\b")
-"""What begins a statement with branches."""
+"""Matches the keyword that begins a branching statement."""
 SHARED = "fallback function"
 REFUSALS = frozenset({0xFD, 0xFE})
-"""REVERT and INVALID. Whatever else ends a call, such as gas that runs out, no line
-meant."""
+"""The opcodes REVERT and INVALID. Other failures, such as running out of gas, are not
+raised deliberately by any line.
+"""
 MAX_PARENTS = 5
-"""From an artifact up to the project that it is of."""
+"""Maximum number of parent folders searched from an artifact to its project root."""
 MIN_CODE_BYTES = 8
-"""The beginning of longer code is told by so many."""
+"""Minimum code size for matching by prefix. Shorter code must match exactly."""
 
 
 JUMPI = 0x57
 
 
 class SourcesError(Exception):
-    """The file is not compiler output; the text says how to create it."""
+    """A contract or compiler output cannot be found, read or compiled."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A file with its lines; they are empty where it cannot be read."""
+    """A source file and its lines, which are empty if the file cannot be read."""
 
     path: str
     text: tuple[str, ...] = ()
 
     def shown(self, line: int) -> str:
-        """The text of a line, from 1 on."""
+        """Return the stripped text of the 1-based `line`."""
         return self.text[line - 1].strip() if line <= len(self.text) else ""
 
 
 FindFailure = Callable[[Sequence[int], bytes], tuple[SourceFile, int] | None]
-"""From the last program counters, newest first, and what the call answered."""
+"""A function that finds a failure's file and line from the last program counters,
+newest first, and the revert data.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,28 +62,30 @@ class SourceMap:
     path: str
     runtime: bytes
     lines: Mapping[int, int]
-    """Program counter -> line, from 1 on."""
+    """Maps each program counter to its 1-based source line."""
     failures: Mapping[int, str]
-    """Program counter -> the compiler's words for what fails there."""
+    """Maps a program counter to the compiler's description of the check that fails
+    there.
+    """
     text: tuple[str, ...]
-    """The source's lines; empty where the file cannot be read."""
+    """The lines of the source file; empty if it cannot be read."""
     name: str = ""
     abi: tuple[Mapping[str, Any], ...] = ()
     files: Mapping[int, SourceFile] = field(default_factory=dict)
-    """Program counter -> the file, where the line is not in `path`."""
+    """Maps a program counter to its file, which defaults to `path`."""
     headers: frozenset[int] = frozenset()
-    """Program counters that stand for a definition as a whole, not for a statement."""
+    """The program counters that map to a whole definition instead of a statement."""
     gaps: tuple[tuple[int, int], ...] = ()
-    """(start, end) of what a deployment writes into the code."""
+    """The (start, end) byte ranges that deployment or linking fills in."""
     branches: Mapping[int, tuple[int, int]] = field(default_factory=dict)
-    """Program counter of a choice -> (column of its statement, where it may jump)."""
+    """Maps a branch's program counter to its statement's column and its jump target."""
     find_failure: "FindFailure | None" = None
-    """Finds the line where the program counters alone do not tell it."""
+    """Finds a failure's line when the program counters alone are not enough."""
     creation: "SourceMap | None" = None
-    """The code that creates the contract with its lines, where it is known."""
+    """The source map of the contract's creation code, if it is known."""
 
     def is_of(self, code: bytes) -> bool:
-        """Whether this is the contract's code, or begins with it."""
+        """Return whether `code` starts with this contract's code, ignoring the gaps."""
         size = len(self.runtime)
         if size < MIN_CODE_BYTES:
             return bool(size) and code == self.runtime
@@ -92,11 +99,11 @@ class SourceMap:
         return bytes(blank) == self.runtime
 
     def file_at(self, counter: int) -> SourceFile:
-        """The file that the line of a program counter is in."""
+        """Return the source file that a program counter maps to."""
         return self.files.get(counter) or SourceFile(self.path, self.text)
 
     def statements(self) -> dict[int, tuple[str, int]]:
-        """Program counter -> (path, line) of the statement that it belongs to."""
+        """Return the (path, line) of each program counter in a statement."""
         return {
             counter: (self.file_at(counter).path, line)
             for counter, line in self.lines.items()
@@ -104,8 +111,11 @@ class SourceMap:
         }
 
     def describe(self, counters: Sequence[int], output: bytes = b"") -> str | None:
-        """Path, line and text of the failure, from the last instructions, newest
-        first, and from what the call answered. None if it may be another line."""
+        """Return a failure's path, line number and source text; None if ambiguous.
+
+        `counters` are the last program counters, newest first, and `output` is the
+        revert data.
+        """
         if self.find_failure is not None:
             found = self.find_failure(counters, output)
             return _shown(*found) if found else None
@@ -114,13 +124,15 @@ class SourceMap:
             return None
         mapped = counter if counter in self.lines else self._before(counter)
         if mapped is None or mapped not in counters:
-            return None  # it is in another function
+            return None  # The nearest mapped instruction is in another function.
         kind = self.failures.get(counter, "")
         return _shown(self.file_at(mapped), self.lines[mapped], kind)
 
     def _origin(self, counters: Sequence[int]) -> int | None:
-        """The most recent instruction that the compiler marked as able to fail; without
-        marks the most recent one of a statement."""
+        """Return the last executed instruction that the compiler marked as a check.
+
+        Without such marks, return the last one that belongs to a statement.
+        """
         is_refusal = bool(counters) and self.runtime[counters[0]] in REFUSALS
         if self.failures and is_refusal:
             last = counters[:LOOKED_AT_STEPS]
@@ -131,12 +143,14 @@ class SourceMap:
         return next(marked, self._whole(counters))
 
     def _whole(self, counters: Sequence[int]) -> int | None:
-        """The function, where no statement of it has begun: it takes no ether, or other
-        arguments."""
+        """Return the last instruction that maps to a function's header.
+
+        A call fails there if the function is not payable or its arguments are invalid.
+        """
         return next((at for at in counters if at in self.headers), None)
 
     def _before(self, counter: int) -> int | None:
-        """The nearest mapped instruction before one that has no line."""
+        """Return the nearest program counter up to `counter` that has a line."""
         return max((at for at in self.lines if at <= counter), default=None)
 
 
@@ -146,8 +160,10 @@ def _shown(file: SourceFile, line: int, kind: str = "") -> str:
 
 
 def find_source(name: str, near: Path) -> Path | None:
-    """The file that a compiler called so: below the working directory, or below one
-    that the compiler's output is in."""
+    """Find the source file that a compiler called `name`, or return None.
+
+    The search covers the working directory and the parent folders of the output `near`.
+    """
     for folder in (Path(), *near.absolute().parents[:MAX_PARENTS]):
         if (folder / name).is_file():
             return folder / name
@@ -155,46 +171,47 @@ def find_source(name: str, near: Path) -> Path | None:
 
 
 LONGEST_GAP = bytes(20)
-"""What a deployment or a linker writes into code is so many zeros at least."""
+"""The shortest run of zeros that a deployment or a linker may overwrite."""
 
 
 @dataclass(frozen=True)
 class Compiled:
-    """One contract as a compiler wrote it: what deploys it, and the way to its lines.
+    """A compiled contract: its ABI, its code and a lazily built source map.
 
-    Its map takes a look at every instruction, so it is drawn when somebody asks for a
-    line: a project of hundreds of contracts can be read at once.
+    Building the map visits every instruction. Deferring it until a line is needed keeps
+    loading fast for a project with hundreds of contracts.
     """
 
     path: str
     name: str
     abi: tuple[Mapping[str, Any], ...]
     creation: str
-    """Hex, with a placeholder for each library that is not linked."""
+    """The creation code in hex, with a placeholder for each unlinked library."""
     runtime: str
     draw: Callable[[], SourceMap] = field(repr=False, compare=False)
     files: int = 1
-    """How many source files its lines may be in: of two records of the same contract
-    the one with more is the better one."""
+    """Number of source files in the map. Of two records of one contract, the one with
+    more files is preferred.
+    """
 
     changed: Callable[[], list[str]] = field(default=list, repr=False, compare=False)
-    """Tells source files that are others now than when they were compiled."""
+    """Returns the source files that changed after they were compiled."""
 
     @classmethod
     def of(cls, known: SourceMap) -> "Compiled":
-        """The contract of a map that is drawn already."""
+        """Return the contract for an already built source map."""
         creation = known.creation.runtime.hex() if known.creation else ""
         code = creation, known.runtime.hex()
         return cls(known.path, known.name, known.abi, *code, lambda: known)
 
     @property
     def full_name(self) -> str:
-        """With its file, as Hardhat and Foundry write it."""
+        """The name in the form path:Name, as Hardhat and Foundry write it."""
         return f"{self.path}:{self.name}"
 
     @cached_property
     def map(self) -> SourceMap:
-        """The lines of its code, and those of its creation."""
+        """The source map of the runtime code, which includes the creation code's."""
         return self.draw()
 
     @cached_property
@@ -202,17 +219,17 @@ class Compiled:
         return _beginning(self.runtime), _beginning(self.creation)
 
     def runs(self, code: bytes) -> bool:
-        """Whether a deployed contract with this code is one of these."""
+        """Return whether `code` is the deployed code of this contract."""
         return code.startswith(self._beginnings[0]) and self.map.is_of(code)
 
     def is_made_by(self, code: bytes) -> bool:
-        """Whether a creation's code, which arguments may follow, makes one of these."""
+        """Return whether `code` is this contract's creation code plus any arguments."""
         made = code.startswith(self._beginnings[1]) and self.map.creation
         return bool(made and made.is_of(code))
 
 
 def _beginning(code: str) -> bytes:
-    """What is the same in every deployment: up to the first gap or placeholder."""
+    """Return the code up to its first gap or placeholder, which never varies."""
     whole = code.removeprefix("0x").partition("_")[0]
     raw = bytes.fromhex(whole[: len(whole) // 2 * 2])
     return raw.partition(LONGEST_GAP)[0]

@@ -1,8 +1,8 @@
 """Reads the output of `vyper -f combined_json`.
 
-For each contract it has the code and, by program counter, lines and kinds of failure.
-Lines may be those of imported modules, which are only numbered there: in the order in
-which the compiler reads them. Source: vyper semantics/analysis/imports.py.
+For each contract, the output has the code, and the line and failure kind of each
+program counter. Lines may be in imported modules, which the output only numbers in the
+order in which the compiler reads them. Source: vyper semantics/analysis/imports.py.
 """
 
 import hashlib
@@ -45,16 +45,18 @@ IMPORT = re.compile(
     re.MULTILINE,
 )
 BUILTIN = ("ethereum.ercs", "math")
-"""Modules whose name begins so belong to the compiler, and have no number."""
+"""Name prefixes of the compiler's built-in modules, which are not numbered."""
 SUFFIXES = (".vy", ".vyi", ".json")
 
 Span = tuple[int, int, int]
-"""File, line, and the last line of a definition at the top of a module, else 0."""
+"""A file number, a first line, and the last line of a top-level definition (or 0)."""
 
 
 def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
-    """The contracts of a document read from the file `near`. Raises ValueError,
-    LookupError, TypeError and AttributeError for another document."""
+    """Return the contracts in Vyper output that was read from the file `near`.
+
+    Raises ValueError, LookupError, TypeError or AttributeError for other documents.
+    """
     modules = _Modules(near)
     found = []
     for name, entry in document.items():
@@ -67,7 +69,7 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
 
 
 def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
-    """The files that went into a document, as far as they are found."""
+    """Return the source files behind Vyper output, as far as they can be found."""
     modules = _Modules(near)
     for name in document:
         if name != "version":
@@ -76,7 +78,7 @@ def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
 
 
 class _Modules:
-    """The files that the compiler read, by the numbers it gave them."""
+    """The files that the compiler read, numbered as the compiler numbers them."""
 
     def __init__(self, near: Path) -> None:
         self._near = near
@@ -84,7 +86,7 @@ class _Modules:
         self._files: dict[int, SourceFile] = {}
 
     def begin(self, name: str) -> int:
-        """The number of a contract's own file; its imports follow it."""
+        """Number a contract's file and then its imports; return the file's number."""
         found = find_source(name, self._near)
         if found is None:
             return self._add(Path(name), SourceFile(name))
@@ -92,11 +94,11 @@ class _Modules:
 
     @property
     def paths(self) -> list[Path]:
-        """All that were found."""
+        """The paths of all files that were found."""
         return [path for path in self._numbers if path.is_file()]
 
     def get(self, number: int) -> SourceFile | None:
-        """The file with this number, if it was found."""
+        """Return the file with this number, or None if it was not found."""
         return self._files.get(number)
 
     def _add(self, path: Path, file: SourceFile) -> int:
@@ -128,7 +130,7 @@ class _Modules:
 
 
 def _imports(text: str) -> Iterator[tuple[int, str]]:
-    """(dots before it, module) of every import, in order."""
+    """Yield the number of leading dots and the module of each import, in order."""
     for found in IMPORT.finditer(text):
         if found["whole"]:
             dots, module = 0, found["whole"]
@@ -140,14 +142,14 @@ def _imports(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _relative(path: Path) -> str:
-    """The path as people would write it here."""
+    """Return `path` relative to the working directory if it is inside it."""
     resolved, here = path.resolve(), Path.cwd()
     return str(resolved.relative_to(here) if here in resolved.parents else resolved)
 
 
 def _source_map(name: str, entry: Mapping[str, Any], modules: _Modules) -> SourceMap:
     own = modules.begin(name)
-    # Up to Vyper 0.3 there is one map, of the code that runs.
+    # Up to Vyper 0.3, there is only a map of the runtime code.
     runtime = entry.get("source_map_runtime") or entry["source_map"]
     creation = entry["source_map"] if "source_map_runtime" in entry else None
     described: dict[str, Any] = {
@@ -211,14 +213,19 @@ def _code_map(
 
 
 def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
-    """Whether it is the name of a variable alone: the compiler gives the first reading
-    of one the place of the last."""
+    """Return whether a source range is just a variable name.
+
+    Such ranges are unreliable: the compiler maps a variable's first read to its last.
+    """
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
 
 def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
-    """What stands for a module, a variable with the function that reads it, or a
-    function that has statements. One without, as `return self.x`, is its own."""
+    """Return the program counters that map to a whole definition, not a statement.
+
+    These are modules, public variables' getters and functions with mapped statements. A
+    function without any, such as one with only `return self.x`, counts as a statement.
+    """
     tops = {
         (file, line, last) for file, line, last in spans.values() if last > line > 1
     }
@@ -243,9 +250,9 @@ def _text(path: Path) -> tuple[str, ...]:
         return ()
 
 
-# The installed compiler takes most of a second to start. What it said is kept until it,
-# the source, a module that the source imports or any module of the folder is another
-# one.
+# The compiler takes most of a second to start, so its output is cached. The cache entry
+# is invalid once the compiler, the source, an imported module or any other module in
+# the project changes.
 
 TIMEOUT_S = 120
 MAX_DEPTH = 500
@@ -253,8 +260,11 @@ MAX_BYTES = 64 * 1024 * 1024
 
 
 def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Compiled]:
-    """The contract in a file below `root`, whose other files are `modules`. Raises
-    SourcesError with the words of the compiler."""
+    """Compile the file `source` in the project `root`, or load its cached output.
+
+    `modules` are the project's Vyper files. Raises SourcesError with the compiler's
+    message.
+    """
     name = os.path.relpath(source, root)
     near = root.absolute() / "compiled.json"
     read = {str(path.absolute()) for path in (source, *modules)}
@@ -270,7 +280,7 @@ def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Com
 
 
 def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> Compiled:
-    """A contract of which only the interface is known."""
+    """Return a contract that has an ABI but no code."""
     return Compiled.of(SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi))
 
 
@@ -296,7 +306,7 @@ def _compiled(name: str, root: Path) -> dict[str, Any]:
 
 
 def _version() -> str:
-    """A compiler on the PATH alone is known by its file."""
+    """Return the compiler's version, or its path and mtime if it is only on PATH."""
     try:
         return importlib.metadata.version("vyper")
     except importlib.metadata.PackageNotFoundError:
@@ -320,7 +330,7 @@ def _digests(files: Iterable[str]) -> dict[str, str]:
 
 
 def _kept(path: Path, read: set[str]) -> dict[str, Any] | None:
-    """What the compiler said before, if it would say the same again."""
+    """Return the cached compiler output if all of its inputs are unchanged."""
     try:
         known = read_json(path, MAX_BYTES, MAX_DEPTH)
         files: Mapping[str, str] = known["files"]
@@ -333,7 +343,7 @@ def _kept(path: Path, read: set[str]) -> dict[str, Any] | None:
 
 
 def _keep(path: Path, content: Mapping[str, Any]) -> None:
-    """Several processes may do so at once; a folder that is read-only keeps nothing."""
+    """Write a cache entry atomically, or skip it if the folder is not writable."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         beside = path.with_name(f"{path.name}.{os.getpid()}")
