@@ -1,8 +1,9 @@
-"""Python values to and from the contract ABI.
+"""Converts Python values to and from the contract ABI.
 
-Conversion follows the ABI type and never the look of a value: only a parameter of type
-`address` takes an account, and a `string` stays text whatever it contains. Decoded
-values are ordinary Python values, or subclasses that compare as a test expects.
+Conversion depends only on the ABI type, never on what a value looks like: only an
+`address` parameter accepts an account, and a `string` stays text whatever it contains.
+Decoded values are ordinary Python values, or subclasses with more convenient
+comparisons.
 """
 
 import re
@@ -21,23 +22,27 @@ ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 HEX = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
 SIZED = re.compile(r"(uint|int|bytes)(\d*)")
 AS_BYTES = {"string": "bytes", "function": "bytes24"}
-"""Types that are encoded as bytes. A Solidity string need not be valid UTF-8."""
+"""The ABI types that are encoded as bytes. A Solidity string need not be valid UTF-8.
+"""
 UNITS = {"wei": 0, "gwei": 9, "ether": 18}
 MAX_SHOWN_CHARACTERS = 100
 
 Account: TypeAlias = Any
-"""An address, or something that has one: an account with its key, or a contract."""
+"""An address as a hex string or 20 bytes, or an account or contract with `.address`."""
 Amount: TypeAlias = int | str
-"""In wei, or as text with its unit: "1.5 ether"."""
+"""An amount of ether: an int in wei, or a string such as "1.5 ether" or "20 gwei"."""
 
 
 class ArgumentError(TypeError, ValueError):
-    """An argument does not fit its parameter, is missing, or is unknown."""
+    """An argument is missing, is unknown or does not match its parameter's type."""
 
 
 class HasAddress:
-    """Makes an object equal to its address, in any spelling, and to every other object
-    with that address. It hashes like the checksummed address."""
+    """A mixin that makes an object compare equal to its address.
+
+    The address may be in any letter case, as bytes, or held by another object. The
+    object hashes like its checksummed address.
+    """
 
     __slots__ = ()
 
@@ -53,18 +58,18 @@ class HasAddress:
 
 
 class Address(HasAddress, str):
-    """A checksummed address."""
+    """A checksummed address string that compares equal in any letter case."""
 
     __slots__ = ()
 
     @property
     def address(self) -> Self:
-        """Itself, so that it can be used like an account."""
+        """The address itself, so that it can be used like an account."""
         return self
 
 
 def _digits_of(value: object) -> str | None:
-    """The lower-case hex digits of an address, or of what has one."""
+    """Return the lower-case hex digits of an address or account, or else None."""
     if not isinstance(value, str | tuple | Mapping):
         value = getattr(value, "address", value)
     if isinstance(value, bytes) and len(value) == 20:
@@ -74,7 +79,10 @@ def _digits_of(value: object) -> str | None:
 
 
 def address_of(account: Account) -> Address:
-    """The address of whatever has one. Raises ArgumentError."""
+    """Return the checksummed address of an address, account or contract.
+
+    Raises ArgumentError for any other value.
+    """
     if isinstance(account, Address):
         return account
     digits = _digits_of(account)
@@ -86,8 +94,11 @@ def address_of(account: Account) -> Address:
 
 
 def wei_of(amount: Amount) -> int:
-    """An amount in wei. Raises ArgumentError unless it is a whole number of at least 0
-    wei."""
+    """Convert an int in wei, or a string such as "1.5 ether", to wei.
+
+    The units are wei, gwei and ether. Raises ArgumentError for any other value, and for
+    an amount that is negative or not a whole number of wei.
+    """
     try:
         if isinstance(amount, str):
             number, _, unit = amount.replace("_", "").strip().partition(" ")
@@ -109,8 +120,7 @@ def wei_of(amount: Amount) -> int:
 
 
 def argument(value: Any) -> Any:
-    """A value with its accounts and contracts replaced by their addresses, which is how
-    web3.py takes it."""
+    """Replace the accounts and contracts in `value` by addresses, for web3.py."""
     if isinstance(value, Mapping):
         return {name: argument(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
@@ -119,7 +129,7 @@ def argument(value: Any) -> Any:
 
 
 def shown(value: object) -> str:
-    """A value for an error message."""
+    """Return the repr of a value, truncated for an error message."""
     text = repr(value)
     cut = MAX_SHOWN_CHARACTERS
     return text if len(text) <= cut else f"{text[:cut]}..."
@@ -136,8 +146,11 @@ class Array(list[Any]):
 
 
 class Struct(tuple[Any, ...]):
-    """A decoded struct, or several results: a named tuple whose fields can also be read
-    as `struct["from"]`. It equals a tuple, a list or a dict of the same values."""
+    """A decoded struct, or the results of a function that returns several values.
+
+    It is a named tuple whose fields can also be read by key, as in `struct["from"]`. It
+    equals a tuple, a list or a dict of the same values.
+    """
 
     __slots__ = ()
     _keys: tuple[str, ...] = ()
@@ -150,7 +163,7 @@ class Struct(tuple[Any, ...]):
         return tuple.__getitem__(self, key)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "keys":  # for dict(struct), unless a field has this name
+        if name == "keys":  # dict(struct) needs it, unless a field has this name.
             return lambda: self._keys
         raise AttributeError(f"no field {name}; the fields are {', '.join(self._keys)}")
 
@@ -173,7 +186,7 @@ class Struct(tuple[Any, ...]):
 
 
 def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
-    """The names of parameters; an unnamed or repeated one is `_0`, `_1` and so on."""
+    """Return the parameters' names, with `_N` for unnamed or repeated parameter N."""
     keys: list[str] = []
     for position, parameter in enumerate(parameters):
         is_usable = parameter.name and parameter.name not in keys
@@ -182,7 +195,7 @@ def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
 
 
 def struct_of(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
-    """A struct with these fields."""
+    """Return a Struct with the field names `keys` and these values."""
     return tuple.__new__(_struct_type(keys), values)
 
 
@@ -199,8 +212,8 @@ def _struct_type(keys: tuple[str, ...]) -> type[Struct]:
 
 
 def encode(parameters: Sequence[Value], values: Sequence[Any]) -> bytes:
-    """One value for each parameter. Raises ArgumentError."""
-    from eth_abi.abi import encode  # slow to import
+    """ABI-encode one value for each parameter. Raises ArgumentError."""
+    from eth_abi.abi import encode  # eth_abi is slow to import.
 
     named = zip(parameters, values, keys_of(parameters), strict=True)
     checked = [_checked(*each) for each in named]
@@ -208,7 +221,7 @@ def encode(parameters: Sequence[Value], values: Sequence[Any]) -> bytes:
 
 
 def decode(parameters: Sequence[Value], data: bytes) -> Struct:
-    """The values of these parameters. Raises ValueError for other data."""
+    """Decode ABI data into a Struct. Raises ValueError if the data does not match."""
     from eth_abi.abi import decode
     from eth_abi.exceptions import DecodingError
 
@@ -227,7 +240,7 @@ def _codec_types(parameters: Sequence[Value]) -> list[str]:
 
 
 def _item_of(array: Value) -> tuple[Value, str]:
-    """The type of an array's items, and its length, which is empty if it is dynamic."""
+    """Return an array's item type and its length, which is "" if it is dynamic."""
     kind, _, length = array.kind[:-1].rpartition("[")
     return array._replace(kind=kind), length
 
@@ -245,7 +258,7 @@ def _native(parameter: Value, value: Any) -> Any:
 
 
 def _checked(parameter: Value, value: Any, path: str) -> Any:
-    """A value as eth_abi takes it; `path` names it in errors."""
+    """Validate and convert a value for eth_abi; `path` names it in errors."""
     try:
         if parameter.kind.endswith("]"):
             item, length = _item_of(parameter)

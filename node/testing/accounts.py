@@ -1,5 +1,7 @@
-"""The funded accounts of a dev chain. Importing eth_account is slow, so this module is
-loaded on first use."""
+"""The funded accounts of a dev chain, as eth_account objects.
+
+Importing eth_account is slow, so this module is loaded on first use.
+"""
 
 from functools import lru_cache
 
@@ -13,7 +15,7 @@ MAX_CACHED_ACCOUNTS = 1_000
 
 
 class DevAccount(HasAddress, LocalAccount):
-    """An eth_account account that equals its address."""
+    """An eth_account LocalAccount that compares equal to its address."""
 
     def __repr__(self) -> str:
         return f"<Account {self.address}>"
@@ -24,7 +26,7 @@ class DevAccount(HasAddress, LocalAccount):
 
 @lru_cache(MAX_CACHED_ACCOUNTS)
 def account_of(secret: bytes) -> DevAccount:
-    """The account of a private key."""
+    """Return the account of a 32-byte private key."""
     account = DevAccount(PrivateKey(secret), Account)  # type: ignore[arg-type]
     account._address = address_of(account.address)  # type: ignore[assignment]
     return account

@@ -1,4 +1,4 @@
-"""An event loop on its own thread, for chains and relays used by tests.
+"""An event loop on its own thread, for the chains and relays that tests use.
 
 Tests are synchronous or have their own event loops, so these objects need a separate
 one.
@@ -18,7 +18,7 @@ STOP_TIMEOUT_S = 10.0
 
 
 class Background:
-    """The loop; `run` blocks for a result, `call` awaits it on another event loop."""
+    """An event loop that runs on a background thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -28,11 +28,14 @@ class Background:
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
-        """The result, from any thread but the loop's own. Raises what it raises."""
+        """Run a coroutine on the loop, and return its result or raise its exception.
+
+        Do not call this from the loop's own thread.
+        """
         return self._submit(work).result(timeout_s)
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result, for a caller with a loop of its own."""
+        """Run a coroutine on the loop, and await its result from another event loop."""
         return await asyncio.wrap_future(self._submit(work))
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> "Future[T]":

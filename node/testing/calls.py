@@ -1,5 +1,4 @@
-"""Binds Python arguments to a contract's function or constructor, and decodes
-results."""
+"""Binds Python arguments to a contract function's parameters, and decodes results."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -11,13 +10,12 @@ from chandlery.node.testing.abi import ArgumentError
 from chandlery.node.testing.reverts import chain_error
 
 OPTIONS = ("sender", "value", "gas")
-"""The keywords that describe the transaction, unless a parameter needs them."""
+"""The keywords that set transaction fields, unless a parameter has the same name."""
 READS = ("view", "pure")
 
 
 class Bound(NamedTuple):
-    """A call whose arguments fit: the ABI item, its encoded arguments, and the options
-    that were given."""
+    """A bound call: its ABI item, its encoded arguments and its transaction options."""
 
     item: Mapping[str, Any]
     arguments: bytes
@@ -25,14 +23,14 @@ class Bound(NamedTuple):
 
 
 def is_view(item: Mapping[str, Any]) -> bool:
-    """Whether a function only reads; ABIs before Solidity 0.5 say `constant`."""
+    """Return whether a function is read-only (`constant` before Solidity 0.5)."""
     return item.get("stateMutability") in READS or item.get("constant") is True
 
 
 def bind(
     title: str, overloads: Abi, arguments: Sequence[Any], named: Mapping[str, Any]
 ) -> Bound:
-    """The one overload that takes these arguments. Raises ArgumentError."""
+    """Bind the arguments to the only overload that fits. Raises ArgumentError."""
     fitting, problems = [], []
     for item in overloads:
         try:
@@ -41,7 +39,7 @@ def bind(
             problems.append(f"{title}{_parameter_list(item)}: {error}")
     if not fitting:
         raise ArgumentError("\n".join(problems))
-    # With deposit() and deposit(uint256 value), `value=` is the ether that is sent.
+    # Given deposit() and deposit(uint256 value), `value=` is the ether to send.
     most = max(len(bound.options) for bound in fitting)
     first, *others = (bound for bound in fitting if len(bound.options) == most)
     if others:
@@ -87,7 +85,7 @@ def _bound(
 
 
 def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str]:
-    """The fields of a JSON-RPC transaction for OPTIONS. Raises ArgumentError."""
+    """Convert `sender`, `value` and `gas` to JSON-RPC fields. Raises ArgumentError."""
     sender, gas = options.get("sender"), options.get("gas")
     request = {
         "from": default_sender if sender is None else abi.address_of(sender),
@@ -101,8 +99,10 @@ def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str
 
 
 def returned(outputs: Abi, data: str) -> Any:
-    """What a function returned: None, a value, or a struct of several. Raises
-    DevChainError if the data do not fit."""
+    """Decode return data to None, a single value or a Struct of several values.
+
+    Raises DevChainError if the data does not match `outputs`.
+    """
     parameters = AbiEntry.of({"outputs": outputs}).outputs
     raw = bytes.fromhex(data[2:])
     try:

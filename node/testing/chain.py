@@ -1,4 +1,4 @@
-"""A dev chain in this process, for tests, scripts and notebooks."""
+"""An in-process dev chain for tests, scripts and notebooks."""
 
 import json
 import sys
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 MAX_EXPLAINED = 20
-"""Failures that are told of one test, of each kind."""
+"""Maximum number of rejected calls, and of blocks with failures, reported per test."""
 SETTINGS = {field.name for field in fields(DevSettings)}
 ACCEPTED: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
@@ -53,21 +53,26 @@ ACCEPTED: dict[object, tuple[type, ...]] = {
     int | None: (int, type(None)),
     float: (float, int, type(None)),
 }
-"""The types that a setting takes, by its annotation."""
+"""The Python types that a setting accepts, by its annotation."""
 FORK = "fork_"
 OPEN: list["InProcessChain"] = []
-"""The chains of this process, for the pytest plugin."""
+"""The open chains of this process, which the pytest plugin isolates between tests."""
 HEARD: ContextVar[list[Explained] | None] = ContextVar("HEARD", default=None)
-"""What a request was told of contracts, for its error."""
+"""Collects the current request's traces, so that its error can show a source line."""
 
 
 class HardforkWarning(UserWarning):
-    """A contract used a precompile or an opcode that only a later hard fork has, and
-    the call succeeded without it."""
+    """A call succeeded, but it used a precompile or opcode that the chain's hard fork
+    lacks.
+    """
 
 
 class InProcessChain(Deploying):
-    """A dev chain in this process. All methods can be called from any thread."""
+    """An in-process dev chain, as the `devchain` fixture provides it.
+
+    All methods can be called from any thread. Use `DevChain` to create a chain
+    yourself.
+    """
 
     def __init__(
         self,
@@ -97,19 +102,23 @@ class InProcessChain(Deploying):
         OPEN.append(self)
 
     def close(self) -> None:
-        """Close the chain."""
+        """Close the chain and its server. Closing it again does nothing."""
         if not self.is_closed:
             self.is_closed = True
             OPEN.remove(self)
             self._background.run(self._node.close())
 
-    # -- ways to ask
+    # -- clients
 
     def request(self, method: str, *params: Any) -> Any:
-        """The result of a JSON-RPC method, such as "evm_mine". Raises DevChainError,
-        Reverted if a contract did, and TypeError for parameters that are no JSON."""
+        """Call a JSON-RPC method, such as "evm_mine", and return its JSON result.
+
+        Accounts and contracts in `params` are sent as their addresses. Raises Reverted
+        if a contract fails, DevChainError for any other error response, and TypeError
+        if a parameter cannot be encoded as JSON.
+        """
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-        # Unlike the standard library, it refuses what would take the process down.
+        # orjson rejects input on which the json module would crash the process.
         body = orjson.dumps(request, _as_json, orjson.OPT_NON_STR_KEYS)
         heard: list[Explained] = []
         answer = json.loads(self._answer(body, heard))
@@ -122,8 +131,10 @@ class InProcessChain(Deploying):
 
     @property
     def w3(self) -> "InProcessWeb3":
-        """A web3.py client, whose default account is the first one. `w3()` is another
-        one."""
+        """A web3.py client for this chain that sends from the first account.
+
+        It needs no socket. Call it, as in `chain.w3()`, to get an independent client.
+        """
         if self._client is None:
             import_web3()
             from chandlery.node.testing.web3_clients import InProcessWeb3
@@ -132,7 +143,7 @@ class InProcessChain(Deploying):
         return self._client
 
     def async_w3(self) -> "AsyncWeb3[Any]":
-        """The asynchronous one."""
+        """Return a new AsyncWeb3 client that sends from the first account."""
         import_web3()
         from web3 import AsyncWeb3, Web3
 
@@ -143,72 +154,95 @@ class InProcessChain(Deploying):
         return client
 
     def serve(self) -> str:
-        """Listen for HTTP and WebSocket on a free port, once; the URL."""
+        """Serve HTTP and WebSocket on a free local port, and return the http:// URL.
+
+        Later calls return the same URL.
+        """
         if self._url is None:
             self._url = self._background.run(self._node.serve())
         return self._url
 
     @property
     def executor(self) -> str:
-        """Which executor runs the contracts: "native" or "pyevm"."""
+        """The name of the EVM implementation in use: "native" or "pyevm"."""
         return self._node.chain.executor.name
 
     @property
     def accounts(self) -> "list[LocalAccount]":
-        """The funded accounts with their keys. Each equals its address."""
+        """The funded accounts, as eth_account LocalAccounts that equal their address.
+
+        By default there are ten, with 10,000 ether each.
+        """
         import_eth_account()
         from chandlery.node.testing.accounts import account_of
 
         return [account_of(key.secret) for key in self._node.keys]
 
-    # -- shorthands of the dev methods
+    # -- shortcuts for cheat methods
 
     def mine(self, blocks: int = 1, interval_s: int | None = None) -> None:
-        """Mine blocks, also millions of them."""
+        """Mine `blocks` blocks, advancing the clock by `interval_s` seconds for each.
+
+        Long runs of empty blocks are not executed, so millions of blocks are cheap.
+        Raises DevChainError for more than 10**10 blocks.
+        """
         self.request("anvil_mine", blocks, interval_s)
 
     def snapshot(self) -> str:
-        """Create a snapshot for `revert`."""
+        """Save the current state, and return a hex snapshot id for `revert`."""
         return str(self.request("evm_snapshot"))
 
     def revert(self, snapshot: str) -> None:
-        """Revert to a snapshot. Raises DevChainError if it no longer exists."""
+        """Restore a snapshot, which deletes it and all later snapshots.
+
+        Raises DevChainError if the snapshot no longer exists.
+        """
         if not self.request("evm_revert", snapshot):
             gone = f"snapshot {snapshot} is used up: each can be reverted to once"
             raise chain_error(gone)
 
     def isolated(self) -> Isolated:
-        """A context that undoes all changes made in its block, including resets. An
-        exception that leaves it has notes on failed transactions. Raises
-        CannotBringBack."""
+        """Return a context manager that undoes all changes made in its block.
+
+        Even resets are undone. An exception that leaves the block gets a note that
+        lists the failed transactions. On exit, it raises CannotBringBack if the earlier
+        state cannot be restored.
+        """
         return Isolated(self)
 
     def failures(self) -> str:
-        """Why transactions failed since `isolated` began, with source lines where
-        known. Empty if none failed."""
+        """Describe the transactions that failed since the current `isolated` block or
+        test began, with source lines where known. Return "" if none failed.
+        """
         mined = self._background.run(self._failed_in_blocks())
         return "\n".join([*self._refused, *mined])
 
     def balance(self, account: Account) -> int:
-        """What an account has, in wei."""
+        """Return the balance of an address, account or contract, in wei."""
         return int(self.request("eth_getBalance", address_of(account), "latest"), 16)
 
     def set_balance(self, account: Account, wei: Amount) -> None:
-        """Set the balance of any account."""
+        """Set the balance of any address, in wei or as a string such as "1.5 ether".
+
+        Raises ArgumentError for an invalid address or amount.
+        """
         self.request("anvil_setBalance", address_of(account), hex(wei_of(wei)))
 
     def impersonate(self, account: Account) -> None:
-        """Let `eth_sendTransaction` send from this account without a key."""
+        """Allow `eth_sendTransaction` to send from `account` without its key."""
         self.request("anvil_impersonateAccount", address_of(account))
 
     def increase_time(self, seconds: int) -> None:
-        """Move the time forward, for views and for the next block."""
+        """Advance the clock by `seconds` without mining a block.
+
+        Contracts' view functions and the next block see the new time.
+        """
         self.request("evm_increaseTime", seconds)
 
-    # -- for `isolated`
+    # -- support for `isolated`
 
     def keep(self) -> Rest:
-        """The present state, to bring it back."""
+        """Save and return the current state, for `bring_back`."""
         if self._rest is None or self._rest.asked != self._asked or self._is_driven:
             self._rest = self._background.run(self._now())
         self._began_at = self._node.chain.head.number
@@ -216,33 +250,33 @@ class InProcessChain(Deploying):
         return self._rest
 
     def bring_back(self, rest: Rest) -> None:
-        """Restore a state. Raises CannotBringBack."""
+        """Restore a state that `keep` returned. Raises CannotBringBack."""
         if rest.asked != self._asked or self._is_driven:
             self._background.run(self._restore(rest))
             self._rest = rest._replace(asked=self._asked)
         self._client = self.last_receipt = None
 
     def is_at(self, rest: Rest) -> bool:
-        """Whether nothing has changed since."""
+        """Return whether the chain is unchanged since `rest` was saved."""
         return self._background.run(self._now())[1:] == rest[1:]
 
     @property
     def steps(self) -> list[Step]:
-        """What led to the present state."""
+        """The steps that led from the first block to the current state."""
         return self._checkpoints.steps
 
     def made_by(self, steps: Sequence[Step]) -> list[Made]:
-        """The newest steps, for `repeat`."""
+        """Pair the chain's latest `steps` with their receipts, for `repeat`."""
         return made_by(self._node.chain, steps)
 
     def repeat(self, made: Sequence[Made]) -> bool:
-        """Do steps again that were undone; False if they would come out otherwise."""
+        """Replay undone steps; return False if their receipts would differ now."""
         self._asked += 1
         return self._background.run(repeat(self._node.chain, made))
 
     @property
     def _is_driven(self) -> bool:
-        """Whether others than this process may change the chain."""
+        """Whether the chain can change without a request from this process."""
         return self._url is not None or self._node.sealer.interval_s > 0
 
     async def _now(self) -> Rest:
@@ -258,7 +292,7 @@ class InProcessChain(Deploying):
         chain.automine, chain.impersonates_all = rest.automine, rest.impersonates_all
         await self._checkpoints.restore(rest.kept)
 
-    # -- inside
+    # -- internals
 
     @property
     def _addresses(self) -> list[bytes]:
@@ -293,29 +327,32 @@ class InProcessChain(Deploying):
             heard.append(explained)
         if explained.failure:
             self.last_failure = explained
-        else:  # a failure carries its hints itself
+        else:  # A failure reports its own hints.
             self._hints += explained.hints
         if explained.failure and source in EXPLAINED:
             self._refused.append(_shown(source, explained))
 
     def _print(self) -> None:
-        """On the thread of the test, whose output pytest keeps."""
+        """Emit console output and warnings on the test's thread, for pytest."""
         while self._printed:
             print(self._printed.popleft())
         while self._hints:
             warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
 
     def explanation_of(self, transaction: str) -> Explained | None:
-        """Why a transaction in a block failed."""
+        """Trace and explain a mined transaction; None if that is not possible."""
         return self._background.run(self._explain(bytes.fromhex(transaction[2:])))
 
     def line_of(self, transaction: str) -> str | None:
-        """Where a transaction in a block failed, if the source is known."""
+        """Return the source line at which a mined transaction failed, if known.
+
+        `transaction` is its hash as a hex string.
+        """
         explained = self.explanation_of(transaction)
         return explained.line if explained else None
 
     def failed_since(self, height: int) -> str | None:
-        """The hash of the first transaction above a height that failed."""
+        """Return the hash of the first failed transaction above `height`, or None."""
         for sealed in self._node.chain.sealed.above(height):
             for transaction, receipt in zip(
                 sealed.hashes, sealed.receipts, strict=True
@@ -368,7 +405,7 @@ class InProcessChain(Deploying):
         def restore() -> None:
             self._is_in_example = False
             if not self.is_closed:
-                # The report of a failing test is made after its last example.
+                # A failing test's report is written after its last example.
                 self._refused += self._background.run(self._failed_in_blocks())
                 self.bring_back(rest)
 
@@ -376,7 +413,7 @@ class InProcessChain(Deploying):
 
 
 def _user_stack_level() -> int:
-    """The `stacklevel` of the nearest caller outside chandlery and web3.py."""
+    """Return the `stacklevel` of the nearest caller outside chandlery and web3.py."""
     for level, (frame, _) in enumerate(traceback.walk_stack(sys._getframe(1)), 1):
         if not frame.f_globals.get("__name__", "").startswith(("chandlery.", "web3.")):
             return level
@@ -384,7 +421,7 @@ def _user_stack_level() -> int:
 
 
 def has_failed(receipt: bytes) -> bool:
-    """Whether the transaction of a receipt failed."""
+    """Return whether an encoded receipt belongs to a failed transaction."""
     return not decode_receipt(receipt).succeeded
 
 
@@ -395,14 +432,14 @@ def _shown(source: str, explained: Explained) -> str:
 
 
 def _as_json(value: object) -> str:
-    """Accounts and contracts stand for their addresses in a request too."""
+    """Serialize an account or contract in a request as its address."""
     if not isinstance(address := getattr(value, "address", None), str):
         raise TypeError
     return address
 
 
 def with_fork(settings: dict[str, Any]) -> dict[str, Any]:
-    """Settings in which `fork` stands for all whose names begin with `fork_`."""
+    """Return the settings with all `fork_*` entries combined into one `fork` entry."""
     named = {
         name.removeprefix(FORK): value
         for name, value in settings.items()
@@ -417,7 +454,10 @@ def with_fork(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def dev_settings(named: dict[str, Any]) -> DevSettings:
-    """The settings of a chain in the process. Raises TypeError for an unknown one."""
+    """Build the settings of an in-process chain from keyword arguments.
+
+    Raises TypeError for an unknown setting or a value of the wrong type.
+    """
     settings = with_fork(named)
     unknown = sorted(set(settings) - SETTINGS)
     if unknown:
@@ -431,12 +471,13 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
 
 
 def _check_types(settings: dict[str, Any]) -> None:
-    """`automine="no"` would be taken for true. Raises TypeError."""
+    """Raise TypeError for a mistyped value, such as the truthy `automine="no"`."""
     for field in fields(DevSettings):
         kinds = ACCEPTED.get(field.type)
         value = settings.get(field.name, field.default)
         if kinds and not isinstance(value, kinds):
-            kind = type(value).__name__  # the value may be a mnemonic
+            # Show only the type; the value may be a mnemonic.
+            kind = type(value).__name__
             raise TypeError(
                 f"the setting {field.name} of a dev chain takes {kinds[0].__name__}, "
                 f"not {kind}"
@@ -447,14 +488,14 @@ class ChainCache:
     """One chain per set of settings, created by the first test that needs it."""
 
     def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
-        """`on_open` is told of every chain before it is used."""
+        """Create an empty cache. `on_open` is called with each new chain's node."""
         self._on_open = on_open
         self._background = Background()
         self._chains: dict[tuple[tuple[str, Any], ...], InProcessChain] = {}
 
     def get(self, **settings: Any) -> InProcessChain:
-        """The chain with these settings (fields of DevSettings)."""
-        __tracebackhide__ = True  # --showlocals would print the mnemonic
+        """Return the chain with these DevSettings fields, creating it if necessary."""
+        __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
         settings = with_fork(settings)
         key = tuple(sorted(settings.items()))
         chain = self._chains.get(key)
@@ -465,20 +506,28 @@ class ChainCache:
         return chain
 
     def close(self) -> None:
-        """Close all chains and their loop."""
+        """Close all chains and stop their event loop."""
         for chain in self._chains.values():
             chain.close()
         self._background.stop()
 
 
 class DevChain(InProcessChain):
-    """A chain of one's own, for scripts, notebooks and fixtures.
+    """An in-process dev chain for scripts, notebooks and custom fixtures.
 
         with chandlery.DevChain() as chain:
             vault = chain.deploy("Vault", chain.accounts[0], value=10**18)
 
-    Settings are those of `chandlery dev`, such as `hardfork="cancun"` and
-    `fork_url=...`; `project` is the folder in which contracts are looked for.
+    `project` is the folder in which `deploy` looks for contracts. It defaults to the
+    project that contains the working directory.
+
+    The other keywords are the options of `chandlery dev`: the fields of DevSettings,
+    such as `hardfork="cancun"` or `balance="100 ether"`, and those of ForkSettings with
+    the prefix `fork_`, such as `fork_url` and `fork_block`.
+
+    Raises TypeError for an unknown setting or a value of the wrong type, and ValueError
+    for an unknown hard fork. A fork raises ForkRefused for invalid settings and
+    RemoteFailed if its upstream node fails.
     """
 
     def __init__(self, project: str | Path | None = None, **settings: Any) -> None:
@@ -498,7 +547,10 @@ class DevChain(InProcessChain):
         self.close()
 
     def close(self) -> None:
-        """End the chain; it is forgotten."""
+        """Close the chain and stop its thread. Closing it again does nothing.
+
+        The state is lost unless the chain has a `directory`.
+        """
         if not self.is_closed:
             super().close()
             self._background.stop()

@@ -1,10 +1,10 @@
-"""Runs a module in a process that ends with its parent.
+"""Runs a module in a process that exits when its parent does.
 
     python -m chandlery.node.testing.child_process MODULE ARGUMENTS
 
 A test run may end without cleanup (SIGKILL, a hard timeout), but its child processes
-must not survive. The parent holds the other end of standard input and never writes.
-When it closes, this process gets SIGTERM, and is killed after GRACE_S.
+must not survive it. The parent holds the other end of standard input and never writes.
+When that pipe closes, this process sends itself SIGTERM, and exits after GRACE_S.
 """
 
 import os
@@ -19,14 +19,14 @@ GRACE_S = 10.0
 
 
 def run(module: str, arguments: list[str]) -> None:
-    """Run the module as `python -m` does, until the parent is gone."""
+    """Run `module` as `python -m` does, until it ends or the parent exits."""
     threading.Thread(target=_end_with_parent, name="tied", daemon=True).start()
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 def _end_with_parent() -> None:
-    # Not sys.stdin: a daemon thread in there would hold its lock at the exit.
+    # Avoid sys.stdin: a daemon thread that reads it would hold its lock at exit.
     while os.read(STANDARD_INPUT, 1):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Contracts of a dev chain as Python objects, deployed by name.
+"""Contracts on a dev chain as Python objects, deployed by name.
 
     vault = chain.deploy("Vault", owner, value=10)
     vault.deposit(value=5)
@@ -6,9 +6,9 @@
     with chain.reverts("too little"):
         vault.deposit(value=1)
 
-A function that only reads is called; any other one is a transaction, which is in a
-block when the call returns. Both return what the function returned. web3.py's object
-for a contract is `vault.w3`.
+Calling a view or pure function runs it without a transaction. Calling any other
+function sends a transaction, which automine mines before the call returns. Both return
+the function's decoded result. `vault.w3` is the web3.py object for the same contract.
 """
 
 import re
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from web3 import Web3
     from web3.contract import Contract as Web3Contract
 
-# Includes the names that earlier releases defined in this module.
+# This list includes the names that earlier releases defined in this module.
 __all__ = [
     "ADDRESS",
     "KIND",
@@ -100,19 +100,27 @@ TOP_CALL = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
 NOT_MINED = "the transaction is not in a block yet: call mine() first, or use automine"
 NO_CONSTRUCTOR: Mapping[str, Any] = {"type": "constructor", "inputs": []}
 BLUEPRINT_PREAMBLE = "fe7100"
-"""ERC-5202: an invalid opcode, so that nobody can call a blueprint, and version 0."""
+"""The ERC-5202 prefix: an invalid opcode that prevents calls, a marker and version 0.
+"""
 LIBRARY_PREFIX = "73" + "00" * 20
 """The runtime code of a Solidity library begins by pushing its own address."""
 
 
 class Contract(HasAddress):
-    """A contract at an address, which it equals. A function whose name is taken here,
-    or one of several overloads, is `vault["deposit(uint256)"]`."""
+    """A deployed contract, as `deploy` and `contract` return it.
+
+    Each ABI function is an attribute, such as `vault.deposit` (see Function). Use
+    `vault["deposit(uint256)"]` to select one overload, or a function whose name is
+    `address`, `abi`, `events` or `w3`. An unknown function raises AttributeError.
+
+    `address` is the checksummed address and `abi` the JSON ABI entries. A contract
+    compares equal to its address and is accepted wherever an address is.
+    """
 
     def __init__(
         self, chain: "Deploying", address: str, made: Compiled, first: int = 0
     ) -> None:
-        """`first` is the first block that may have its events."""
+        """Wrap the contract at `address`. Events are read from block `first` on."""
         # Private names are mangled, because contracts have functions such as `_name`.
         self.__chain, self.__name, self.__first = chain, made.name, first
         self.address = address_of(address)
@@ -120,12 +128,15 @@ class Contract(HasAddress):
 
     @cached_property
     def w3(self) -> "Web3Contract":
-        """web3.py's object for this contract."""
+        """The web3.py contract object for the same address and ABI."""
         return self.__chain.w3.eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
 
     @cached_property
     def events(self) -> Events:
-        """The events that it has emitted."""
+        """All events that the contract has emitted, as in `vault.events.Deposited`.
+
+        Each lookup queries the chain and returns a list of Event, oldest first.
+        """
         return Events(self.abi, self.__logs)
 
     def __logs(self, topics: Sequence[str] | None) -> Sequence[Log]:
@@ -157,7 +168,7 @@ class Contract(HasAddress):
 
     def __getattr__(self, name: str) -> "Function":
         if name == "abi" or name.endswith("__") or name.startswith("_Contract__"):
-            raise AttributeError(name)  # copy and pickle ask before __init__ has run
+            raise AttributeError(name)  # copy and pickle look before __init__ runs.
         return self[name]
 
     def __dir__(self) -> Iterator[str]:
@@ -169,12 +180,22 @@ class Contract(HasAddress):
 
 
 class Function:
-    """A function of a contract, with all its overloads.
+    """A contract function with all its overloads.
 
-    Arguments are positional or named as in the contract. The keywords `sender` (by
-    default the first account), `value` and `gas` describe the transaction, unless the
-    function has a parameter of that name that is not given by position. All methods
-    raise Reverted, DevChainError and ArgumentError.
+    Pass arguments by position or by their names in the contract. Three more keywords
+    describe the transaction, unless they name a parameter that was not passed by
+    position:
+
+    - `sender`: any address, account or contract; by default the first account.
+    - `value`: the ether to send, in wei or as a string such as "1.5 ether".
+    - `gas`: the gas limit; by default the transaction gets ample gas.
+
+    A result is None, one value, or a Struct of several. Addresses are checksummed
+    strings, arrays are lists, and structs are Structs.
+
+    Every way of calling raises ArgumentError if the arguments do not fit, Reverted if
+    the contract fails, and DevChainError if there is no code at the address or the
+    chain rejects the request.
     """
 
     def __init__(
@@ -184,8 +205,11 @@ class Function:
         self._title, self._overloads = title.partition("(")[0], overloads
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
-        """Call it if it only reads, else send a transaction; returns its result. A
-        transaction that is not mined yet returns None."""
+        """Run the function and return its result.
+
+        A view or pure function is called; any other is sent as a transaction. The
+        result is None if that transaction is not mined yet.
+        """
         bound = bind(self._title, self._overloads, arguments, named)
         if is_view(bound.item):
             return self._call(bound)
@@ -194,12 +218,11 @@ class Function:
         return receipt.return_value if has_result else None
 
     def call(self, /, *arguments: Any, **named: Any) -> Any:
-        """What it would return now, without a transaction."""
+        """Simulate the function without a transaction, and return its result."""
         return self._call(bind(self._title, self._overloads, arguments, named))
 
     def transact(self, /, *arguments: Any, **named: Any) -> "Receipt":
-        """Send a transaction, also for a function that only reads; returns its
-        receipt."""
+        """Send a transaction, even for a view function, and return its Receipt."""
         return self._transact(bind(self._title, self._overloads, arguments, named))
 
     def __repr__(self) -> str:
@@ -217,7 +240,7 @@ class Function:
     __hash__ = object.__hash__
 
     def _refuse_as_value(self) -> None:
-        """`assert vault.paused`, without the parentheses, would always pass."""
+        """Raise TypeError for `assert vault.paused`, which would always pass."""
         if any(is_view(item) and not item.get("inputs") for item in self._overloads):
             raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
@@ -228,8 +251,11 @@ class Function:
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
     def _call(self, bound: Bound) -> Any:
-        """A view runs in the newest block, at the time that was set since. Any other
-        function runs where its transaction would: in the next block."""
+        """Run the function with eth_call and decode its result.
+
+        A view runs in the latest block, with any time change made since. Any other
+        function runs in the pending block, as its transaction would.
+        """
         chain, request = self._chain, self._request(bound)
         block = "latest" if is_view(bound.item) else "pending"
         overrides = chain.view_overrides() if is_view(bound.item) else {}
@@ -248,7 +274,7 @@ class Function:
 
     @contextmanager
     def _own_errors(self) -> Iterator[None]:
-        """Contracts may give different field names to errors of the same signature."""
+        """Decode a revert with this contract's ABI, whose field names may differ."""
         try:
             yield
         except Reverted as error:
@@ -257,8 +283,11 @@ class Function:
 
 
 class Receipt:
-    """A transaction that was sent. All but `hash` and `is_mined` need it to be in a
-    block, and raise DevChainError until it is."""
+    """A sent transaction and, once it is mined, its outcome.
+
+    `hash` is the transaction hash as a hex string. Every other attribute except
+    `is_mined` raises DevChainError until the transaction is mined.
+    """
 
     def __init__(
         self, chain: "Deploying", digest: str, entries: Entries, outputs: Entries
@@ -272,47 +301,50 @@ class Receipt:
 
     @property
     def is_mined(self) -> bool:
-        """Whether it is in a block."""
+        """Whether the transaction is in a block."""
         if self._found is None:
             self._found = self._chain.request("eth_getTransactionReceipt", self.hash)
         return self._found is not None
 
     @property
     def raw(self) -> Mapping[str, Any]:
-        """The receipt as JSON-RPC returns it."""
+        """The result of eth_getTransactionReceipt, with hex strings for numbers."""
         if not self.is_mined or self._found is None:
             raise chain_error(NOT_MINED)
         return self._found
 
     @property
     def status(self) -> int:
-        """1 if it succeeded, 0 if it failed."""
+        """The status code: 1 for success and 0 for failure."""
         return int(self.raw["status"], 16)
 
     @property
     def block_number(self) -> int:
-        """The height of its block."""
+        """The number of the block that contains the transaction."""
         return int(self.raw["blockNumber"], 16)
 
     @property
     def gas_used(self) -> int:
-        """The gas that it used, after refunds."""
+        """The gas that the transaction used, after refunds."""
         return int(self.raw["gasUsed"], 16)
 
     @property
     def fee(self) -> int:
-        """What the sender paid for the gas, in wei."""
+        """The fee that the sender paid for gas, in wei."""
         return self.gas_used * int(self.raw["effectiveGasPrice"], 16)
 
     @property
     def events(self) -> Events:
-        """Its events, also those that other known contracts emitted."""
+        """The transaction's events by name, as in `receipt.events.Transfer[0]`.
+
+        Events that other known contracts emitted are included.
+        """
         others = (item for made in self._chain.sources.contracts for item in made.abi)
         return Events([*self._entries, *others], lambda _: self.raw["logs"])
 
     @cached_property
     def return_value(self) -> Any:
-        """What its function returned. Raises Reverted if it failed."""
+        """The function's decoded result. Raises Reverted if the transaction failed."""
         if not self.status:
             raise self._chain.failure_of(self.hash)
         trace = self._chain.request("debug_traceTransaction", self.hash, TOP_CALL)
@@ -320,49 +352,49 @@ class Receipt:
 
 
 class Deploying(ABC):
-    """What a chain does with contracts: deploy them by name, send their transactions,
-    and expect their failures."""
+    """The contract methods of a dev chain: deploy, transact and expect reverts."""
 
     def __init__(self, sources: Sources) -> None:
         self.sources = sources
         """The contracts whose failures are shown with a source line."""
         sources.more_errors = lambda: self.project.errors()
         self.last_receipt: Receipt | None = None
-        """The newest transaction of `deploy` or of a contract's function."""
+        """The Receipt of the latest deployment or contract transaction, if any."""
         self.last_failure: Explained | None = None
-        """The newest call that failed, if it was traced."""
+        """The explanation of the latest failed call, if that call was traced."""
         self._libraries: dict[str, list[tuple[Address, str]]] = {}
-        """Creation code -> (address, runtime code) of each deployment of a library."""
+        """Maps a library's creation code to each deployment's address and runtime code.
+        """
 
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
-        """The result of a JSON-RPC method."""
+        """Call a JSON-RPC method and return its result."""
 
     @property
     @abstractmethod
     def w3(self) -> "Web3":
-        """A web3.py client."""
+        """A web3.py client for this chain."""
 
     @property
     @abstractmethod
     def default_sender(self) -> str:
-        """The address of the first account."""
+        """The address of the first account, which sends by default."""
 
     @abstractmethod
     def view_overrides(self) -> dict[str, str]:
-        """The block overrides with which a view sees the time that was set."""
+        """Return the block overrides that let a view see a time change."""
 
     @abstractmethod
     def explanation_of(self, transaction: str) -> Explained | None:
-        """Why a transaction in a block failed."""
+        """Trace and explain a mined transaction; None if that is not possible."""
 
     @abstractmethod
     def failed_since(self, height: int) -> str | None:
-        """The hash of the first transaction above a height that failed."""
+        """Return the hash of the first failed transaction above `height`, or None."""
 
     @cached_property
     def project(self) -> Project:
-        """Where contracts are found: the project that the working directory is in."""
+        """The project that `deploy` searches; by default the working directory's."""
         return Project(project_root(Path.cwd()), self.sources)
 
     # -- deployment
@@ -370,9 +402,18 @@ class Deploying(ABC):
     def deploy(
         self, name: str | Path | None = None, /, *arguments: Any, **named: Any
     ) -> Contract:
-        """Deploy a contract of the project, such as "Vault" or "src/Vault.sol:Vault",
-        with the arguments of its constructor and the keywords of `Function`. Raises
-        Reverted, ArgumentError and SourcesError."""
+        """Deploy a contract of the project, and return it as a Contract.
+
+        `name` is a contract name such as "Vault", "src/Vault.sol:Vault" or
+        "src/Vault.vy", or the path of a JSON artifact. The other arguments go to the
+        constructor, with `sender`, `value` and `gas` as in Function. Solidity libraries
+        are deployed and linked automatically.
+
+        Raises SourcesError if the contract is missing, ambiguous, outdated or does not
+        compile, ArgumentError if the arguments do not fit, and Reverted if the
+        constructor fails. Raises DevChainError if the transaction is rejected or
+        automine is off.
+        """
         if name is None and (name := named.pop("name", None)) is None:
             raise ArgumentError("deploy needs the name of a contract")
         made = self.project.find(str(name))
@@ -389,8 +430,11 @@ class Deploying(ABC):
     def deploy_blueprint(
         self, name: str | Path, /, *, sender: Account = None
     ) -> Address:
-        """Deploy a contract's creation code as an ERC-5202 blueprint, for Vyper's
-        `create_from_blueprint`; returns its address."""
+        """Deploy a contract as an ERC-5202 blueprint, and return its address.
+
+        Vyper's `create_from_blueprint` takes such an address. `name`, `sender` and the
+        errors are as in `deploy`.
+        """
         code = BLUEPRINT_PREAMBLE + self._linked(self.project.find(str(name)))
         # PUSH3 size, DUP1, PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
@@ -400,14 +444,19 @@ class Deploying(ABC):
         )
 
     def contract(self, name: str | Path, address: Account) -> Contract:
-        """A contract that is deployed already, by the name of its code or interface."""
+        """Return a Contract for an existing `address`, such as one on a fork.
+
+        `name` selects the contract or interface that supplies the ABI, as in `deploy`.
+        Raises SourcesError if it is not found, and ArgumentError for an invalid
+        address.
+        """
         return Contract(self, address, self.project.find(str(name)))
 
     def _create(self, request: Mapping[str, str], code: str, abi: Entries) -> Receipt:
         return self.transact({**request, "data": f"0x{code}"}, abi, ())
 
     def _linked(self, made: Compiled) -> str:
-        """The creation code with the addresses of its libraries."""
+        """Return the creation code in hex, linked with its libraries' addresses."""
         code = made.creation
         if not code:
             raise SourcesError(
@@ -418,8 +467,10 @@ class Deploying(ABC):
         return code
 
     def _library(self, made: Compiled) -> Address:
-        """A library's address. It is deployed unless it is still on the chain:
-        reverting to a snapshot may have removed it."""
+        """Return a library's address, deploying it unless it is still on the chain.
+
+        Reverting to a snapshot may have removed an earlier deployment.
+        """
         code = self._linked(made)
         for address, runtime in self._libraries.get(code, ()):
             if self.request("eth_getCode", address, "latest") == runtime:
@@ -439,8 +490,12 @@ class Deploying(ABC):
     def transact(
         self, request: Mapping[str, str], abi: Entries = (), outputs: Entries = ()
     ) -> Receipt:
-        """Send a JSON-RPC transaction from any address, with ample gas unless it names
-        some. Raises Reverted and DevChainError."""
+        """Send a JSON-RPC transaction object from any address; return its Receipt.
+
+        Without a `gas` field, it gets ample gas. `abi` and `outputs` decode the
+        receipt's events and return value. Raises Reverted if the contract fails, and
+        DevChainError if the chain rejects the transaction.
+        """
         self.last_receipt = None
         sent = self.request(TRANSACT, request)
         receipt = self.last_receipt = Receipt(self, sent, abi, outputs)
@@ -449,9 +504,12 @@ class Deploying(ABC):
         return receipt
 
     def require_code(self, contract: Contract, block: str) -> None:
-        """Raise DevChainError if there is no code at a contract's address. The EVM lets
-        every call to such an address succeed."""
-        for at in dict.fromkeys(("latest", block)):  # the pending block takes longer
+        """Raise DevChainError if there is no code at a contract's address.
+
+        The EVM would let every call to such an address succeed.
+        """
+        # The pending block is slower to read.
+        for at in dict.fromkeys(("latest", block)):
             if self.request("eth_getCode", contract.address, at) != "0x":
                 return
         raise chain_error(
@@ -462,13 +520,13 @@ class Deploying(ABC):
     # -- failures
 
     def reverted(self, error: Mapping[str, Any], why: Explained | None) -> Reverted:
-        """The exception for the JSON-RPC error of a contract that failed."""
+        """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
         line, hints = (why.line, why.hints) if why else (None, ())
         return Reverted(error, self.sources.errors_for(output), line, hints)
 
     def failure_of(self, transaction: str) -> Reverted:
-        """The exception for a transaction that failed in a block."""
+        """Build the Reverted exception for a mined transaction that failed."""
         trace = self.request("debug_traceTransaction", transaction, TOP_CALL)
         message, data = trace.get("error", "failed"), trace.get("output", "0x")
         error = {"code": REVERTED, "message": message, "data": data}
@@ -478,9 +536,19 @@ class Deploying(ABC):
     def reverts(
         self, reason: Reason | None = None, *arguments: Any
     ) -> Iterator[CaughtRevert]:
-        """A block in which a contract has to fail: for this reason, with this custom
-        error and, if given, its arguments, with this panic code, or for any reason.
-        Transactions sent with web3.py count too. Raises AssertionError."""
+        """Return a context manager that asserts that a contract fails in its block.
+
+            with chain.reverts("TooLittle", 1, 5) as caught:
+                vault.deposit(value=1)
+
+        `reason` is the whole revert reason, a custom error's name, a panic code (int)
+        or a compiled regular expression. None accepts any failure. `arguments`, if
+        given, must equal the custom error's. Transactions sent with web3.py count too.
+        After the block, `caught.value` is the Reverted exception.
+
+        Raises AssertionError if nothing fails or the reason differs, and ArgumentError
+        if `reason` has another type.
+        """
         __tracebackhide__ = True
         _check_expectation(reason, arguments)
         height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
@@ -494,7 +562,7 @@ class Deploying(ABC):
             if (failure := _web3_failure(error)) is None:
                 raise
             found = self.reverted(failure, self.last_failure)
-        if found is None:  # with a gas limit, a failing transaction is mined
+        if found is None:  # With an explicit gas limit, a failing transaction is mined.
             if (failed := self.failed_since(height)) is None:
                 raise AssertionError("nothing reverted")
             found = self.failure_of(failed)
@@ -521,7 +589,7 @@ def _check_expectation(reason: object, arguments: Sequence[Any]) -> None:
 
 
 def _web3_failure(error: Exception) -> Mapping[str, Any] | None:
-    """The JSON-RPC error behind an exception of web3.py, if a contract failed."""
+    """Return the JSON-RPC error behind a web3.py exception, if a contract failed."""
     known = sys.modules.get("web3.exceptions")
     if known is not None and isinstance(error, known.ContractLogicError):
         data = error.data if isinstance(error.data, str) else "0x"

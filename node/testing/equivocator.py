@@ -1,9 +1,9 @@
 """An equivocating validator: `python -m chandlery.node.testing.equivocator NODE_DIR`.
 
-It runs the real node with its own key, but for each of its PROPOSAL, PREPARE and COMMIT
-messages, half of its peers also receive a correctly signed one for another block, which
-is not in its safety log. Honest validators continue without it and store evidence. For
-tests only: one such message is enough to prove the violation.
+It runs the real node with its own key. With each of its PROPOSAL, PREPARE and COMMIT
+messages, half of its peers also receive a validly signed message for another block,
+which bypasses the safety log. Honest validators keep producing blocks and store the
+evidence. Use it only in tests, because one such message proves misbehaviour.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ class Equivocator:
         mesh.broadcast = self.broadcast  # type: ignore[method-assign]
 
     def broadcast(self, message: WireMessage) -> None:
-        """Send to all peers, and a contradicting message to half of them first."""
+        """Send a conflicting message to half of the peers, then the real one to all."""
         other = self._other(message)
         if other is not None:
             peers = sorted(peer.address for peer in self._mesh.peers())
@@ -62,7 +62,7 @@ class Equivocator:
 
 
 def contradiction(message: WireMessage) -> Draft | None:
-    """A message that contradicts the given one; None if there is none."""
+    """Return a draft that conflicts with a proposal or vote, and otherwise None."""
     if isinstance(message, ProposalMessage):
         header = message.block.header
         block = BlockReference(replace(header, timestamp=header.timestamp + 1), ())
@@ -78,7 +78,7 @@ def contradiction(message: WireMessage) -> Draft | None:
 
 
 async def run_equivocator(directory: Path) -> None:
-    """Run until SIGINT or SIGTERM."""
+    """Run the node in `directory` as an equivocator until SIGINT or SIGTERM."""
     config = load_config(directory)
     configure_logging(config.log)
     genesis = load_genesis(directory)

@@ -12,14 +12,16 @@ Log: TypeAlias = Mapping[str, Any]
 
 
 class Event(Mapping[Any, Any]):
-    """The fields of an event: `event.amount`, `event["from"]` or `event[0]`. It equals
-    a dict or a tuple of the same values."""
+    """A decoded event, read as `event.amount`, `event["from"]` or `event[0]`.
+
+    It equals a dict or a tuple of the same values.
+    """
 
     __slots__ = ("__dict__", "__title")
 
     def __init__(self, name: str, fields: Mapping[str, Any]) -> None:
         self.__title = name
-        vars(self).update(fields)  # a field called `values` hides the method
+        vars(self).update(fields)  # A field named `values` hides the method.
 
     def __getitem__(self, key: Any) -> Any:
         fields = vars(self)
@@ -50,8 +52,10 @@ class Event(Mapping[Any, Any]):
 
 
 class Hashed(bytes):
-    """An indexed string, bytes, array or struct, of which a log has only the hash. It
-    equals that hash, and the string or bytes that it is the hash of."""
+    """An indexed string, bytes, array or struct, of which the log holds only a hash.
+
+    It equals that hash, and also the original string or bytes value.
+    """
 
     def __eq__(self, other: object) -> bool:
         raw = other.encode() if isinstance(other, str) else other
@@ -77,8 +81,10 @@ class _Declared:
         self._plain = [field for field in entry.inputs if not field.is_indexed]
 
     def decode(self, log: Log) -> Event | None:
-        """The event of a log; None if the log is another event's. Raises ValueError if
-        it has this event's topics and other data."""
+        """Decode a log, or return None if it belongs to another event.
+
+        Raises ValueError if the topics match this event but the data does not.
+        """
         topics, data = list(log["topics"]), bytes.fromhex(log["data"][2:])
         if self.topic is not None and topics[:1] != [self.topic]:
             return None
@@ -107,14 +113,22 @@ def _indexed_value(field: Value, word: bytes) -> Any:
 
 
 class Events:
-    """Events by name, `events.Transfer`, or by signature,
-    `events["Transfer(address,address,uint256)"]`. Each is a list with the newest last;
-    a name includes all overloads."""
+    """The events of a contract or a transaction, looked up by name or signature.
+
+    `events.Transfer` and `events["Transfer(address,address,uint256)"]` each return a
+    list of Event, oldest first. A name includes all of its overloads. An undeclared
+    event raises AttributeError, and a log that cannot be decoded unambiguously raises
+    ValueError.
+    """
 
     def __init__(
         self, entries: Abi, logs: Callable[[Sequence[str] | None], Sequence[Log]]
     ) -> None:
-        """`logs` returns at least the logs with one of these first topics, or all."""
+        """Decode the events in the ABI `entries`.
+
+        `logs` is called with the wanted first topics, or with None for all logs. It may
+        return more logs than were asked for.
+        """
         self.__declared = [
             _Declared(item) for item in entries if item.get("type") == "event"
         ]
@@ -146,7 +160,7 @@ class Events:
         return [event.entry.name for event in self.__declared]
 
     def __decode(self, log: Log, wanted: Sequence[_Declared]) -> Event | None:
-        """A log is anonymous only if its first topic is no declared event's."""
+        """Decode a log, as anonymous only if its first topic matches no event."""
         first = next(iter(log["topics"]), "")
         candidates = [event for event in self.__declared if event.topic == first]
         candidates = candidates or [e for e in self.__declared if e.topic is None]

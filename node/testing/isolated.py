@@ -1,9 +1,9 @@
-"""Undoes all that happens to a dev chain within a `with` block, including resets.
+"""Undoes every change to a dev chain within a `with` block, including resets.
 
     with chain.isolated():
         ...
 
-Leaving a block in which nothing was asked of the chain costs nothing.
+Leaving the block costs nothing if it sent no request to the chain.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ class Asks(Protocol):
 
 
 class Rest(NamedTuple):
-    """A state to restore, and the number of requests that the chain had by then."""
+    """A saved chain state, with the number of requests that the chain had received."""
 
     asked: int
     kept: Checkpoint
@@ -58,7 +58,7 @@ class Restorable(Asks, Protocol):
 
 @dataclass
 class _Account:
-    """What became of one."""
+    """The net changes to one account."""
 
     earned: int = 0
     nonce: int = 0
@@ -67,17 +67,16 @@ class _Account:
 
 
 class Changes:
-    """What a shared fixture did that was first made in the middle of a test.
+    """The changes of a shared fixture that was first set up in the middle of a test.
 
-    pytest keeps the fixture for later tests, but the blocks below it are the test's and
-    are undone. So the fixture's blocks are made again in the state that later tests
-    begin with. Where they would come out otherwise without the test's, as if the
-    fixture used what the test had deployed, only what they left in accounts is written
-    there.
+    pytest keeps the fixture for later tests, but its blocks lie on top of the test's
+    blocks, which are undone. The fixture's blocks are therefore replayed on the
+    restored state. If their receipts would differ, for example because the fixture used
+    a contract that the test deployed, only their net changes to accounts are applied.
     """
 
     def __init__(self, chain: Asks, steps: Sequence[Step]) -> None:
-        """The steps are the chain's newest."""
+        """Record `steps`, which must be the chain's latest steps."""
         self._made = chain.made_by(steps)
         self._accounts: dict[str, _Account] = defaultdict(_Account)
         for kind, content in steps:
@@ -109,7 +108,7 @@ class Changes:
         account.slots.update({hex(k): hex(v) for k, v in change.state_diff.items()})
 
     def apply(self, chain: Asks) -> None:
-        """Have them in the newest state."""
+        """Apply the recorded changes to the chain's current state."""
         if chain.repeat(self._made):
             return
         for method, *params in self._requests(chain):
@@ -131,8 +130,7 @@ class Changes:
 
 
 class Isolated:
-    """`with chain.isolated():` undoes all that happens within, also resets. It costs
-    nothing where nothing was asked of the chain."""
+    """The context manager of `chain.isolated()`, which undoes its block's changes."""
 
     def __init__(self, chain: Restorable) -> None:
         self._chain = chain
@@ -149,8 +147,10 @@ class Isolated:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """An exception that leaves the block has notes on failed transactions. Raises
-        CannotBringBack."""
+        """Restore the chain, and add a note on failed transactions to any exception.
+
+        Raises CannotBringBack if the earlier state cannot be restored.
+        """
         chain = self._chain
         if chain.is_closed:
             return
@@ -165,7 +165,7 @@ class Isolated:
 
     @contextlib.contextmanager
     def lasting(self) -> Iterator[None]:
-        """What happens in this block inside the other one is not undone with it."""
+        """Keep the changes of this inner block when the outer block is undone."""
         chain, before = self._chain, self._chain.steps
         is_first = self._rest is not None and chain.is_at(self._rest)
         yield

@@ -1,10 +1,10 @@
 """Imports web3.py and py-evm without slow dependencies that most tests do not need.
 
-web3.py imports eth_account, which imports eth_keyfile, which for beacon chain keystores
-(EIP-2335) imports py_ecc's pairings, whose tables are computed on import: a third of
-the time from an empty environment to a first passing test. `import_web3` defers this
-until such a keystore is created, and `no_pairings` until a contract on py-evm needs a
-pairing. Other importers of py_ecc get the real module.
+web3.py imports eth_account and so eth_keyfile, which imports py_ecc's pairings for
+beacon chain keystores (EIP-2335). py_ecc computes its tables on import, which takes a
+third of the time to a first passing test. `import_web3` defers that import until such a
+keystore is created, and `no_pairings` until a contract on py-evm needs a pairing. Other
+importers of py_ecc get the real module.
 """
 
 import contextlib
@@ -21,8 +21,7 @@ BLS_ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
 
 @contextlib.contextmanager
 def no_collection() -> Iterator[None]:
-    """Disable garbage collection during imports, which create little garbage but
-    trigger it often."""
+    """Disable garbage collection for imports, which trigger it often for no gain."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -33,7 +32,7 @@ def no_collection() -> Iterator[None]:
 
 
 class _Postponed:
-    """A name whose module is imported on first use."""
+    """A proxy for an object whose module is imported on first use."""
 
     def __init__(self, module: str, name: str) -> None:
         self._module = module
@@ -67,7 +66,7 @@ POSTPONED: dict[str, dict[str, Any]] = {
 
 
 class _Placeholder(ModuleType):
-    """Replaces a module while others import names from it."""
+    """A stand-in module that defers the real import while others import from it."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -86,7 +85,7 @@ def import_web3() -> None:
 
 
 def import_eth_account() -> None:
-    """Import eth_account in the same way, with fast signing."""
+    """Import eth_account without py_ecc's pairings, and enable fast signing."""
     if "eth_keyfile" not in sys.modules:
         with _postponed(KEYSTORES), no_collection():
             import eth_account  # noqa: F401
@@ -97,7 +96,7 @@ def import_eth_account() -> None:
 
 @contextlib.contextmanager
 def no_pairings() -> Iterator[None]:
-    """Within the block, py-evm is imported without the tables of pairings."""
+    """Defer py_ecc's pairing tables for any py-evm import within the block."""
     with _postponed(PAIRINGS), no_collection():
         yield
 

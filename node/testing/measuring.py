@@ -1,11 +1,10 @@
-"""What tests make of contracts: gas by function and lines that ran, for the plugin's
-`--chandlery-gas` and `--chandlery-coverage`.
+"""Gas and coverage reports: `--chandlery-gas` and `--chandlery-coverage`.
 
-A `Recorder` gathers both from the traces of dev chains, as plain data: under
-pytest-xdist each worker records what its chains run, and the process that started them
-adds it up and reports, as text and for other tools as lcov.
+A `Recorder` collects the gas per function and the executed lines from dev chain traces,
+as plain data. Under pytest-xdist, each worker records its own chains and the controller
+merges the results. Coverage is reported as text and as an lcov tracefile.
 
-Source of that format: geninfo(1), "FILES".
+Source of the lcov format: geninfo(1), "FILES".
 """
 
 import re
@@ -35,7 +34,7 @@ FUNCTION = re.compile(
 
 
 class Branch(NamedTuple):
-    """One outcome of an `if`, a loop or a check: whether the code jumped there."""
+    """One outcome of an `if`, a loop or a check; `is_jump` marks the jump taken."""
 
     path: str
     line: int
@@ -44,7 +43,7 @@ class Branch(NamedTuple):
 
 
 class CoveredFunction(NamedTuple):
-    """Where it begins, and how many calls ran its busiest line."""
+    """A function's first line, its name and the hit count of its most executed line."""
 
     line: int
     name: str
@@ -52,7 +51,7 @@ class CoveredFunction(NamedTuple):
 
 
 def branches_of(sources: Sources) -> dict[Branch, int]:
-    """All that there are; none has run."""
+    """Return every branch of the known contracts, with a count of zero."""
     return {
         Branch(known.file_at(at).path, known.lines[at], column, is_jump): 0
         for whole in sources.maps
@@ -64,7 +63,7 @@ def branches_of(sources: Sources) -> dict[Branch, int]:
 
 
 def taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
-    """Those of one call, from the program counters that it ran."""
+    """Return the branches that one call took, given its executed program counters."""
     found: Counter[Branch] = Counter()
     for at in counters & known.branches.keys():
         column, target = known.branches[at]
@@ -75,7 +74,7 @@ def taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
 
 
 def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunction]:
-    """Those of a file whose lines ran so often; what has no code is left out."""
+    """Yield the functions of a file that have code, given its hit counts by line."""
     found = find_source(path, Path("x"))
     try:
         text = read_text(found).splitlines() if found else []
@@ -96,18 +95,18 @@ def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunctio
 
 CREATION = "(deployment)"
 CALLS = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
-"""Instructions that begin another call."""
+"""The opcodes that start a subcall."""
 NOT_BEGUN = ("insufficient balance for transfer", "max call depth exceeded")
 DELEGATION = bytes.fromhex("ef0100")
 
 Row = tuple[str, str, str]
-"""Contract, function, and who called it: "transaction" or "call"."""
+"""A gas table row: the contract, the function, and "transaction" or "call"."""
 Line = tuple[str, int]
-"""Path and line."""
+"""A source line: its path and its line number."""
 
 
 class Recorder:
-    """Gathers what chains run, as plain data: see `follow`."""
+    """Collects gas and coverage data from the chains that it follows."""
 
     def __init__(self, sources: Sources, with_lines: bool) -> None:
         self._sources = sources
@@ -115,18 +114,18 @@ class Recorder:
         self._interfaces: dict[int, Interface] = {}
         self._statements: dict[int, dict[int, Line]] = {}
         self.gas: dict[Row, Counter[int]] = {}
-        """How often which gas was used."""
+        """For each row, a histogram of the gas used."""
         self.lines: Counter[Line] = Counter()
-        """How many calls ran a line."""
+        """The number of calls that executed each line."""
         self.branches: Counter[Branch] = Counter()
-        """How many calls took one."""
+        """The number of calls that took each branch."""
         self.known: set[Line] = set()
-        """Lines that can run, of contracts that other processes know."""
+        """The executable lines that other processes reported."""
         self.missed = 0
-        """Transactions and calls too long for a trace of their steps."""
+        """The number of transactions and calls whose steps could not be traced."""
 
     def follow(self, node: DevNode) -> None:
-        """Gather what runs on this chain from now on."""
+        """Record every transaction and call on this chain from now on."""
 
         def note(traced: Traced) -> None:
             try:
@@ -139,7 +138,7 @@ class Recorder:
         node.report.explainer.follow(note, self._with_lines)
 
     def add(self, traced: Traced, view: StateView) -> None:
-        """Gather from one trace."""
+        """Record the gas and coverage of one trace."""
         maps = _Maps(self._sources, view)
         if traced.is_transaction:
             self._add_gas(traced.calls, maps, "transaction")
@@ -156,7 +155,7 @@ class Recorder:
                 self.branches.update(taken(known, counters))
 
     def _add_gas(self, call: Mapping[str, Any], maps: "_Maps", by: str) -> None:
-        """Count a call and those inside it. What failed is no measure of a function."""
+        """Record the gas of a call and its subcalls, except for those that failed."""
         waiting = [(call, by)]
         while waiting:
             call, by = waiting.pop()
@@ -186,14 +185,14 @@ class Recorder:
         return found
 
     def all_branches(self) -> dict[Branch, int]:
-        """Also those that nobody took."""
+        """Return the count of every branch, including those never taken."""
         known = branches_of(self._sources) if self._with_lines else {}
         return known | dict(self.branches)
 
-    # -- between processes
+    # -- merging results across processes
 
     def data(self) -> dict[str, Any]:
-        """What was gathered, as lists and numbers."""
+        """Return the recorded data as plain lists and numbers, for `merge`."""
         return {
             "gas": [[*row, list(used.items())] for row, used in self.gas.items()],
             "lines": [[*line, count] for line, count in self.lines.items()],
@@ -205,7 +204,7 @@ class Recorder:
         }
 
     def merge(self, data: Mapping[str, Any]) -> None:
-        """Add what another process gathered."""
+        """Add the result of another process's `data`."""
         for contract, function, by, used in data["gas"]:
             row = (contract, function, by)
             self.gas.setdefault(row, Counter()).update(dict(used))
@@ -218,7 +217,7 @@ class Recorder:
 
 
 class _Maps:
-    """The contracts of a trace, by address."""
+    """Looks up the source maps of the contracts in a trace."""
 
     def __init__(self, sources: Sources, view: StateView) -> None:
         self._sources = sources
@@ -226,8 +225,10 @@ class _Maps:
         self._codes: dict[str, bytes] = {}
 
     def name_of(self, call: Mapping[str, Any]) -> str:
-        """The contract's; empty for one without a source, such as a proxy. Without any
-        sources, a name from its code."""
+        """Return the called contract's name, or "" if it has no known source.
+
+        If no sources are known at all, the name is derived from the code's hash.
+        """
         known = self.of(call)
         if known is None and call["type"].startswith("CREATE"):
             known = self._sources.of(bytes.fromhex(call.get("output", "0x")[2:]))
@@ -237,13 +238,13 @@ class _Maps:
         return f"code {keccak256(code)[:4].hex()}" if code else ""
 
     def of(self, call: Mapping[str, Any]) -> SourceMap | None:
-        """The source of the code that a call ran."""
+        """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
             return self._sources.creating(bytes.fromhex(call["input"][2:]))
         return self._sources.of(self._code(call["to"]))
 
     def has_steps(self, call: Mapping[str, Any]) -> bool:
-        """Whether a call that began ran any code."""
+        """Return whether a call executed any instructions."""
         if call.get("error") in NOT_BEGUN:
             return False
         if call["type"].startswith("CREATE"):
@@ -260,7 +261,7 @@ class _Maps:
 
 
 class _Open:
-    """A call whose steps come, and how many calls it has begun."""
+    """A call in progress: its executed program counters and its number of subcalls."""
 
     def __init__(self, call: Mapping[str, Any]) -> None:
         self.call = call
@@ -268,7 +269,7 @@ class _Open:
         self.begun = 0
 
     def next(self) -> Mapping[str, Any] | None:
-        """The call that the next instruction of that kind begins."""
+        """Return the subcall that the next call instruction starts, if any."""
         inner = self.call.get("calls", ())
         return inner[self.begun] if self.begun < len(inner) else None
 
@@ -278,15 +279,16 @@ def executed(
     steps: Sequence[Mapping[str, Any]],
     has_steps: Callable[[Mapping[str, Any]], bool],
 ) -> Iterator[tuple[Mapping[str, Any], set[int]]]:
-    """Every call of a trace that ran code, with the program counters it ran.
+    """Yield each call in a trace that ran code, with its executed program counters.
 
-    The struct logger tells depths alone. Each instruction that begins a call stands for
-    the next one in the tree, also where there was nothing to run. py-evm's tree lacks
-    calls that could not begin: then the next one, if it `has_steps`, is still to come.
+    The struct logger reports only call depths, so each call instruction is matched with
+    the next subcall in `tree`, even if that subcall ran no code. py-evm's tree omits
+    calls that could not start. If an instruction enters no frame although the next
+    subcall `has_steps`, that subcall belongs to a later instruction.
     """
     calls = [_Open(tree)]
     caller: _Open | None = None
-    """Whose last instruction begins a call."""
+    """The frame whose last instruction started a subcall, if any."""
     for step in steps:
         depth = step["depth"]
         while len(calls) > depth:
@@ -307,14 +309,14 @@ def executed(
 TITLES = ("", "by", "times", "min", "mean", "median", "max")
 FOREIGN = frozenset({"node_modules", "site-packages"})
 LIBRARIES = "lib"
-"""Where Foundry has dependencies."""
+"""The folder in which Foundry keeps dependencies."""
 
 Hits = Mapping[str, Mapping[int, int]]
-"""Path -> line -> how many calls ran it."""
+"""The number of calls that executed each line, by path and line number."""
 
 
 def gas_lines(gas: Mapping[Row, Counter[int]]) -> Iterator[str]:
-    """A table for each contract."""
+    """Yield the lines of the gas report, with one table per contract."""
     rows = sorted(gas)
     if not rows:
         yield "no transaction succeeded on a dev chain"
@@ -338,7 +340,7 @@ def _figures(used: Counter[int]) -> tuple[str, ...]:
 
 
 def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
-    """The first two columns are text, the others numbers."""
+    """Format a table row, left-aligning the first two columns."""
     texts = [
         cell.ljust(width) for cell, width in zip(cells[:2], widths[:2], strict=True)
     ]
@@ -351,8 +353,10 @@ def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
 def hits_of(
     sources: Sources, ran: Mapping[Line, int], known: Iterable[Line] = ()
 ) -> Hits:
-    """Every line that can run, of the files that are no dependencies; `known` are those
-    of other processes."""
+    """Return the hit count of every executable line outside dependencies.
+
+    `known` adds the executable lines that other processes reported.
+    """
     found: dict[str, dict[int, int]] = {}
     for path, line in {*sources.statements(), *known}:
         if not _is_foreign(path):
@@ -366,7 +370,7 @@ def _is_foreign(path: str) -> bool:
 
 
 def line_lines(hits: Hits) -> Iterator[str]:
-    """One row for each file, with the lines that never ran."""
+    """Yield the coverage table: one row per file, with the lines that never ran."""
     width = max([len(path) for path in hits] + [len("total")])
     total = missing = 0
     for path, lines in hits.items():
@@ -378,13 +382,13 @@ def line_lines(hits: Hits) -> Iterator[str]:
 
 
 def _share(total: int, missing: int) -> str:
-    """Never 100% while a line is missing."""
+    """Format a coverage ratio, rounded down so that 100% means no missed line."""
     percent = 100 * (total - missing) // total if total else 100
     return f"{total - missing:>5} of {total:<5} {percent:>3}%"
 
 
 def _spans(missing: Sequence[int], known: Sequence[int]) -> str:
-    """Lines without those between them that ran, such as "3-7, 12"."""
+    """Format missed lines as ranges, such as "3-7, 12", across lines without code."""
     spans: list[list[int]] = []
     after = {line: known[at + 1 : at + 2] for at, line in enumerate(known)}
     for line in missing:
@@ -398,7 +402,7 @@ def _spans(missing: Sequence[int], known: Sequence[int]) -> str:
 
 
 def structure_line(hits: Hits, branches: Mapping[Branch, int]) -> str:
-    """How many functions and branches ran, of all files."""
+    """Return the summary line of function and branch coverage."""
     functions = [each for path in hits for each in functions_of(path, hits[path])]
     own = [count for at, count in branches.items() if at.path in hits]
     ran = sum(1 for each in functions if each.calls)
@@ -407,7 +411,7 @@ def structure_line(hits: Hits, branches: Mapping[Branch, int]) -> str:
 
 
 def lcov(hits: Hits, branches: Mapping[Branch, int] | None = None) -> str:
-    """The tracefile."""
+    """Return the coverage data as an lcov tracefile."""
     parts = (_record(path, hits[path], branches or {}) for path in hits)
     return "".join(f"{line}\n" for part in parts for line in part)
 
@@ -447,13 +451,13 @@ NO_SOURCES = (
 
 
 class _Worker(Protocol):
-    """What pytest-xdist tells of a process that has ended."""
+    """A finished pytest-xdist worker."""
 
     workeroutput: dict[str, Any]
 
 
 class Measuring:
-    """Records during a session, and reports at its end."""
+    """A pytest plugin that records gas and coverage, and reports them at the end."""
 
     def __init__(self, config: pytest.Config, sources: Sources) -> None:
         self._config = config
@@ -466,18 +470,18 @@ class Measuring:
         return Recorder(self._sources, with_lines=self._shows_lines)
 
     def follow(self, node: DevNode) -> None:
-        """Record what this chain runs."""
+        """Record the transactions and calls on a chain."""
         self._recorder.follow(node)
 
     def pytest_sessionfinish(self) -> None:
-        """In a worker: hand over what was recorded."""
+        """In a pytest-xdist worker, pass the recorded data to the controller."""
         output = getattr(self._config, "workeroutput", None)
         if output is not None:
             output[OUTPUT] = self._recorder.data()
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: _Worker) -> None:
-        """Add what a worker recorded; one that crashed says nothing."""
+        """Merge a worker's data. A worker that crashed has none."""
         data = getattr(node, "workeroutput", {}).get(OUTPUT)
         if data:
             self._recorder.merge(data)
@@ -485,7 +489,7 @@ class Measuring:
     def pytest_terminal_summary(
         self, terminalreporter: "pytest.TerminalReporter"
     ) -> None:
-        """Print the tables, and write the lines for other tools."""
+        """Print the reports and write the lcov file."""
         if self._config.option.collectonly:
             return
         say, recorder = terminalreporter.write_line, self._recorder

@@ -1,8 +1,8 @@
 """A network of real validator processes for tests, with fault injection.
 
-Each validator runs as by `chandlery start`, in its own process and directory; links
-between them pass through relays. `kill` sends SIGKILL, `pause` SIGSTOP, and `partition`
-stops traffic silently. The accounts are those of the dev chain.
+Each validator runs `chandlery start` in its own process and directory, and all links
+between them pass through TCP relays. `kill` sends SIGKILL, `pause` sends SIGSTOP, and
+`partition` stops traffic silently. The accounts are those of the dev chain.
 """
 
 import json
@@ -40,17 +40,23 @@ if TYPE_CHECKING:
 
 
 DEADLINE_S = 60.0
-REQUEST_TIMEOUT_S = 10.0  # on a busy machine a sound validator stands still for seconds
+REQUEST_TIMEOUT_S = 10.0  # A healthy validator can stall for seconds on a busy machine.
 STOP_TIMEOUT_S = 10.0
 LOG_TAIL_LINES = 5
 
 
 class NetworkFailed(Exception):
-    """A validator did not start; the text ends with its last log lines."""
+    """A validator failed to start or is not running.
+
+    After a failed start, the message ends with the validator's last log lines.
+    """
 
 
 class Validator:
-    """A node directory, and the process that runs it, if any."""
+    """One validator of a test network: its directory and its process.
+
+    `url` is its JSON-RPC endpoint, and `address` its validator address in hex.
+    """
 
     def __init__(self, place: NodePlace) -> None:
         self.name = place.name
@@ -64,7 +70,7 @@ class Validator:
     # -- the process
 
     def start(self, is_liar: bool = False) -> None:
-        """Start it unless it is running; `is_liar` makes it equivocate."""
+        """Start the process unless it is running; `is_liar` makes it equivocate."""
         if self.is_running:
             return
         self._forget()
@@ -73,7 +79,7 @@ class Validator:
             if is_liar
             else ["chandlery", "start"]
         )
-        # It ends with the test process, however that ends.
+        # The wrapper makes the node exit with the test process, however that ends.
         command = [*PYTHON_MODULE, "chandlery.node.testing.child_process", *how]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
@@ -85,11 +91,11 @@ class Validator:
 
     @property
     def is_running(self) -> bool:
-        """Whether there is a process, paused or not."""
+        """Whether the process exists, even if it is paused."""
         return self._process is not None and self._process.poll() is None
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Kill the process with SIGKILL, and wait until it has exited."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -97,12 +103,12 @@ class Validator:
             self._forget()
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Pause the process with SIGSTOP. Raises NetworkFailed if it is not running."""
         self._signal(signal.SIGSTOP)
         self._is_paused = True
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process with SIGCONT. Raises NetworkFailed if it has exited."""
         self._signal(signal.SIGCONT)
         self._is_paused = False
 
@@ -125,7 +131,7 @@ class Validator:
         self._forget()
 
     def _forget(self) -> None:
-        """Close the pipe to a process that has ended."""
+        """Close the stdin pipe of a process that has exited."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
@@ -134,18 +140,20 @@ class Validator:
             raise NetworkFailed(f"{self.name} is not running: restart it first")
         os.kill(self._process.pid, number)
 
-    # -- what it answers
+    # -- queries
 
     def request(self, method: str, *params: Any) -> Any:
-        """The result of a JSON-RPC method. Raises OSError, and RuntimeError for an
-        error answer."""
+        """Call a JSON-RPC method on this validator and return its result.
+
+        Raises OSError if it does not respond, and RuntimeError for an error response.
+        """
         try:
             return call(self.url, method, *params, timeout_s=REQUEST_TIMEOUT_S)
         except RpcAnswerError as error:
             raise RuntimeError(f"{self.name}: {error.message}") from None
 
     def height(self) -> int | None:
-        """The newest final block; None when it does not answer."""
+        """Return the latest block number, or None if the node does not respond."""
         if self._is_paused or not self.is_running:
             return None
         try:
@@ -154,20 +162,22 @@ class Validator:
             return None
 
     def evidence(self) -> list[dict[str, Any]]:
-        """What it can prove of others' misbehaviour."""
+        """Return the node's evidence of equivocation, from `qbft_getEvidence`."""
         found: list[dict[str, Any]] = self.request("qbft_getEvidence")
         return found
 
     def has_height(self, height: int) -> bool:
-        """True if its head is at this height or above. Raises NetworkFailed if it is
-        not running."""
+        """Return whether the node has reached `height`.
+
+        Raises NetworkFailed if it is not running.
+        """
         if not self.is_running:
             raise NetworkFailed(f"{self.name} is not running: restart it first")
         found = self.height()
         return found is not None and found >= height
 
     def status(self) -> dict[str, Any] | None:
-        """What `qbft_status` says; None when it does not answer."""
+        """Return the result of `qbft_status`, or None if the node does not respond."""
         if self._is_paused or not self.is_running:
             return None
         try:
@@ -177,12 +187,15 @@ class Validator:
             return None
 
     def block_hash(self, height: int) -> str | None:
-        """The hash of a final block; None if there is none."""
+        """Return the hex hash of the block at `height`, or None if there is none."""
         block = self.request("eth_getBlockByNumber", hex(height), False)
         return None if block is None else str(block["hash"])
 
     def wait_until_answering(self, within_s: float) -> None:
-        """Raises NetworkFailed when the process ended, TimeoutError."""
+        """Wait until the node responds to JSON-RPC requests.
+
+        Raises NetworkFailed if it exits, and TimeoutError after `within_s` seconds.
+        """
 
         def probe() -> bool:
             if not self.is_running:
@@ -193,7 +206,7 @@ class Validator:
         wait_until(probe, f"{self.name} answers", within_s)
 
     def describe(self) -> str:
-        """Height, round, who is missing; the end of the log."""
+        """Return the node's height, peer count, consensus state and last log lines."""
         if not self.is_running:
             code = None if self._process is None else self._process.returncode
             return f"{self.name} {self.address}: not running (exit code {code})"
@@ -220,11 +233,11 @@ class Validator:
 
 
 class Link(TcpRelay):
-    """The link from the dialling node to another one at `host:target_port`.
+    """A TCP relay from the dialling node to another node at `host:target_port`.
 
-    Each node dials every other through its own relay, so each pair has two. A cut link
-    is silent, like a pulled cable: connections stay open but nothing passes. Restoring
-    it closes them, so that the nodes reconnect.
+    Each node dials every other through its own relay, so each pair of nodes has two. A
+    cut link is silent: its connections stay open but carry nothing. Restoring the link
+    closes them, so that the nodes reconnect.
     """
 
     open = TcpRelay.start
@@ -237,12 +250,12 @@ class Link(TcpRelay):
 
     @property
     def is_cut(self) -> bool:
-        """True if no traffic passes."""
+        """Whether the link is blocking all traffic."""
         return self.forth.weather.cut
 
     @property
     def delay_s(self) -> float:
-        """How much longer everything takes, in each direction."""
+        """The added delay in each direction, in seconds."""
         return self.forth.weather.delay_s
 
     @delay_s.setter
@@ -256,7 +269,7 @@ class Link(TcpRelay):
             way.weather = replace(way.weather, cut=True)
 
     def mend(self) -> None:
-        """Allow new connections; those that were cut are closed."""
+        """Restore a cut link, closing its old connections."""
         if self.is_cut:
             self.drop()
             for way in (self.forth, self.back):
@@ -268,7 +281,9 @@ T = TypeVar("T")
 CHAIN_ID = 31_337
 HOST = "127.0.0.1"
 ATTEMPTS = 3
-"""Free ports are chosen before the nodes bind them; another process may be quicker."""
+"""Maximum number of attempts to start a network. Free ports are chosen before the nodes
+bind them, so another process may take one first.
+"""
 CONSENSUS = ConsensusConfig(
     gathering_ms=20,
     empty_block_period_ms=1_000,
@@ -279,7 +294,11 @@ SETTINGS = ("chain_id", "executor", "consensus")
 
 
 class QbftNetwork:
-    """A running network. Nodes are numbered from 0."""
+    """A network of real validator processes, as the `qbft_network` fixture provides.
+
+    Methods take a node's index, starting from 0. `nodes` is the list of Validators, and
+    `seed` is the seed of `random`.
+    """
 
     def __init__(
         self, directory: Path, validators: int, seed: int | None, settings: Any
@@ -296,13 +315,13 @@ class QbftNetwork:
         self._consensus = settings.get("consensus", CONSENSUS)
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
-        """For choices of the test; a failure shows the seed."""
+        """A seeded generator for the test's own choices. A failure shows the seed."""
         self.nodes: list[Validator] = []
         self._links: list[Link] = []
         self._background: Background | None = None
         self._signer: AccountSigner | None = None
 
-    # -- life
+    # -- lifecycle
 
     @property
     def title(self) -> str:
@@ -310,8 +329,10 @@ class QbftNetwork:
         return f"network of {self._validators} validators, seed={self.seed}"
 
     def start(self) -> None:
-        """Create the network and wait until every node answers. Raises
-        NetworkFailed."""
+        """Create and start the network, and wait until every node responds.
+
+        Raises NetworkFailed if a node exits, and TimeoutError if one takes over 60 s.
+        """
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 self._start(self._directory / f"net{attempt}")
@@ -380,8 +401,10 @@ class QbftNetwork:
     # -- clients
 
     def w3(self, node: int = 0) -> "Web3":
-        """web3.py on a node; it signs for `accounts`, the first of which sends by
-        default."""
+        """Return a web3.py client for a node, which signs for `accounts` locally.
+
+        The first account is the default sender.
+        """
         from web3 import Web3
 
         client = Web3(Web3.HTTPProvider(self.nodes[node].url, PAST_PROXIES))
@@ -389,7 +412,7 @@ class QbftNetwork:
         return client
 
     def async_w3(self, node: int = 0) -> "AsyncWeb3[Any]":
-        """The asynchronous client; disconnect its provider afterwards."""
+        """Return an AsyncWeb3 client like `w3`. Disconnect its provider after use."""
         from web3 import AsyncHTTPProvider, AsyncWeb3
 
         client = AsyncWeb3(AsyncHTTPProvider(self.nodes[node].url))
@@ -408,7 +431,7 @@ class QbftNetwork:
 
     @property
     def accounts(self) -> "list[LocalAccount]":
-        """Ten accounts of 10,000 ether, those of the dev chain."""
+        """The dev chain's ten accounts, which start with 10,000 ether each."""
         from eth_account import Account
 
         return [Account.from_key(key.secret) for key in derive_accounts()]
@@ -416,43 +439,53 @@ class QbftNetwork:
     # -- faults
 
     def kill(self, node: int) -> None:
-        """SIGKILL; `restart` starts it again with its data."""
+        """Kill a node with SIGKILL. `restart` starts it again with its data."""
         self.nodes[node].kill()
 
     def restart(self, node: int) -> None:
-        """Start a killed node; returns when it answers."""
+        """Start a killed node, and wait until it responds.
+
+        Raises NetworkFailed if it exits, and TimeoutError after 60 s.
+        """
         self.nodes[node].start()
         self.nodes[node].wait_until_answering(DEADLINE_S)
 
     def pause(self, node: int) -> None:
-        """SIGSTOP."""
+        """Pause a node with SIGSTOP. Raises NetworkFailed if it is not running."""
         self.nodes[node].pause()
 
     def resume(self, node: int) -> None:
-        """SIGCONT."""
+        """Resume a node with SIGCONT. Raises NetworkFailed if it is not running."""
         self.nodes[node].resume()
 
     def equivocate(self, node: int) -> None:
-        """Make it sign additional contradicting messages for half of the others; `kill`
-        and `restart` make it honest again."""
+        """Restart a node as a Byzantine validator that signs conflicting messages.
+
+        Half of its peers receive them. `kill` and `restart` make it honest again.
+        """
         self.nodes[node].end()
         self.nodes[node].start(is_liar=True)
         self.nodes[node].wait_until_answering(DEADLINE_S)
 
     def evidence(self, node: int) -> list[dict[str, Any]]:
-        """The node's evidence against others: {validator, height, round, kind, raw}."""
+        """Return the evidence of equivocation that a node has stored.
+
+        Each item is a dict with the keys validator, height, round, kind and raw.
+        """
         return self.nodes[node].evidence()
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Stop traffic between the groups; nodes in no group form another one."""
+        """Split the network into `groups` of node indices, as in `[0, 1], [2, 3]`.
+
+        Unlisted nodes form one more group. The call replaces any earlier partition.
+        """
         side = {node: at for at, group in enumerate(groups) for node in group}
         for link in self._links:
             apart = side.get(link.dialler, -1) != side.get(link.target, -1)
             self._on_loop(link.cut if apart else link.mend)
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
-        """Everything from and to these nodes (all, by default) takes so much longer
-        in each direction."""
+        """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
         chosen = set(range(len(self.nodes)) if nodes is None else nodes)
         for link in self._links:
             if {link.dialler, link.target} & chosen:
@@ -474,7 +507,7 @@ class QbftNetwork:
     # -- waiting and checking
 
     def height(self, node: int = 0) -> int | None:
-        """The newest final block of a node; None when it does not answer."""
+        """Return a node's latest block number, or None if it does not respond."""
         return self.nodes[node].height()
 
     def wait_for_height(
@@ -483,7 +516,11 @@ class QbftNetwork:
         nodes: Sequence[int] | None = None,
         within_s: float = DEADLINE_S,
     ) -> None:
-        """Until these nodes (all, by default) have it. Raises TimeoutError."""
+        """Wait until each of `nodes` (default: all) has reached `height`.
+
+        Raises TimeoutError if a node takes longer than `within_s` seconds, and
+        NetworkFailed if it is not running.
+        """
         for at in range(len(self.nodes)) if nodes is None else nodes:
             node = self.nodes[at]
             what = f"{node.name} at height {height}"
@@ -492,12 +529,17 @@ class QbftNetwork:
     def wait_until(
         self, probe: Callable[[], T | None], what: str, within_s: float = DEADLINE_S
     ) -> T:
-        """The first true answer of the probe. Raises TimeoutError that says `what`."""
+        """Poll `probe` until it returns a truthy value, and return that value.
+
+        Raises TimeoutError, with `what` in its message, after `within_s` seconds.
+        """
         return wait_until(probe, what, within_s)
 
     def assert_agreement(self) -> int:
-        """Every answering node has the same hash at every height that all have; the
-        common height."""
+        """Assert that all responding nodes have the same blocks.
+
+        The check runs up to the lowest of their heights, which is returned.
+        """
         nodes = [node for node in self.nodes if node.height() is not None]
         common = min(node.height() or 0 for node in nodes)
         for height in range(common + 1):
@@ -506,7 +548,7 @@ class QbftNetwork:
         return common
 
     def describe(self) -> str:
-        """The state of every node, for reports of failed tests."""
+        """Return the state of every node and link, for the report of a failed test."""
         lines = [node.describe() for node in self.nodes]
         cut = [f"{link.dialler}->{link.target}" for link in self._links if link.is_cut]
         if cut:

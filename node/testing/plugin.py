@@ -1,20 +1,22 @@
-"""Fixtures of the pytest plugin; everything heavy is imported by the first use.
+"""The pytest plugin's fixtures, marks and options. Heavy imports wait until first use.
 
-| fixture | what |
+| fixture | provides |
 |---|---|
-| `devchain` | a dev chain in the process, brought back after each test |
-| `devchain_w3`, `devchain_async_w3` | web3.py on it, without a socket |
-| `devchain_accounts` | its ten accounts as `eth_account` accounts |
-| `devchain_session` | the same chain for fixtures of a wider scope |
-| `qbft_network` | real validators in processes of their own |
-| `make_qbft_network` | the same as a function, for several or with arguments |
-| `qbft_simulation` | a network in virtual time, with the faults the test names |
+| `devchain` | an in-process dev chain, restored after each test |
+| `devchain_w3`, `devchain_async_w3` | a web3.py client for it, without a socket |
+| `devchain_accounts` | its funded accounts as `eth_account` objects |
+| `devchain_session` | the same chain, for fixtures with a wider scope |
+| `qbft_network` | real validators, each in its own process |
+| `make_qbft_network` | a function that starts such networks |
+| `qbft_simulation` | a network in virtual time, with faults that the test schedules |
 
-Marks: `devchain(chain_id=..., executor=..., fork_url=..., fork_block=...)` gives the
-test a chain with these settings; `qbft(validators=4, seed=7)` says what `qbft_network`
-and `qbft_simulation` are. A test that fails shows the state of every validator it used.
-Of one that used a dev chain it shows why transactions failed on it, and what contracts
-printed stands in its output. See docs/testing.md.
+The mark `devchain(chain_id=..., executor=..., fork_url=..., fork_block=...)` gives a
+test a chain with those settings, which override the `devchain_*` ini options. The mark
+`qbft(validators=4, seed=7)` configures `qbft_network` and `qbft_simulation`.
+
+The report of a failed test shows the state of every validator that it used, and why
+transactions failed on its dev chains. Contracts' console output appears in the test's
+captured output. See docs/testing.md.
 """
 
 import argparse
@@ -42,33 +44,33 @@ if TYPE_CHECKING:
 
 
 ITEM = 4
-"""How deep a test is in the tree that pytest collects."""
+"""The depth of a test item in pytest's collection tree."""
 
 
 class _Level:
-    """What happened since the first fixture of a test, a class or a module."""
+    """The chain states to restore at the end of one test, class, module or package."""
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
         self.isolated: dict[InProcessChain, Isolated] = {}
         self.is_passed_over = False
-        """While a fixture is made whose changes stay longer."""
+        """True while a fixture with a wider scope is being set up."""
 
     def begin(self) -> None:
-        """Take in the chains that were opened since."""
+        """Start isolating every open chain that this level does not track yet."""
         chains = sys.modules.get("chandlery.node.testing.chain")
         for chain in chains.OPEN if chains else ():
             if chain not in self.isolated:
                 self.isolated[chain] = chain.isolated().__enter__()
 
     def end(self) -> None:
-        """Undo it."""
+        """Restore the chains to their states at the start of this level."""
         for isolated in reversed(self.isolated.values()):
             isolated.__exit__(None, None, None)
 
     @contextmanager
     def passed_over(self) -> Iterator[None]:
-        """What happens now outlives this level."""
+        """Keep the changes made within the block when this level ends."""
         with ExitStack() as lasting:
             for isolated in self.isolated.values():
                 lasting.enter_context(isolated.lasting())
@@ -80,11 +82,11 @@ class _Level:
 
 
 class Isolating:
-    """Undoes what a test did to the chains that its fixtures reach.
+    """A pytest plugin that undoes each test's changes to dev chains.
 
-    What a fixture does stays as long as the fixture, whenever it is made: to the end of
-    its module, for example. What a test does is undone after it. All chains that are
-    open in the process take part, however a test came by them.
+    A fixture's changes last as long as its scope, for example until the end of its
+    module, whenever it is first set up. A test's changes are undone after the test.
+    This applies to every open chain in the process, however the test obtained it.
     """
 
     def __init__(self) -> None:
@@ -92,7 +94,7 @@ class Isolating:
 
     @property
     def chains(self) -> list["InProcessChain"]:
-        """Those that the present test may have changed."""
+        """The chains that the current test may have changed."""
         levels = [each for each in self._levels.values() if each.depth == ITEM]
         return [chain for level in levels for chain in level.isolated]
 
@@ -100,7 +102,7 @@ class Isolating:
     def pytest_fixture_setup(
         self, fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
     ) -> Generator[None, object, object]:
-        """Have what the fixture does stay as long as the fixture itself."""
+        """Keep a fixture's changes to the chains for as long as its scope lasts."""
         __tracebackhide__ = True
         self._begin(request.node)
         depth = _depth_of(request.node)
@@ -110,7 +112,7 @@ class Isolating:
                 if not level.is_passed_over:
                     stack.enter_context(level.passed_over())
             answer = yield
-        # Chains that the fixture opened, for itself or what is within.
+        # Also track the chains that the fixture opened, in its own and inner scopes.
         for level in self._levels.values():
             if level.depth >= depth and not level.is_passed_over:
                 level.begin()
@@ -118,7 +120,7 @@ class Isolating:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:
-        """A test may have no fixtures of its own."""
+        """Start isolation for a test that has no function-scoped fixtures."""
         self._begin(item)
 
     def _begin(self, node: pytest.Item | pytest.Collector) -> None:
@@ -130,7 +132,7 @@ class Isolating:
 
 
 def _depth_of(node: pytest.Item | pytest.Collector) -> int:
-    """0 for the session, whose chains end with it."""
+    """Return a node's depth. The session has 0 and needs no isolation."""
     kinds = (pytest.Session, pytest.Package, pytest.Module, pytest.Class)
     return next((at for at, kind in enumerate(kinds) if isinstance(node, kind)), ITEM)
 
@@ -161,10 +163,10 @@ SETTINGS = {
     "fork_block": "the block to fork",
     "fork_transaction_hash": "the transaction to fork at, instead of a block",
 }
-"""What the ini file may say, each with `devchain_` before its name."""
+"""The help texts of the ini options, whose names have the prefix `devchain_`."""
 BOOLEANS = {"true": True, "false": False}
 STARTS = frozenset({"fork_block", "fork_transaction_hash"})
-"""Each stands for where a fork begins."""
+"""The mutually exclusive settings for the point at which a fork starts."""
 CHOSEN: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
 MARKS = (
     "devchain(**settings): a dev chain with settings of its own (chain_id, executor, "
@@ -176,7 +178,7 @@ MARKS = (
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marks, and start measuring if an option asks for it."""
+    """Register the marks, and enable the gas and coverage reports if requested."""
     for mark in MARKS:
         config.addinivalue_line("markers", mark)
     _prefer_earlier_fixtures(config.pluginmanager)
@@ -193,23 +195,30 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _keep_compiled(plugins: pytest.PytestPluginManager) -> None:
-    """pytest rewrites the assertions of all modules that come with a plugin. It would
-    compile the whole chain for it, which takes a sixth of the time to the first test,
-    and its loader would hide the former names of moved objects."""
+    """Stop pytest from rewriting the assertions in chandlery's own modules.
+
+    pytest does that for every package that ships a plugin. Recompiling the node would
+    take a sixth of the time to the first test, and pytest's loader would hide the
+    former names of moved objects.
+    """
     hook = getattr(plugins, "rewrite_hook", None)
     getattr(hook, "_must_rewrite", set()).discard("chandlery")
     getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
 
 def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
-    """Let another plugin's fixture win over ours of the same name. pytest prefers the
-    plugin that it loaded last, so fixtures of earlier ones are registered again."""
+    """Let another plugin's fixture override ours of the same name.
+
+    pytest prefers the plugin that it loaded last, so the conflicting fixtures of
+    earlier plugins are registered again.
+    """
     ours = {name for name, value in globals().items() if _fixture_name(value)}
     theirs = ModuleType(OVERRIDES)
     for plugin_name, plugin in plugins.list_name_plugin():
         if plugin is sys.modules[__name__]:
             break
-        if plugin_name.endswith(CONFTEST):  # it wins in its own directory anyway
+        # A conftest wins in its own directory anyway.
+        if plugin_name.endswith(CONFTEST):
             continue
         owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
         for owner in owners:
@@ -221,10 +230,11 @@ def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
 
 
 def _fixture_name(value: object) -> str:
-    """The name under which tests request a fixture; empty for any other value."""
+    """Return the name of a fixture function, or "" for any other value."""
     if type(value) is not type(devchain):
         return ""
-    legacy = getattr(value, "_pytestfixturefunction", None)  # before pytest 8.4
+    # pytest before 8.4 uses this attribute.
+    legacy = getattr(value, "_pytestfixturefunction", None)
     if legacy is not None:
         return str(legacy.name or getattr(value, "__name__", ""))
     return str(getattr(value, "name", ""))
@@ -234,7 +244,7 @@ def pytest_addoption(
     parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
 ) -> None:
     """Add the command-line options and ini keys."""
-    _keep_compiled(pluginmanager)  # before a conftest imports anything
+    _keep_compiled(pluginmanager)  # This must run before a conftest imports anything.
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -299,35 +309,40 @@ def _claim_fork_url(parser: pytest.Parser, args: Sequence[str]) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Let a Hypothesis test use function-scoped fixtures that are built on a dev chain:
-    the chain is restored after each example, so they are as good as new."""
+    """Let a Hypothesis test use function-scoped fixtures that depend on a dev chain.
+
+    This is safe because the chain is restored after each example.
+    """
     __tracebackhide__ = True
     test = getattr(item, "function", None)
     settings = getattr(test, HYPOTHESIS_SETTINGS, None)
     if settings is not None and _uses(item, "_devchains"):
         from hypothesis import HealthCheck
 
-        # Its import raises the recursion limit; within an example, Hypothesis warns.
+        # Importing py_ecc raises the recursion limit, which Hypothesis warns about if
+        # it happens inside an example.
         importlib.import_module("py_ecc")
         changes: dict[str, Any] = {}
         if _has_only_chain_fixtures(item):
             check = HealthCheck.function_scoped_fixture
             changes["suppress_health_check"] = {*settings.suppress_health_check, check}
         if settings.deadline == settings.get_profile("default").deadline:
-            changes["deadline"] = None  # the first example may have to compile
+            changes["deadline"] = None  # The first example may compile contracts.
         setattr(test, HYPOTHESIS_SETTINGS, type(settings)(settings, **changes))
     yield
 
 
 def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any]"]]:
-    """The fixtures of a test by name, with overridden definitions first. pytest has no
-    public way to ask for them."""
+    """Return a test's fixture definitions by name, with overridden ones first.
+
+    pytest has no public API for this.
+    """
     info = getattr(holder, "_fixtureinfo", None)
     return {} if info is None else info.name2fixturedefs
 
 
 def _uses(test: object, name: str) -> bool:
-    """Whether a test uses our fixture of this name, and not a project's namesake."""
+    """Return whether a test uses our fixture `name`, not another of the same name."""
     for definition in reversed(_definitions(test).get(name, ())):
         if definition.func.__module__ == __name__:
             return True
@@ -337,7 +352,7 @@ def _uses(test: object, name: str) -> bool:
 
 
 def _has_only_chain_fixtures(item: Any) -> bool:
-    """Whether every function-scoped argument of a test depends on a dev chain."""
+    """Return whether each function-scoped fixture of a test depends on a dev chain."""
     definitions = _definitions(item)
 
     def needs_chain(name: str) -> bool:
@@ -358,8 +373,10 @@ def pytest_runtest_makereport(
     item: pytest.Item,
     call: pytest.CallInfo[None],
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add to the report of a failure the round state of every validator, and why
-    transactions failed on the dev chain; leave out the frames of web3.py."""
+    """Add validator states and failed transactions to the report of a failed test.
+
+    The frames of web3.py are hidden from its traceback.
+    """
     isolating = item.config.pluginmanager.get_plugin(ISOLATING)
     chains = isolating.chains if isinstance(isolating, Isolating) else []
     with hidden_frames() if chains and call.excinfo else contextlib.nullcontext():
@@ -377,8 +394,10 @@ def pytest_runtest_makereport(
 
 @contextlib.contextmanager
 def hidden_frames() -> Iterator[None]:
-    """Tracebacks have no frames of web3.py, of what it calls here and of the search for
-    contracts, which say nothing of the test; --full-trace shows them."""
+    """Hide the frames of web3.py and of this plugin from tracebacks.
+
+    They say nothing about the test. `--full-trace` still shows them.
+    """
     hidden = [
         vars(module)
         for name, module in list(sys.modules.items())
@@ -407,15 +426,18 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Shared fixtures, too, are on the chain that the mark of a test, a class or a
-    module asks for: pytest makes them anew where it is another one."""
+    """Apply a `devchain` mark to the shared fixtures that use `devchain_session`.
+
+    The settings become a parameter, so pytest sets those fixtures up once per chain.
+    """
     mark = metafunc.definition.get_closest_marker("devchain")
     if mark is None or not _uses(metafunc.definition, "devchain_session"):
         return
-    # The same object for the same settings: by that pytest knows what it has made.
+    # Reuse one object per set of settings, because pytest's fixture cache goes by
+    # identity.
     known = metafunc.config.stash.setdefault(CHOSEN, {})
     chosen = known.setdefault(repr(sorted(mark.kwargs.items())), dict(mark.kwargs))
-    hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")  # new in pytest 8.4
+    hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")  # It is new in pytest 8.4.
     metafunc.parametrize(
         "devchain_session", [chosen], indirect=True, scope="session", ids=[hidden]
     )
@@ -425,8 +447,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def devchain_session(
     request: pytest.FixtureRequest, _devchains: "ChainCache"
 ) -> "InProcessChain":
-    """The dev chain for shared fixtures. What they do stays as long as they do."""
-    __tracebackhide__ = True  # --showlocals would print the mnemonic of the mark
+    """The dev chain (InProcessChain), for fixtures with a wider scope than a test.
+
+    Such a fixture's changes last until its scope ends. The chain has the settings of
+    the ini options and of the requesting test's `devchain` mark.
+    """
+    __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     marked = getattr(request, "param", {})
     return _devchains.get(**_settings(request.config, marked))
 
@@ -435,7 +461,10 @@ SOURCES: pytest.StashKey[Any] = pytest.StashKey()
 
 
 def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of the ini file and of a mark, whose fork is another one as a whole."""
+    """Merge the ini options with a mark's settings, which take precedence.
+
+    A `fork_url` in the mark replaces all fork options of the ini file.
+    """
     found = {**_defaults(config), **marked}
     if "fork_url" not in marked:
         replaced = STARTS - marked.keys() if STARTS & marked.keys() else ()
@@ -447,7 +476,7 @@ def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any
 
 
 def _defaults(config: pytest.Config) -> dict[str, Any]:
-    """What the ini file says of every dev chain."""
+    """Return the chain settings from the ini file and the command line."""
     given = {name: str(config.getini(f"devchain_{name}") or "") for name in SETTINGS}
     settings: dict[str, Any] = {
         name: int(text) if text.isdecimal() else BOOLEANS.get(text.lower(), text)
@@ -464,7 +493,8 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
         found = [sorted(glob(str(path), recursive=True)) or [path] for path in paths]
         named = [Path(path) for each in found for path in each]
         config.stash[SOURCES] = Sources.read(named)
-    # What is deployed by name is added to it, for all reports.
+    # Contracts deployed by name are added to this shared object, so all reports see
+    # them.
     settings["sources"] = config.stash[SOURCES]
     return settings
 
@@ -473,8 +503,13 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
 def devchain(
     request: pytest.FixtureRequest, _devchains: "ChainCache"
 ) -> "InProcessChain":
-    """A dev chain as fixtures of a wider scope left it; brought back afterwards."""
-    __tracebackhide__ = True  # --showlocals would print the mnemonic of the mark
+    """An in-process dev chain (InProcessChain), restored after each test.
+
+    The test starts from the state that fixtures with a wider scope left. Settings come
+    from the `devchain_*` ini options and the closest `devchain` mark, whose keywords
+    are those of DevChain. An unknown setting raises TypeError.
+    """
+    __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     mark = request.node.get_closest_marker("devchain")
     marked = {} if mark is None else mark.kwargs
     return _devchains.get(**_settings(request.config, marked))
@@ -482,19 +517,22 @@ def devchain(
 
 @pytest.fixture
 def devchain_w3(devchain: "InProcessChain") -> "Web3":
-    """web3.py on `devchain`; the first account sends by default."""
+    """A web3.py client for `devchain` that sends from the first account."""
     return devchain.w3()
 
 
 @pytest.fixture
 def devchain_async_w3(devchain: "InProcessChain") -> "AsyncWeb3[Any]":
-    """The asynchronous web3.py on `devchain`; any event loop may use it."""
+    """An AsyncWeb3 client for `devchain`, which any event loop may use."""
     return devchain.async_w3()
 
 
 @pytest.fixture
 def devchain_accounts(devchain: "InProcessChain") -> "list[LocalAccount]":
-    """The ten accounts with their keys."""
+    """The funded accounts of `devchain`: by default ten, with 10,000 ether each.
+
+    Each is an eth_account LocalAccount that compares equal to its address.
+    """
     return devchain.accounts
 
 
@@ -502,7 +540,13 @@ def devchain_accounts(devchain: "InProcessChain") -> "list[LocalAccount]":
 def make_qbft_network(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Callable[..., "QbftNetwork"]]:
-    """`make_qbft_network(validators=4, seed=None, **settings)`: running validators."""
+    """A function that starts a network of real validators and returns a QbftNetwork.
+
+    Call it as `make_qbft_network(validators=4, seed=None, **settings)`. The settings
+    are `chain_id`, `executor` and `consensus` (a ConsensusConfig). It raises TypeError
+    for an unknown setting, and NetworkFailed if a node does not start. All networks are
+    stopped after the test.
+    """
     made: list[QbftNetwork] = []
     shown = request.node.stash.setdefault(NETWORKS, [])
 
@@ -527,13 +571,20 @@ def make_qbft_network(
 def qbft_network(
     request: pytest.FixtureRequest, make_qbft_network: Callable[..., "QbftNetwork"]
 ) -> "QbftNetwork":
-    """A running network of real validators, as the mark `qbft` says."""
+    """A running network of real validators (QbftNetwork), stopped after the test.
+
+    It has four validators by default. The `qbft` mark takes the arguments of
+    `make_qbft_network`.
+    """
     return make_qbft_network(**_qbft_arguments(request))
 
 
 @pytest.fixture
 def qbft_simulation(request: pytest.FixtureRequest) -> "QbftSimulation":
-    """A network in virtual time: name its faults, then `run` it."""
+    """A simulated network in virtual time (QbftSimulation).
+
+    Schedule its faults, then call `run`. The `qbft` mark sets `validators` and `seed`.
+    """
     from chandlery.node.testing.simulated import QbftSimulation
 
     simulation = QbftSimulation(**_qbft_arguments(request))
@@ -542,7 +593,7 @@ def qbft_simulation(request: pytest.FixtureRequest) -> "QbftSimulation":
 
 
 def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Those of the mark `qbft`."""
+    """Return the arguments of the test's `qbft` mark as keywords."""
     mark = request.node.get_closest_marker("qbft")
     arguments = {} if mark is None else dict(mark.kwargs)
     if mark is not None and mark.args:
@@ -551,7 +602,7 @@ def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 def __getattr__(name: str) -> object:
-    """pytest imports a plugin with its own loader, which bypasses `former.txt`."""
+    """Provide the former name `OPEN`, since pytest's loader bypasses `former.txt`."""
     if name != "OPEN":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from chandlery.node.testing.chain import OPEN

@@ -1,4 +1,4 @@
-"""The errors of a dev chain, and what `reverts` matches a failure by."""
+"""The exceptions of a dev chain, and the matching rules of `chain.reverts`."""
 
 import contextlib
 import re
@@ -10,21 +10,21 @@ from chandlery.node.execution.calls import PANIC, revert_reason
 from chandlery.node.testing import abi
 
 REVERTED = 3
-"""The code of JSON-RPC errors for the opcode REVERT."""
+"""The JSON-RPC error code for a call that executed REVERT."""
 HALTS = (
     *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
     *("stack limit reached", "write protection", "return data out of bounds"),
     *("max code size exceeded", "invalid code", "contract address collision"),
     *("max call depth exceeded", "execution failed"),
 )
-"""How the messages of the EVM's other failures begin."""
+"""The prefixes of the error messages for EVM failures other than REVERT."""
 SYNONYMS = {
     "gas required exceeds allowance": "out of gas",
     "Out of stack": "stack limit reached",
 }
-"""What gas estimates and traces call some of them."""
+"""Other wordings of these failures, used by gas estimates and traces."""
 KIND = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
-"""What Vyper calls the failure of a line."""
+"""Matches Vyper's name for the kind of failure in a formatted source line."""
 REMARK = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
 PANICS = Interface(
     [
@@ -37,23 +37,28 @@ PANICS = Interface(
 )
 
 Reason: TypeAlias = str | int | re.Pattern[str]
-"""A reason, the name of a custom error, a panic code, or a pattern for the reason."""
+"""A revert reason, a custom error's name, a panic code or a pattern for the reason."""
 
 
 def halt_of(message: str) -> str:
-    """Which of HALTS an error message reports; empty for any other message."""
+    """Return the entry of HALTS that an error message reports, or "" if none."""
     known = {halt: halt for halt in HALTS} | SYNONYMS
     return next((halt for at, halt in known.items() if message.startswith(at)), "")
 
 
 def is_failure(error: Mapping[str, Any]) -> bool:
-    """Whether a JSON-RPC error says that a contract ran and failed, as opposed to a
-    request that the chain refused."""
+    """Return whether a JSON-RPC error means that a contract ran and failed.
+
+    The result is False for a request that the chain rejected.
+    """
     return error.get("code") == REVERTED or bool(halt_of(str(error.get("message"))))
 
 
 class DevChainError(Exception):
-    """The chain answered with an error; `code` and `data` are as in JSON-RPC."""
+    """The chain rejected a request.
+
+    `code` is the JSON-RPC error code, and `data` is the error's data or None.
+    """
 
     def __init__(self, error: Mapping[str, Any]) -> None:
         super().__init__(error["message"])
@@ -62,15 +67,20 @@ class DevChainError(Exception):
 
 
 def chain_error(message: str) -> DevChainError:
-    """An error that the client found, with the code of a server error."""
+    """Return an error that the client detected, with the code of a server error."""
     return DevChainError({"code": -32000, "message": message})
 
 
 class Reverted(DevChainError):
     """A contract failed: it reverted, ran out of gas or hit an invalid opcode.
 
-    `reason` says why, and `line` where, if the source is known. A custom error or a
-    panic has a `name` and `arguments`. `hints` name what it needs of a later hard fork.
+    - `reason` is the revert reason, the formatted custom error, or a text such as
+      "out of gas". It is empty for a bare revert.
+    - `name` and `arguments` (a Struct) describe a custom error or a "Panic". Otherwise
+      both are empty.
+    - `output` is the raw revert data as bytes.
+    - `line` is the failing line as "path:number text", or None if it is unknown.
+    - `hints` lists the features of later hard forks that the contract tried to use.
     """
 
     def __init__(
@@ -84,7 +94,7 @@ class Reverted(DevChainError):
         self.output = bytes.fromhex(str(self.data or "0x")[2:])
         self.line, self.hints = line, tuple(hints)
         halt = halt_of(self.args[0])
-        # Only REVERT and INVALID are failures that the line itself asked for.
+        # Only REVERT and INVALID are raised by the source line itself.
         source = line or "" if halt in ("", "invalid opcode") else ""
         kind, remark = KIND.match(source), REMARK.search(source)
         self._remark = remark["text"].strip() if remark else ""
@@ -97,11 +107,11 @@ class Reverted(DevChainError):
         self._halt = halt
 
     def decode_with(self, errors: Interface) -> None:
-        """Take name and arguments from this interface, if it declares the error."""
+        """Set `name`, `arguments` and `reason` if `errors` declares this error."""
         entry = errors.error_entry(self.output)
         if entry is None:
             return
-        with contextlib.suppress(ValueError):  # it is shown undecoded
+        with contextlib.suppress(ValueError):  # Malformed data is shown undecoded.
             self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
             self.name, self._parameters = entry.name, entry.inputs
             known = revert_reason(self.output) or errors.error(self.output)
@@ -120,8 +130,11 @@ class Reverted(DevChainError):
         return "\n    ".join(filter(None, (text, self.line, *hints)))
 
     def is_for(self, reason: Reason, arguments: Sequence[Any]) -> bool:
-        """Whether it is the expected failure: by its whole reason, the name of a custom
-        error, a panic code, or what the compiler calls it."""
+        """Return whether this failure matches the arguments of `chain.reverts`.
+
+        A string must equal the whole reason, a custom error's name, Vyper's name for
+        the failure, or the line's `dev:` comment.
+        """
         if isinstance(reason, int):
             return self.name == "Panic" and self.arguments == (reason,)
         if isinstance(reason, re.Pattern):
@@ -137,7 +150,8 @@ class Reverted(DevChainError):
     def _has(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._parameters):
             return False
-        with contextlib.suppress(abi.ArgumentError):  # such as bytes given as hex
+        # Normalize, e.g. hex strings to bytes.
+        with contextlib.suppress(abi.ArgumentError):
             arguments = abi.decode(
                 self._parameters, abi.encode(self._parameters, arguments)
             )
@@ -145,6 +159,6 @@ class Reverted(DevChainError):
 
 
 class CaughtRevert:
-    """What `reverts` found, once its block has ended."""
+    """The result of `chain.reverts`. After the block, `value` is the exception."""
 
     value: Reverted

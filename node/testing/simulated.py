@@ -1,9 +1,9 @@
-"""A network in virtual time for tests, with faults by name or by seed.
+"""A network in virtual time for tests, with explicit or seeded faults.
 
 It runs the real driver, consensus, gossip, sync and safety log on a simulated network,
 disk and clock (docs/simulation.md). Half a minute of virtual time takes a fraction of a
-second, and the same seed gives the same run. Faults are planned first; then the
-simulation runs and is judged by all of its checkers.
+second, and the same seed gives the same run. Schedule the faults first; `run` then
+executes the plan and applies all checkers.
 """
 
 import random
@@ -18,12 +18,16 @@ DEFAULT_VALIDATORS = 4
 
 
 class SimulationFailed(AssertionError):
-    """A check failed; says which, with the plan and how to repeat the run."""
+    """A checker found a violation. The message gives the findings, plan and seed."""
 
 
 class QbftSimulation:
-    """A simulated network. Nodes are numbered from 0; times are virtual seconds, and
-    all faults end after HEAL_S."""
+    """A simulated network, as the `qbft_simulation` fixture provides it.
+
+    Nodes are numbered from 0, and times are in virtual seconds. A fault lasts from
+    `at_s` to `until_s`, with 0 < at_s < until_s <= 16 (HEAL_S). Other times raise
+    TypeError, as does a number of validators outside 1 to 21.
+    """
 
     def __init__(
         self, validators: int = DEFAULT_VALIDATORS, seed: int | None = None
@@ -37,42 +41,48 @@ class QbftSimulation:
         self.plan: Plan = replace(drawn, spare="", liars=(), twins=(), faults=())
         self.outcome: Outcome | None = None
 
-    # -- what goes wrong
+    # -- faults
 
     def faults_by_seed(self) -> None:
-        """All that `chandlery simulate --seed` would do, instead of faults by name."""
+        """Replace the plan with the faults that `chandlery simulate --seed` draws.
+
+        Scheduling a timed fault afterwards raises TypeError.
+        """
         self.plan, self._is_drawn = self._drawn, True
 
     def kill(self, node: int, at_s: float, until_s: float) -> None:
-        """SIGKILL, and a restart with its disk."""
+        """Kill a node's process at `at_s`, and restart it at `until_s`."""
         self._add(Kind.KILL, at_s, until_s, [node])
 
     def power_cut(self, node: int, at_s: float, until_s: float) -> None:
-        """As `kill`, and what was not made durable is gone."""
+        """Crash a node like `kill`, but let it lose writes that were not synced."""
         self._add(Kind.POWER, at_s, until_s, [node])
 
     def pause(self, node: int, at_s: float, until_s: float) -> None:
-        """Stop the node while the others continue."""
+        """Pause a node's process from `at_s` to `until_s`."""
         self._add(Kind.PAUSE, at_s, until_s, [node])
 
     def partition(self, group: Iterable[int], at_s: float, until_s: float) -> None:
-        """Silence between these nodes and the others."""
+        """Cut all links between the nodes in `group` and the other nodes."""
         self._add(Kind.SPLIT, at_s, until_s, group)
 
     def delay(self, seconds: float, at_s: float, until_s: float) -> None:
-        """Every message takes so much longer."""
+        """Add a random delay of up to `seconds` to every message."""
         self._add(Kind.SLOW, at_s, until_s, (), seconds * 1000)
 
     def lose(self, share: float, at_s: float, until_s: float) -> None:
-        """This share of all messages is lost."""
+        """Drop each message with the probability `share`, from 0 to 1."""
         self._add(Kind.LOSS, at_s, until_s, (), share)
 
     def equivocate(self, node: int) -> None:
-        """It signs two proposals per round. At most f nodes may be faulty."""
+        """Make a node sign conflicting proposals and votes for the whole run.
+
+        The protocol tolerates at most f = (validators - 1) // 3 such nodes.
+        """
         self.lie(node, Lie.EQUIVOCATE, Lie.DOUBLE_SIGN)
 
     def lie(self, node: int, *lies: Lie) -> None:
-        """It shows this Byzantine behaviour all the time."""
+        """Make a node show the given Byzantine behaviours for the whole run."""
         self.plan = replace(self.plan, liars=(*self.plan.liars, (NAMES[node], lies)))
 
     def _add(
@@ -95,8 +105,11 @@ class QbftSimulation:
     # -- the run
 
     def run(self) -> Outcome:
-        """Run the plan to its end. Raises SimulationFailed where a check does not
-        hold: agreement, durability, exactly once, liveness after healing."""
+        """Run the plan to its end, and return the Outcome.
+
+        Raises SimulationFailed if a property is violated, such as agreement,
+        durability, exactly-once inclusion or liveness after the faults end.
+        """
         self.outcome = simulate(self.plan)
         if not self.outcome.verdict.is_clean:
             raise SimulationFailed(f"{self.title}\n{self.describe()}")
@@ -104,11 +117,11 @@ class QbftSimulation:
 
     @property
     def title(self) -> str:
-        """What a report calls it."""
+        """The simulation's name in test reports."""
         return f"simulation of {self.plan.size} validators, seed={self.seed}"
 
     def describe(self) -> str:
-        """The plan, what was found, and how to run it again."""
+        """Return the plan, any findings and, for seeded faults, a rerun command."""
         lines = [f"  {line}" for line in self.plan.lines()] or ["  no faults"]
         if self.outcome is not None:
             lines.append(f"height {self.outcome.height}, log {self.outcome.digest}")

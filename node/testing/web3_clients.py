@@ -1,8 +1,8 @@
-"""web3.py on chains in the process, without a socket, and on networks of real nodes.
+"""web3.py providers for in-process chains, and signing for networks of real nodes.
 
-Requests to a chain in the process take the same path as over HTTP, from bytes to bytes,
-so that tests behave alike. Subscriptions need a WebSocket, opened by
-`InProcessChain.serve`. Works with web3.py 7 and 8.
+Requests to an in-process chain are encoded and dispatched as they are over HTTP, so
+tests behave the same either way. Subscriptions need a WebSocket, which
+`InProcessChain.serve` opens. This module works with web3.py 7 and 8.
 """
 
 import asyncio
@@ -27,43 +27,43 @@ if TYPE_CHECKING:
 
 
 class InProcessProvider(JSONBaseProvider):
-    """`answer` takes a request's bytes and returns the response's."""
+    """A web3.py provider that passes each encoded request to the function `answer`."""
 
     def __init__(self, answer: Callable[[bytes], bytes]) -> None:
         super().__init__()
         self._answer = answer
 
     def make_request(self, method: Any, params: Any) -> Any:
-        """One request."""
+        """Send one request and return its response."""
         raw = self._answer(self.encode_rpc_request(method, params))
         return self.decode_rpc_response(raw)
 
     def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
-        """Several at once; the answers in their order."""
+        """Send a batch and return the responses in request order."""
         raw = self._answer(self.encode_batch_rpc_request(requests))
         return _in_order(json.loads(raw))
 
 
 class AsyncInProcessProvider(AsyncJSONBaseProvider):
-    """The same for asynchronous callers."""
+    """The asynchronous counterpart of InProcessProvider."""
 
     def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         super().__init__()
         self._answer = answer
 
     async def make_request(self, method: Any, params: Any) -> Any:
-        """One request."""
+        """Send one request and return its response."""
         raw = await self._answer(self.encode_rpc_request(method, params))
         return self.decode_rpc_response(raw)
 
     async def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
-        """Several at once; the answers in their order."""
+        """Send a batch and return the responses in request order."""
         raw = await self._answer(self.encode_batch_rpc_request(requests))
         return _in_order(json.loads(raw))
 
 
 class InProcessWeb3(Web3):
-    """A client of an in-process chain; when called, another one."""
+    """A web3.py client for an in-process chain. Calling it returns a new client."""
 
     def __init__(self, answer: Callable[[bytes], bytes], sender: bytes) -> None:
         super().__init__(InProcessProvider(answer))
@@ -71,32 +71,35 @@ class InProcessWeb3(Web3):
         self.eth.default_account = Web3.to_checksum_address(sender)
 
     def __call__(self) -> "InProcessWeb3":
-        """Independent of this one: with a default account and middleware of its own."""
+        """Return a new client with its own default account and middleware."""
         return InProcessWeb3(*self._made_of)
 
 
 def _in_order(answers: Any) -> Any:
-    if isinstance(answers, dict):  # the batch as a whole was refused
+    if isinstance(answers, dict):  # The whole batch was rejected.
         return answers
     return sorted(answers, key=lambda answer: int(answer["id"]))
 
 
 SEND = "eth_sendTransaction"
 GOSSIP_S = 2.0
-"""For a node to hear of a transaction that another one was given. One that was given to
-a validator just before its end may be lost: its nonce is the next one again."""
+"""Maximum wait for a node to learn of a transaction that was sent to another node.
+After that, the transaction counts as lost in a crash and its nonce is reused.
+"""
 
 Submit = Callable[[Any], "Future[Any] | None"]
-"""From a transaction's fields to the answer; None for an account that is not ours."""
+"""A function that sends a transaction and returns a future for the response, or None if
+the sender is not one of the network's accounts.
+"""
 
 
 class AccountSigner:
-    """Signs and sends transactions for a network's accounts, also concurrently.
+    """Signs and sends transactions for a network's accounts, safely under concurrency.
 
     Real nodes hold no keys, so clients must sign. web3.py's own middleware reads the
-    next nonce and sends afterwards, so that concurrent threads or tasks use the same
-    one. Here each account sends one transaction after another, whichever client and
-    node they are for.
+    next nonce and sends in a separate step, so concurrent threads or tasks can use the
+    same nonce. This class sends each account's transactions one at a time, across all
+    clients and nodes.
     """
 
     def __init__(self, accounts: "Sequence[LocalAccount]") -> None:
@@ -105,12 +108,12 @@ class AccountSigner:
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
         self._sent: dict[str, tuple[str, int]] = {}
-        """To which node each account sent last, and its next nonce."""
+        """For each account, the URL that it last sent to and its next nonce."""
 
     def middleware(
         self, url: str
     ) -> "Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]":
-        """The middleware for a client of this node; it must be last, at layer 0."""
+        """Return the signing middleware for the node at `url`; inject at layer 0."""
         node = Web3(HTTPProvider(url, PAST_PROXIES))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
         send = partial(self._send, url, node, build(node))
@@ -122,12 +125,12 @@ class AccountSigner:
         return lambda client: _Sending(client, submit)
 
     def close(self) -> None:
-        """Stop sending."""
+        """Cancel the queued transactions and stop the signing threads."""
         for thread in self._threads.values():
             thread.shutdown(wait=False, cancel_futures=True)
 
     def _send(self, url: str, node: Any, signing: Any, fields: Any) -> Any:
-        """The node's answer, from the account's own thread."""
+        """Sign and send a transaction on its account's thread; return the response."""
         if "nonce" in fields:
             return node.provider.make_request(
                 *signing.request_processor(SEND, [fields])
@@ -152,14 +155,14 @@ class AccountSigner:
 
 
 class _Sending(Web3Middleware):
-    """Lets `submit` answer for the accounts that it knows."""
+    """Middleware that routes eth_sendTransaction for known accounts to `submit`."""
 
     def __init__(self, client: "Web3 | AsyncWeb3[Any]", submit: Submit) -> None:
         super().__init__(client)
         self._submit = submit
 
     def wrap_make_request(self, make_request: Any) -> Any:
-        """For a synchronous client."""
+        """Wrap the request function of a synchronous client."""
 
         def request(method: Any, params: Any) -> Any:
             sent = self._submit(params[0]) if method == SEND else None
@@ -168,7 +171,7 @@ class _Sending(Web3Middleware):
         return request
 
     async def async_wrap_make_request(self, make_request: Any) -> Any:
-        """For an asynchronous one."""
+        """Wrap the request function of an asynchronous client."""
 
         async def request(method: Any, params: Any) -> Any:
             sent = self._submit(params[0]) if method == SEND else None
