@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import aiohttp
@@ -67,8 +68,9 @@ class Measured:
     unanswered: int
     peak_mib: dict[str, float]
     flush_ms: float
-    """The slowest one beside the nodes', from when it was due."""
+    """The slowest fsync of a separate file, measured from when it was due."""
     stolen: float
+    p50_ms: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -114,7 +116,8 @@ class Row:
         """The figures."""
         tally = self.tally
         return (
-            f"{self.kind:<28}{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
+            f"{self.kind:<28}{self.before.p50_ms:>8.0f}{self.during.p50_ms:>8.0f}"
+            f"{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
             f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.stolen:>8.0%}"
             f"{self.growth_mib:>8.1f}{self.growth_limit_mib:>6.0f}"
             f"{tally.made:>8}{tally.cut:>8}"
@@ -123,7 +126,8 @@ class Row:
 
 
 HEADER = (
-    f"{'flood':<28}{'p99 ms':>8}{'flooded':>8}{'ratio':>7}{'flush ms':>10}{'stolen':>8}"
+    f"{'flood':<28}{'p50 ms':>8}{'flooded':>8}"
+    f"{'p99 ms':>8}{'flooded':>8}{'ratio':>7}{'flush ms':>10}{'stolen':>8}"
     f"{'MiB +':>8}{'most':>6}"
     f"{'made':>8}{'cut':>8}{'refused':>9}{'longest s':>10}{'sent MB':>9}"
 )
@@ -195,7 +199,7 @@ class Load:
         await asyncio.gather(watch, return_exceptions=True)
         lost = sum(ms >= SLOWEST for ms in took_ms)
         p99_ms = took_ms[len(took_ms) * 99 // 100]
-        return Measured(p99_ms, lost, peaks, await flush, stolen)
+        return Measured(p99_ms, lost, peaks, await flush, stolen, median(took_ms))
 
     async def _transfer(self, number: int, due_s: float) -> float:
         """Milliseconds from when it was due to its receipt."""

@@ -25,6 +25,7 @@ from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import uvloop
@@ -220,6 +221,20 @@ class Flooder:
         await asyncio.sleep(0)
 
 
+async def read_blocks(flooder: Flooder) -> None:
+    """Request the latest block over JSON-RPC, again as soon as the response arrives."""
+    url = urlsplit(flooder.place.rpc_url)
+    reader, writer = await asyncio.open_connection(url.hostname, url.port)
+    with flooder.life(), contextlib.closing(writer):
+        while True:
+            writer.write(READ_REQUEST)
+            flooder.tally.sent_mb += len(READ_REQUEST) / 1e6
+            head = await reader.readuntil(b"\r\n\r\n")
+            size = head.lower().partition(b"content-length:")[2].split()[0]
+            await reader.readexactly(int(size))
+            flooder.tally.refused += not head.startswith(b"HTTP/1.1 200")
+
+
 async def _until_taken(writer: asyncio.StreamWriter, data: bytes) -> None:
     """Wait until the other system has acknowledged this, or the connection has ended.
 
@@ -383,6 +398,18 @@ DEEP_HELLO = (
 ENDLESS_HELLO = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
 ) + bytes(CHUNK)
+READ = json.dumps(
+    {
+        "jsonrpc": "2.0",
+        "id": 1,
+        "method": "eth_getBlockByNumber",
+        "params": ["latest", False],
+    }
+).encode()
+READ_REQUEST = (
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    b"Content-Length: %d\r\n\r\n%b" % (len(READ), READ)
+)
 PACE_S = 0.04
 """Between eighteen votes that cost VOTE_COST: a little less than FRAMES_PER_S."""
 
@@ -417,6 +444,7 @@ class Flood:
 
 
 FLOODS = {
+    "1,600 readers": Flood(read_blocks, 400, is_cut=False),
     "random bytes": Flood(_strange(lambda: os.urandom(CHUNK), False), 8),
     "endless hellos": Flood(_strange(lambda: ENDLESS_HELLO, True), 100),
     "deep hellos": Flood(_strange(lambda: DEEP_HELLO, True), 4),
