@@ -219,7 +219,7 @@ def _validate_constants(header: Header) -> None:
     )
     for name, actual, expected in constants:
         if actual != expected:
-            raise HeaderInvalid(f"{name} is not what this chain fixes")
+            raise HeaderInvalid(f"{name} differs from this chain's fixed value")
     if len(header.extra_data) != 32:
         raise HeaderInvalid("extra data is not a validator set's hash")
 

@@ -50,8 +50,8 @@ class ReleaseTooOld(Exception):
     def to_run(cls, fork: ForkAt, what: str) -> "ReleaseTooOld":
         """Return the error for an active `fork` that the component `what` lacks."""
         return cls(
-            f"from block {fork.height} on this chain runs {fork.fork}, which {what} "
-            "does not know: install a newer one and start again"
+            f"from block {fork.height} on, this chain runs {fork.fork}, which {what} "
+            "does not support: install a newer version and restart"
         )
 
 
@@ -115,7 +115,8 @@ class Change(NamedTuple):
         """The change packed into a storage word. Raises ValueError on overflow."""
         if not all(0 <= value < 1 << CHANGE_FIELD_BITS for value in self):
             raise ValueError(
-                f"each setting is a number of at most {CHANGE_FIELD_BITS} bits"
+                "each setting must be an unsigned number of at most "
+                f"{CHANGE_FIELD_BITS} bits"
             )
         return sum(value << CHANGE_FIELD_BITS * at for at, value in enumerate(self))
 

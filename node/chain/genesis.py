@@ -268,7 +268,9 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
     schedule = genesis.consensus.fork_schedule
     heights = [entry.height for entry in schedule]
     if not heights or heights[0] != 0 or heights != sorted(set(heights)):
-        raise ValueError("fork_schedule starts at 0 and ascends")
+        raise ValueError(
+            "fork_schedule must start at height 0 and be in ascending order"
+        )
     for entry in schedule:
         if entry.fork not in forks:
             raise ValueError(f"unknown fork {entry.fork!r}")
@@ -278,18 +280,20 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
     ):
         if name in data and _bytes(data[name], name) != actual:
             raise ValueError(
-                f"{name} does not follow from config.qbft and alloc; "
-                "the file was edited: make a new network with `chandlery init`"
+                f"{name} does not match config.qbft and alloc, so the file was edited: "
+                "create a new network with `chandlery init`"
             )
     if genesis.consensus.chain_id not in (0, genesis.chain_id):
         raise ValueError(
-            f"config.chainId is {genesis.chain_id}, and config.qbft.chain_id "
+            f"config.chainId is {genesis.chain_id} but config.qbft.chain_id is "
             f"{genesis.consensus.chain_id}: the file was edited"
         )
     limit = genesis.consensus.gas_limit
     if _int(data.get("gasLimit", limit), "gasLimit") != limit:
         # This is only a warning, because existing networks use such files.
-        logger.warning("gasLimit is ignored: that of config.qbft holds, %d", limit)
+        logger.warning(
+            "gasLimit is ignored: the limit in config.qbft applies (%d)", limit
+        )
     if genesis.consensus.max_block_bytes > MAX_BLOCK_BYTES:
         raise ValueError(f"max_block_bytes is above {MAX_BLOCK_BYTES}")
 
@@ -301,11 +305,11 @@ def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
     qbft = config.get("qbft")
     if isinstance(qbft, dict) and "fork_schedule" in qbft:
         return config
-    kind = "no genesis file"
+    kind = "not a genesis file"
     if "chainId" in config:
         kind = "a genesis file of another client, such as geth or Besu"
     raise ValueError(
-        f"it is {kind}: config.qbft is missing, or not as `chandlery init` writes it"
+        f"it is {kind}: config.qbft is missing or was not written by `chandlery init`"
     )
 
 
@@ -339,14 +343,14 @@ def _consensus(table: Mapping[str, Any]) -> ConsensusConfig:
     _check_names(table, known, "config.qbft")
     schedule = _field(table, "fork_schedule")
     if not isinstance(schedule, list):
-        raise ValueError("config.qbft.fork_schedule: a list is needed")
+        raise ValueError("config.qbft.fork_schedule: expected a list")
     found: dict[str, Any] = {"fork_schedule": tuple(map(_fork_at, schedule))}
     for name, value in table.items():
         if name == "fork_schedule":
             continue
         if isinstance(known[name], bool):
             if not isinstance(value, bool):
-                raise ValueError(f"config.qbft.{name}: true or false is needed")
+                raise ValueError(f"config.qbft.{name}: expected true or false")
             found[name] = value
         else:
             found[name] = _int(value, f"config.qbft.{name}")
@@ -367,7 +371,7 @@ def _alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
         except ValueError as error:
             raise ValueError(f"alloc: {text[:50]}: {error}") from None
         if at in found:
-            raise ValueError(f"alloc: {text} stands there twice")
+            raise ValueError(f"alloc: {text} is listed twice")
         found[at] = _account(_table(account, f"alloc.{text}"), f"alloc.{text}")
     return found
 
@@ -404,7 +408,7 @@ def _account_json(account: GenesisAccount) -> dict[str, Any]:
 
 def _table(value: object, place: str) -> Mapping[str, Any]:
     if not isinstance(value, dict):
-        raise ValueError(f"{place}: a JSON object is needed")
+        raise ValueError(f"{place}: expected a JSON object")
     return value
 
 
@@ -431,7 +435,7 @@ def _int(value: object, place: str) -> int:
     if isinstance(value, float) and value.is_integer() and value <= EXACT_MAX:
         value = int(value)  # Some tools write 7 as 7.0.
     if type(value) is not int or not 0 <= value < 2**256:
-        raise ValueError(f'{place}: a whole number is needed, such as 7 or "0x7"')
+        raise ValueError(f'{place}: expected a whole number, such as 7 or "0x7"')
     return value
 
 
@@ -439,7 +443,7 @@ def _bytes(value: object, place: str) -> bytes:
     try:
         return bytes.fromhex(str(value).removeprefix("0x"))
     except ValueError:
-        raise ValueError(f"{place}: hex digits are needed, such as 0x1f") from None
+        raise ValueError(f"{place}: expected hex digits, such as 0x1f") from None
 
 
 INITIAL_BASE_FEE = 1_000_000_000
@@ -471,7 +475,7 @@ def make_genesis(
     for at, account in placed.items():
         if at in alloc:
             raise GenesisError(
-                f"0x{at.hex()} is a contract of the system; give it no balance"
+                f"0x{at.hex()} is a system contract and cannot be given a balance"
             )
         alloc[at] = account
     return Genesis(
@@ -489,16 +493,17 @@ def validator_storage(
     """Return the validator contract's initial storage. Raises GenesisError."""
     members = sorted(validators)
     if not 1 <= len(members) <= MAX_VALIDATORS:
-        raise GenesisError(f"a network has 1 to {MAX_VALIDATORS} validators")
+        raise GenesisError(f"a network must have 1 to {MAX_VALIDATORS} validators")
     if len(set(members)) != len(members):
         raise GenesisError("a validator is listed twice")
     if not 1 <= minimum_size <= len(members):
         raise GenesisError(
-            f"min_validators is {minimum_size}, the network has {len(members)}"
+            f"min_validators is {minimum_size}, but the network has {len(members)} "
+            "validators"
         )
     words = [int.from_bytes(member, "big") for member in members]
     if words[0] == 0:
-        raise GenesisError("the zero address is no validator")
+        raise GenesisError("the zero address cannot be a validator")
     return {
         0: len(words),
         **{position: word for position, word in enumerate(words, 1)},

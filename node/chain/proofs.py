@@ -38,10 +38,10 @@ class NotAccepted(ProofInvalid):
         left, lost = len(record.validators), len(record.lost)
         super().__init__(
             f"after block {record.height} this chain was continued by {left} of "
-            f"{left + lost} validators, fewer than a quorum: nothing later is proven. "
-            "Ask those who run it whether the others' keys are lost for ever. If they "
-            "name the same record, accept it with "
-            f"--continued 0x{record.digest.hex()}"
+            f"{left + lost} validators, fewer than a quorum, so later blocks are not "
+            "proven. Ask its operators whether the other keys are permanently lost. "
+            "If they confirm the same record hash, accept it with --continued "
+            f"0x{record.digest.hex()}"
         )
 
 
@@ -137,8 +137,9 @@ def _next_set(
         record = continuation_after(genesis.digest, header, before, after)
         if record is None:
             raise ProofInvalid(
-                f"{what} names other validators than its header; if the chain was "
-                "continued there, this takes the new genesis.json of those who went on"
+                f"{what} names validators that do not match its header; if the chain "
+                "was continued there, use the new genesis.json of the remaining "
+                "validators"
             )
         if record.digest not in genesis.accepted:
             raise NotAccepted(record)
@@ -152,9 +153,9 @@ def _verify_block(
 ) -> None:
     certificate = block.certificate
     if certificate.height != block.header.number:
-        raise ProofInvalid(f"{what}: the certificate is of another height")
+        raise ProofInvalid(f"{what}: the certificate is for another height")
     if certificate.digest != block.header.digest:
-        raise ProofInvalid(f"{what}: the certificate is of another block")
+        raise ProofInvalid(f"{what}: the certificate is for another block")
     try:
         validate_certificate(certificate, signers, domain, Secp256k1Verifier())
     except CertificateError as error:
@@ -185,7 +186,7 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
     try:
         raw = trie.get(load, header.receipts_root, _key(position))
         if not raw:
-            raise ProofInvalid(f"{what}: the proof shows that there is none")
+            raise ProofInvalid(f"{what}: the proof shows that there is no such receipt")
         receipt = decode_receipt(raw)
     except KeyError as error:
         raise ProofInvalid(
@@ -196,7 +197,7 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
             raise
         raise ProofInvalid(f"{what}: the proof is malformed: {error}") from error
     if used != [keccak256(encoded) for encoded in proof]:
-        raise ProofInvalid(f"{what}: the proof has nodes that are not on the way")
+        raise ProofInvalid(f"{what}: the proof has nodes that are not on the path")
     return receipt
 
 
@@ -262,11 +263,11 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
     if type(top["chain_id"]) is not int or top["chain_id"] != genesis.chain_id:
         raise ProofInvalid(f"chain_id: the trusted chain is {genesis.chain_id}")
     if _bytes(top["genesis_hash"], "genesis_hash") != genesis.digest:
-        raise ProofInvalid("genesis_hash: not that of the trusted genesis file")
+        raise ProofInvalid("genesis_hash: does not match the trusted genesis file")
     shop = Address(_bytes(top["shop"], "shop", 20))
     order_id = top["order_id"]
     if type(order_id) is not int or not 0 < order_id < 1 << 64:
-        raise ProofInvalid("order_id: expected a whole number from 1")
+        raise ProofInvalid("order_id: expected a positive whole number")
     events: list[dict[str, Any]] = []
     place = (0, -1)
     signatures = (0, 0)
@@ -330,8 +331,8 @@ def _verify_proof(
     number = block.header.number
     if not events:
         raise ProofInvalid(
-            f"block {number}, transaction {position}: the contract "
-            f"{hex_data(shop)} says nothing of order {order_id} there"
+            f"block {number}, transaction {position}: the contract {hex_data(shop)} "
+            f"emitted no event for order {order_id}"
         )
     signed = (len(block.certificate.seals), len(signers))
     return events, (number, position), signed
@@ -376,7 +377,7 @@ def _position(text: Any) -> int:
 
 def _fields(raw: Any, names: tuple[str, ...], what: str) -> Mapping[str, Any]:
     if not isinstance(raw, dict):
-        raise ProofInvalid(f"{what} is no JSON object")
+        raise ProofInvalid(f"{what} is not a JSON object")
     for name in names:
         if name not in raw:
             raise ProofInvalid(f"{what} lacks '{name}'")
@@ -407,13 +408,16 @@ def _bytes(text: Any, name: str, length: int | None = None) -> bytes:
 
 def _difference(told: Any, proven: list[dict[str, Any]]) -> str:
     if not isinstance(told, list) or len(told) != len(proven):
-        return f"the proofs show {len(proven)} events, the receipt tells of others"
+        return (
+            f"the proofs show {len(proven)} events, but the receipt lists different "
+            "ones"
+        )
     for said, shown in zip(told, proven, strict=True):
         said = said if isinstance(said, dict) else {}
         for name in shown:
             if said.get(name) != shown[name]:
-                return f"'{name}' is {shown[name]!r} by the proofs"
-    return "they tell more than the proofs show"
+                return f"'{name}' is {shown[name]!r} according to the proofs"
+    return "they contain more than the proofs show"
 
 
 def _word_places(log: Log) -> range:

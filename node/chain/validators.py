@@ -41,9 +41,9 @@ class ValidatorSet:
 
     def __post_init__(self) -> None:
         if not self.addresses:
-            raise ValueError("a validator set has at least one member")
+            raise ValueError("a validator set needs at least one member")
         if list(self.addresses) != sorted(set(self.addresses)):
-            raise ValueError("validators are sorted and distinct")
+            raise ValueError("validators must be sorted and distinct")
         object.__setattr__(self, "members", frozenset(self.addresses))
         object.__setattr__(self, "quorum", quorum(len(self.addresses)))
 
@@ -220,7 +220,7 @@ def signers_of(
     try:
         return [verifier.recover(signed, seal) for seal in certificate.seals]
     except SignatureError as error:
-        raise CertificateError(f"a seal is no signature: {error}") from error
+        raise CertificateError(f"a seal is not a valid signature: {error}") from error
 
 
 def validate_certificate(
@@ -243,7 +243,7 @@ def validate_certificate(
         raise CertificateError(f"sealed by 0x{strangers[0].hex()}, not a validator")
     if len(signers) < validators.quorum:
         raise CertificateError(
-            f"{len(signers)} seals are no quorum of {len(validators)} validators"
+            f"no quorum: only {len(signers)} of {len(validators)} validators sealed it"
         )
     return signers
 

@@ -78,7 +78,7 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
             return True
     compiler = _compiler()
     place.parent.mkdir(exist_ok=True)
-    say("compiling the node, which then needs less CPU: about a minute, once")
+    say("compiling the node to reduce its CPU use (about a minute, only once)")
     with (
         tempfile.TemporaryDirectory() as work,
         tempfile.TemporaryDirectory(dir=place.parent, prefix=".") as beside,
@@ -116,7 +116,7 @@ def _compiler() -> list[str]:
     words = shlex.split(os.environ.get("CC", "")) or ["cc"]
     if not shutil.which(words[0]):
         raise NotCompiled(
-            f"a C compiler is needed, here is no {words[0]} (apt install "
+            f"a C compiler is needed, but {words[0]} was not found (apt install "
             "build-essential; xcode-select --install)"
         )
     headers = sysconfig.get_path("include")

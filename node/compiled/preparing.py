@@ -106,7 +106,10 @@ class _Copy:
     def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
         name, taken = f"_{owner}_{item.name}", item.args
         if item.decorator_list or taken.vararg or taken.kwarg or not item.returns:
-            raise ValueError(f"the coroutine {item.name} is no plain, typed one")
+            raise ValueError(
+                f"the coroutine {item.name} needs a return type, and may have no "
+                "decorator, *args or **kwargs"
+            )
         first, end = item.lineno, _after(item)
         self.interpreted[first:end] = self.lines[first:end]
         header = self.lines[first].replace(f"def {item.name}(", f"def {name}(")
@@ -124,7 +127,7 @@ class _Copy:
 def _validate(compiled: ast.Module) -> None:
     for item in ast.walk(compiled):
         if isinstance(item, ast.Await | ast.AsyncFor | ast.AsyncWith):
-            raise ValueError(f"line {item.lineno} waits in an inner function")
+            raise ValueError(f"line {item.lineno} awaits in an inner function")
         if isinstance(item, ast.Slice):
             calls = [part for part in ast.walk(item) if isinstance(part, ast.Call)]
             if any(ast.unparse(call.func) not in WITHOUT_EFFECT for call in calls):

@@ -282,9 +282,9 @@ def verify_evidence(
     """
     first, second = evidence.first.payload, evidence.second.payload
     if first.code != second.code:
-        raise EvidenceInvalid("the payloads are of two kinds")
+        raise EvidenceInvalid("the payloads are of different kinds")
     if (first.height, first.round) != (second.height, second.round):
-        raise EvidenceInvalid("the payloads are of two rounds")
+        raise EvidenceInvalid("the payloads are for different heights or rounds")
     if first == second:
         raise EvidenceInvalid("the payloads are equal")
     for signed in (evidence.first, evidence.second):
@@ -345,7 +345,7 @@ class _Decoder:
 
     def message(self, parts: Sequence[bytes]) -> Message:
         if len(parts) < 3:
-            raise MessageInvalid("a message has a code, a payload and a signature")
+            raise MessageInvalid("a message needs a code, a payload and a signature")
         code = _code(rlp.decode(parts[0]))
         rest = parts[3:]
         if len(rest) != ATTACHMENTS[code]:
@@ -364,7 +364,7 @@ class _Decoder:
         block = BlockReference(Header.decode(parts[3]), hashes)
         signed = self._signed(_proposal, parts[1], parts[2])
         if block.digest != signed.payload.digest:
-            raise MessageInvalid("the block is not the one that is proposed")
+            raise MessageInvalid("the block does not match the proposed digest")
         round_changes = self._pairs(_round_change, parts[5])
         prepares = self._pairs(_prepare, parts[6])
         return ProposalMessage(signed, block, round_changes, prepares)
@@ -374,7 +374,7 @@ class _Decoder:
     ) -> Signed[P]:
         # Check the lengths first, because decoding takes time for every RLP item.
         if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > SIGNATURE_BYTES:
-            raise MessageInvalid("a payload or a signature is longer than any can be")
+            raise MessageInvalid("a payload or signature is too long")
         parsed = payload_of(rlp.decode(payload))
         seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
         signed_digest = self._domain.digest(parsed.code, payload)
@@ -385,10 +385,14 @@ class _Decoder:
     ) -> tuple[Signed[P], ...]:
         encoded = rlp.split_list(data, MAX_JUSTIFICATION + 1)
         if len(encoded) > MAX_JUSTIFICATION:
-            raise MessageInvalid(f"a justification of more than {MAX_JUSTIFICATION}")
+            raise MessageInvalid(
+                f"a justification of more than {MAX_JUSTIFICATION} messages"
+            )
         pairs = [rlp.split_list(pair, 3) for pair in encoded]
         if any(len(pair) != 2 for pair in pairs):
-            raise MessageInvalid("a justification holds payloads with signatures")
+            raise MessageInvalid(
+                "a justification must consist of (payload, signature) pairs"
+            )
         return tuple(self._signed(payload_of, *pair) for pair in pairs)
 
 

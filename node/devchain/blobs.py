@@ -96,7 +96,7 @@ class Sidecar(NamedTuple):
             raise invalid_params(str(error)) from None
         named = _datas(request, HASHES)
         if named and named != list(sidecar.hashes):
-            raise invalid_params("blobVersionedHashes are not those of the blobs")
+            raise invalid_params("blobVersionedHashes do not match the blobs")
         return sidecar
 
     @classmethod
@@ -131,13 +131,13 @@ class Sidecar(NamedTuple):
         if len(self.proofs) not in (count, CELLS * count):
             raise BlobsRefused(f"{len(self.proofs)} proofs for {count} blobs")
         if self.hashes != tuple(hashes):
-            raise BlobsRefused("a blob hash is not that of its commitment")
+            raise BlobsRefused("a blob hash does not match its commitment")
         _check_sizes("blob", self.blobs, BLOB_BYTES)
         _check_sizes("commitment", self.commitments, POINT_BYTES)
         _check_sizes("proof", self.proofs, POINT_BYTES)
         if not self._is_proven():
             raise BlobsRefused(
-                "invalid KZG proof: a blob is not that of its commitment"
+                "invalid KZG proof: a blob does not match its commitment"
             )
 
     def _is_proven(self) -> bool:
@@ -172,7 +172,9 @@ def _datas(request: Mapping[str, Any], name: str) -> list[bytes]:
 
 def _check_sizes(what: str, parts: Sequence[bytes], size: int) -> None:
     if len(parts) > MAX_BLOBS * CELLS or (what == "blob" and len(parts) > MAX_BLOBS):
-        raise BlobsRefused(f"{len(parts)} {what}s: at most {MAX_BLOBS} blobs are taken")
+        raise BlobsRefused(
+            f"{len(parts)} {what}s: at most {MAX_BLOBS} blobs are accepted"
+        )
     for at, part in enumerate(parts):
         if len(part) != size:
             raise BlobsRefused(f"{what} {at} has {len(part)} bytes, not {size}")

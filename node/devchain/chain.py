@@ -69,7 +69,7 @@ log = logging.getLogger("chandlery.dev")
 MAX_TOGETHER = 1_000
 """Maximum number of simultaneous transactions that are batched before mining."""
 
-GONE = "dropped: another transaction took its nonce, or the chain was moved back"
+GONE = "dropped: another transaction took its nonce, or the chain was reverted"
 
 Answer = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
@@ -466,7 +466,9 @@ class MiningChain(Chain):
         """
         spacing_s = spacing_s or self.clock.spacing_s
         if blocks > MAX_MINED_BLOCKS:
-            raise server_error(f"at most {MAX_MINED_BLOCKS} blocks at once")
+            raise server_error(
+                f"at most {MAX_MINED_BLOCKS} blocks can be mined per request"
+            )
         if self.head.timestamp + blocks * spacing_s > MAX_TIMESTAMP:
             raise server_error("the timestamps of these blocks would overflow")
         at = 0
@@ -862,7 +864,7 @@ class Sealer:
             try:
                 await self._chain.mine()
             except RemoteFailed as error:  # The upstream node may recover.
-                log.warning("no block was made: %s", error)
+                log.warning("no block was mined: %s", error)
 
 
 async def _signed(raw: bytes) -> bytes | TxError:
@@ -870,7 +872,10 @@ async def _signed(raw: bytes) -> bytes | TxError:
     taken = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
     if isinstance(taken, TxError) or not is_marked(taken):
         return taken
-    kind, why = ErrorKind.BAD_SIGNATURE, "invalid sender: the signature is a mark"
+    kind, why = (
+        ErrorKind.BAD_SIGNATURE,
+        "invalid sender: the signature is an impersonation mark",
+    )
     return TxError(keccak256(taken), kind, why)
 
 

@@ -250,7 +250,7 @@ class MiningMethods:
             raw = parse_data(transaction, "transaction")
             [answer] = await self._chain.submit_any([raw])
         if isinstance(answer, TxError):
-            raise refused(answer, "; the old blocks are gone")
+            raise refused(answer, "; the old blocks were already removed")
 
 
 def _asked_to_mine(raw: Any) -> tuple[int, int | None]:
@@ -264,7 +264,7 @@ def _contents(pairs: Any, depth: int) -> list[list[Any]]:
     """Group [transaction, block] pairs by block index. Raises RpcError."""
     contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
     if depth > MAX_REORG_BLOCKS:
-        raise invalid_params(f"at most {MAX_REORG_BLOCKS} blocks are replaced")
+        raise invalid_params(f"at most {MAX_REORG_BLOCKS} blocks can be replaced")
     if not isinstance(pairs, list | None):
         raise invalid_params("invalid transactions: expected a list of pairs")
     for pair in pairs or ():
@@ -272,7 +272,7 @@ def _contents(pairs: Any, depth: int) -> list[list[Any]]:
             raise invalid_params("invalid transactions: expected [transaction, block]")
         at = parse_quantity(pair[1], "block")
         if at >= depth:
-            message = f"block {at} is none of the {depth} new ones, counted from 0"
+            message = f"block {at} is not one of the {depth} new blocks, counted from 0"
             raise invalid_params(message)
         contents[at].append(pair[0])
     return contents
@@ -348,7 +348,7 @@ class CheatMethods:
         params = Params(raw, 2)
         code = params.data(1)
         if len(code) > MAX_DEV_CODE_BYTES:
-            raise invalid_params(f"code has at most {MAX_DEV_CODE_BYTES} bytes")
+            raise invalid_params(f"code may have at most {MAX_DEV_CODE_BYTES} bytes")
         await self._edit(params.address(0), AccountOverride(code=code))
 
     async def set_nonce(self, raw: Any) -> None:
@@ -399,7 +399,9 @@ class CheatMethods:
 
         change = await self._chain.blocking(find)
         if change is None:
-            raise server_error(f"0x{token.hex()} keeps no such number in one slot")
+            raise server_error(
+                f"0x{token.hex()} does not store this value in a single slot"
+            )
         if change:
             await self._chain.edit(change)
 
@@ -592,9 +594,9 @@ class Resetting:
                 await self._snapshots.reset()
             return
         if not isinstance(forking, dict):
-            raise invalid_params("forking is {jsonRpcUrl, blockNumber}")
+            raise invalid_params("forking must be {jsonRpcUrl, blockNumber}")
         if self.is_kept:
-            raise server_error("a chain with --dir stays with its first block")
+            raise server_error("a chain with --dir cannot be reset to a new fork")
         wanted = self._wanted(forking)
         try:
             base = await self._open(wanted)
@@ -613,7 +615,7 @@ class Resetting:
         if transaction is not None:
             start["transaction_hash"] = str(transaction)
         if url is None and known is None:
-            raise invalid_params("forking needs a jsonRpcUrl: this chain is no fork")
+            raise invalid_params("forking needs a jsonRpcUrl: this chain is not a fork")
         try:
             if url is None and known is not None:
                 return known.starting(start) if start else known

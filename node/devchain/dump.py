@@ -121,7 +121,7 @@ async def load_file(chain: MiningChain, path: Path) -> None:
     try:
         dump = load_state(read_bytes(path, MAX_DUMP_BYTES))
     except ValueError as error:
-        raise StateFileError(f"{path} is no state dump: {error}") from None
+        raise StateFileError(f"{path} is not a state dump: {error}") from None
     await lay_over(chain, dump)
 
 
@@ -136,7 +136,7 @@ async def dump_file(chain: MiningChain, path: Path) -> None:
         beside.write_bytes(gzip.decompress(packed))
         beside.replace(path)
     except (OSError, DumpTooLarge) as error:
-        raise StateFileError(f"{path} is not written: {error}") from None
+        raise StateFileError(f"{path} cannot be written: {error}") from None
 
 
 def load_state(data: bytes) -> Dump:
@@ -194,5 +194,5 @@ def _unpack(data: bytes) -> bytes:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     values = sum(map(text.count, (b",", b"[", b"{")))
     if values > SPARE_VALUES + len(text) // BYTES_A_VALUE:
-        raise ValueError(f"{values:,} values in {len(text):,} bytes are no accounts")
+        raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
     return text

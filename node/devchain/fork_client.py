@@ -165,7 +165,7 @@ class OriginClient:
             if time.monotonic() - told_s > PROGRESS_S:
                 told_s = time.monotonic()
                 count = f"{len(answers)} of {len(questions)}"
-                log.info("fork: %s answers from %s", count, self.shown)
+                log.info("fork: received %s responses from %s", count, self.shown)
         return answers
 
     async def _ask_patiently(self, questions: Sequence[Question]) -> list[Any]:
@@ -189,12 +189,12 @@ class OriginClient:
         tries = f"after {self.settings.retries + 1} tries"
         if error.is_limit:
             return RemoteFailed(
-                f"{self.shown} limits how much it is asked, also {tries} ({error}): "
-                "wait, raise --retries or --fork-retry-backoff, or lower "
+                f"{self.shown} still applies its rate limit {tries} ({error}): wait, "
+                "raise --retries or --fork-retry-backoff, or lower "
                 "--compute-units-per-second"
             )
         return NodeUnreachable(
-            f"{self.shown} {error}, also {tries}: is the node running and well?"
+            f"{self.shown} {error} (gave up {tries}): is the node running and healthy?"
         )
 
     async def _try(self, questions: Sequence[Question]) -> list[Any]:
@@ -219,8 +219,8 @@ class OriginClient:
             raise _TooMany
         if status in (401, 403):
             raise RemoteFailed(
-                f"{self.shown} answers {status}: it wants a key, or another one, in "
-                "--fork-url or --fork-header"
+                f"{self.shown} answers {status}: check the API key in --fork-url or "
+                "--fork-header"
             )
         answers = found if is_batch else [found]
         if not _is_answer(answers, len(requests)):
@@ -301,7 +301,7 @@ class OriginClient:
             raise _Again(f"does not answer within {seconds}") from None
         except aiohttp.ClientConnectorCertificateError:
             raise NodeUnreachable(
-                f"{self.shown} has a certificate that is not trusted here"
+                f"{self.shown} has a TLS certificate that is not trusted"
             ) from None
         except aiohttp.ClientConnectorError as error:
             number = error.os_error.errno
@@ -311,7 +311,7 @@ class OriginClient:
                 "this its JSON-RPC address?"
             ) from None
         except (aiohttp.ClientError, OSError):
-            raise _Again("breaks the connection off") from None
+            raise _Again("closes the connection") from None
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytes:
@@ -320,7 +320,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         parts.append(part)
         size += len(part)
         if size > MAX_ANSWER_BYTES:
-            raise RemoteFailed(f"an answer of more than {MAX_ANSWER_BYTES:,} bytes")
+            raise RemoteFailed(f"a response has more than {MAX_ANSWER_BYTES:,} bytes")
     return b"".join(parts)
 
 

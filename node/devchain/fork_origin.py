@@ -169,7 +169,7 @@ class Cache:
                 return []
 
     def _give_up(self, error: Exception) -> None:
-        log.warning("fork: nothing is kept on disk: %s: %s", self.path, error)
+        log.warning("fork: the disk cache is disabled: %s: %s", self.path, error)
         if self._db is not None:
             self._db.close()
         self._db = None
@@ -220,9 +220,9 @@ class Replay:
             return remade(executor, parent, self.header, self.transactions)
         except BlockInvalid as error:
             raise RemoteFailed(
-                "the transactions up to the one to fork at do not run here "
-                f"({error}): fork its block with --fork-block, or choose the "
-                "--hardfork of its time"
+                f"the transactions up to the fork point cannot be replayed ({error}): "
+                "fork their block with --fork-block, or choose the --hardfork that "
+                "applied to it"
             ) from None
 
 
@@ -236,8 +236,8 @@ def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
     kind = _kind(last)
     if kind not in FEES:
         raise RemoteFailed(
-            f"the transaction to fork at is of type {kind:#x}, which cannot run here: "
-            "name the one before it, or fork its block with --fork-block"
+            f"the transaction to fork at is of type {kind:#x}, which cannot be "
+            "replayed: use the one before it, or fork its block with --fork-block"
         )
     raws = []
     for tx in (*before, last):
@@ -245,7 +245,7 @@ def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
         if kind in FEES:
             raws.append(encoded(tx, kind))
             if keccak256(raws[-1]) != _bytes(tx["hash"]):
-                raise ValueError(f"transaction {tx['hash']} has another hash")
+                raise ValueError(f"transaction {tx['hash']} does not match its hash")
         elif kind == BLOB:  # Replay it as an EIP-1559 transaction, without blobs.
             log.warning("fork: %s runs without its blobs", tx["hash"])
             sender = _bytes(tx["from"]).lstrip(b"\0")
@@ -378,7 +378,7 @@ class Origin:
             kept = self._cache.newest()
             if kept is None:
                 raise
-            log.warning("fork: %s; going on offline at block %d", error, kept)
+            log.warning("fork: %s; continuing offline at block %d", error, kept)
             return kept
         if isinstance(block, Failure) or not isinstance(block, Mapping):
             raise self._strange("eth_getBlockByNumber", block)
@@ -417,8 +417,8 @@ class Origin:
         [block] = self.ask([question], number)
         if block is None:
             raise RemoteFailed(
-                f"the chain at {self.client.shown} has no block {number}: name one "
-                "that is made with --fork-block, or leave it out for the newest"
+                f"the chain at {self.client.shown} has no block {number}: pass an "
+                "existing block as --fork-block, or omit it to fork the latest"
             )
         if isinstance(block, Failure):
             raise self.no_state(block, number)
@@ -439,7 +439,7 @@ class Origin:
         if found is None or found.get("blockHash") is None:
             raise RemoteFailed(
                 f"the chain at {self.client.shown} has no block with the transaction "
-                f"{transaction}: is it of another chain, or still waiting?"
+                f"{transaction}: is it on another chain, or still pending?"
             )
         self._cache.put(ANY_BLOCK, [(question, found)])
         question = "eth_getBlockByHash", [found["blockHash"], True]
@@ -515,9 +515,9 @@ class Origin:
         if isinstance(block, Mapping) and block.get("hash") != digest:
             self._cache.forget()
             raise RemoteFailed(
-                f"the chain at {self.client.shown} is not the one that was kept on "
-                f"disk: its block {self.number} has another hash. What was kept is "
-                "removed now: start the fork again"
+                f"the chain at {self.client.shown} is not the one in the disk cache: "
+                f"its block {self.number} has a different hash. The cache has been "
+                "cleared: start the fork again"
             )
         self._is_certain = True
         return answers
@@ -574,9 +574,8 @@ class Origin:
     def no_state(self, failure: Failure, number: int) -> RemoteFailed:
         """Return the error for a node that lacks the state of block `number`."""
         return RemoteFailed(
-            f"{self.client.shown} does not tell the state of block {number} "
-            f"({failure.message}): forking it takes an archive node, or a newer "
-            "--fork-block"
+            f"{self.client.shown} does not provide the state of block {number} "
+            f"({failure.message}): use an archive node or a newer --fork-block"
         )
 
     def _strange(self, method: str, answer: object) -> RemoteFailed:

@@ -56,8 +56,8 @@ class ForkSettings:
             )
         if not HASH.fullmatch(self.transaction_hash):
             raise ForkRefused(
-                "the transaction to fork at is named by its hash: 0x and 64 digits "
-                "from 0 to f"
+                "the transaction to fork at must be given by its hash: 0x and 64 hex "
+                "digits"
             )
         object.__setattr__(self, "transaction_hash", self.transaction_hash.lower())
 

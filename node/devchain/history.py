@@ -78,7 +78,8 @@ class Snapshots:
         """Store a snapshot and return its number. Raises RpcError at the limit."""
         if len(self.kept) >= MAX_SNAPSHOTS:
             raise server_error(
-                f"{MAX_SNAPSHOTS} snapshots are kept; revert to one of them first"
+                f"the limit of {MAX_SNAPSHOTS} snapshots is reached; revert to one of "
+                "them first"
             )
         made = await self.now()
         number, self._next = self._next, self._next + 1
@@ -249,12 +250,12 @@ class Checkpoints:
             try:
                 await self._replay(place, lost)
                 if chain.executor.mark() != kept.now.mark:
-                    raise ExecutorFailed("the same steps led elsewhere")
+                    raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
                 raise CannotBringBack(
-                    "the blocks that were there before cannot be made again after a "
-                    f"reset, rollback or reorg ({error}): give such a test a chain of "
-                    "its own, with a mark like devchain(chain_id=7)"
+                    "the earlier blocks cannot be replayed after a reset, rollback or "
+                    f"reorg ({error}): give this test a chain of its own, with a mark "
+                    "like devchain(chain_id=7)"
                 ) from error
             self._snapshots.set_as(kept.now)
             self._snapshots.kept = dict(kept.numbered)
@@ -348,7 +349,7 @@ async def _repeat_one(chain: MiningChain, made: Made) -> None:
         return
     like, raws = content.header, content.transactions
     if not 0 < like.number - chain.head.number <= MAX_EMPTY:
-        raise BlockInvalid("it would have another number")
+        raise BlockInvalid("the block would get a different number")
     while chain.head.number + 1 < like.number:
         number, time_s = chain.head.number + 1, chain.head.timestamp + 1
         between = replace(like, number=number, timestamp=min(time_s, like.timestamp))
@@ -358,7 +359,7 @@ async def _repeat_one(chain: MiningChain, made: Made) -> None:
         await chain.on_thread(partial(chain.executor.edit, nonces))
         chain.tell(("edit", nonces))
     if await _add(chain, like, raws) != made.receipts:
-        raise BlockInvalid("it came out otherwise")
+        raise BlockInvalid("the block has different receipts")
 
 
 async def _add(

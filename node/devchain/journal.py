@@ -86,7 +86,7 @@ class Journal:
         except Unreadable as error:
             raise _damaged(path, str(error)) from None
         if not all(isinstance(step, dict) for step in steps):
-            raise _damaged(path, "a line is no JSON object")
+            raise _damaged(path, "a line is not a JSON object")
         return cls(path, steps)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
@@ -99,13 +99,15 @@ class Journal:
             return asked
         place, forked = self._path.parent, self._steps[0].get("forked")
         if forked is None and asked is not None:
-            raise ForkRefused(f"the chain in {place} is no fork: name a new directory")
+            raise ForkRefused(
+                f"the chain in {place} is not a fork: use a new directory"
+            )
         if forked is None:
             return None
         number = forked["number"]
         if asked is None:
             raise ForkRefused(
-                f"the chain in {place} is a fork from block {number}: name its "
+                f"the chain in {place} is a fork from block {number}: pass its "
                 "--fork-url"
             )
         transaction = forked.get("transaction")
@@ -115,8 +117,8 @@ class Journal:
         if asked not in (kept, asked.starting({})):
             where = f"transaction {transaction}" if transaction else f"block {number}"
             raise ForkRefused(
-                f"the chain in {place} is a fork from {where}: leave out --fork-block "
-                "and --fork-transaction-hash, or name a new directory"
+                f"the chain in {place} is a fork from {where}: omit --fork-block and "
+                "--fork-transaction-hash, or use a new directory"
             )
         return kept
 
@@ -140,8 +142,8 @@ class Journal:
         first = _first(chain) | ({} if has_gas_cap else {GAS_CAP: False})
         if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
             raise JournalError(
-                f"the chain in {self._path.parent} is a fork of another chain than "
-                "that of --fork-url"
+                f"the chain in {self._path.parent} is a fork of another chain than the "
+                "one at --fork-url"
             )
         for at, step in enumerate(self._steps[1:], 2):
             try:
@@ -241,12 +243,12 @@ def _address(text: str) -> Address:
 
 def _count(number: object) -> int:
     if not isinstance(number, int) or not 0 <= number <= MAX_UINT64:
-        raise ValueError(f"{number!r:.40} is no count")
+        raise ValueError(f"{number!r:.40} is not an unsigned 64-bit integer")
     return number
 
 
 def _damaged(path: Path, why: str) -> JournalError:
     return JournalError(
-        f"{path} is damaged ({why}): name another directory, or delete the file to "
-        "begin a new chain"
+        f"{path} is damaged ({why}): use another directory, or delete the file to "
+        "start a new chain"
     )

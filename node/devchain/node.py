@@ -260,9 +260,9 @@ class DevNode:
         Raises JournalError or ExecutorUnavailable.
         """
         if settings.timestamps not in (RISING, SHARED):
-            raise ValueError(f"timestamps are {RISING!r} or {SHARED!r}")
+            raise ValueError(f"timestamps must be {RISING!r} or {SHARED!r}")
         if settings.hardfork not in (None, *HARDFORKS):
-            raise ValueError(f"hardfork is one of {', '.join(HARDFORKS)}")
+            raise ValueError(f"hardfork must be one of {', '.join(HARDFORKS)}")
         path = parse_path(settings.derivation_path)
         keys = derive_accounts(settings.mnemonic, settings.accounts, path)
         is_shared = settings.timestamps == SHARED
@@ -293,7 +293,8 @@ class DevNode:
 
         if not (is_loopback(self._host) or self._has_token):
             raise DevChainExposed(
-                f"a dev chain obeys everyone who reaches {self._host}: set [rpc] token"
+                f"anyone who can reach {self._host} could control this dev chain: set "
+                "[rpc] token"
             )
         await self.rpc.start()
         host = f"[{self._host}]" if ":" in self._host else self._host

@@ -109,7 +109,7 @@ def _token_lines(settings: DevSettings) -> list[str]:
     """Return the banner line with the bearer token, if one is required."""
     token = settings.rpc.token
     if token and token == os.environ.get(TOKEN_VARIABLE):
-        token = f"that of {TOKEN_VARIABLE}"
+        token = f"the value of {TOKEN_VARIABLE}"
     return [f"Token:     {token} (Authorization: Bearer TOKEN)"] if token else []
 
 
@@ -121,4 +121,4 @@ def _remark(settings: DevSettings) -> str:
 def _sealing(settings: DevSettings) -> str:
     if settings.block_time_s:
         return f"every {settings.block_time_s:g} s"
-    return "at once" if settings.automine else "when evm_mine asks for it"
+    return ("on every transaction") if settings.automine else ("manual (evm_mine)")

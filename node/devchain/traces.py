@@ -279,7 +279,7 @@ class _Printer:
 
     def _function(self, call: Mapping[str, Any], at: Address, data: bytes) -> str:
         if call["type"] == "SELFDESTRUCT":
-            return f"selfdestruct, the rest to {self._contracts.name(at)}"
+            return f"selfdestruct, balance to {self._contracts.name(at)}"
         number = int.from_bytes(at, "big")
         if 0 < number < len(PRECOMPILES):
             return f"{PRECOMPILES[number]}({shown(data)})"

@@ -68,7 +68,9 @@ def digest_of(document: object) -> Hash32:
             raise ValueError(f"its text has over {MAX_TEXT_CHARACTERS:,} characters")
         document = parse_json(document, "its text")
     if not isinstance(document, dict):
-        raise ValueError("it is no object with types, primaryType, domain and message")
+        raise ValueError(
+            "it is not an object with types, primaryType, domain and message"
+        )
     if is_deeper(document, MAX_DEPTH):
         raise ValueError(
             f"it is nested too deeply: at most {MAX_DEPTH} levels are read"
@@ -91,7 +93,7 @@ def _types_of(document: Mapping[str, Any], domain: object) -> dict[str, Fields]:
             for name, fields in given.items()  # type: ignore[union-attr]
         }
     except (AttributeError, KeyError, TypeError):
-        raise ValueError("its types are no lists of {name, type}") from None
+        raise ValueError("its types are not lists of {name, type}") from None
     if DOMAIN not in types and isinstance(domain, dict):
         types[DOMAIN] = [pair for pair in DOMAIN_FIELDS.items() if pair[0] in domain]
     return types
@@ -108,9 +110,9 @@ class _Encoder:
     def hash_struct(self, name: Any, value: object) -> bytes:
         """Return EIP-712's hashStruct. Keys that the type lacks are ignored."""
         if not isinstance(name, str) or name not in self._types:
-            raise ValueError("its primaryType is none of its types")
+            raise ValueError("its primaryType is not one of its types")
         if not isinstance(value, dict):
-            raise ValueError(f"a value of the type {_short(name)} is no object")
+            raise ValueError(f"a value of the type {_short(name)} is not an object")
         words = [
             self._word(kind, value.get(field), f"{_short(name)}.{_short(field)}")
             for field, kind in self._types[name]
@@ -124,7 +126,7 @@ class _Encoder:
         array = _ARRAY.fullmatch(kind)
         if array is not None:
             if not isinstance(value, list) or int(array[2] or len(value)) != len(value):
-                raise ValueError(f"{at} is no list of the type's length")
+                raise ValueError(f"{at} is not a list of the type's length")
             return keccak256(b"".join(self._word(array[1], v, at) for v in value))
         if kind in self._types:
             return bytes(32) if value is None else self.hash_struct(kind, value)
@@ -161,7 +163,7 @@ def _atomic(kind: str, value: Any, at: str) -> bytes:
         return keccak256(text)
     if kind == "address":
         if not isinstance(value, str) or not _ADDRESS.fullmatch(value):
-            raise ValueError(f"{at} is no address")
+            raise ValueError(f"{at} is not an address")
         return bytes.fromhex(value[2:]).rjust(32, b"\0")
     sized = _SIZED.fullmatch(kind)
     if sized is None:
@@ -181,7 +183,7 @@ def _integer(is_signed: bool, bits: int, value: Any, at: str) -> bytes:
     if isinstance(value, str) and len(value) < 100 and _NUMBER.fullmatch(value):
         value = int(value, 16 if value[:2] in ("0x", "0X") else 10)
     if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(f"{at} is no whole number; large ones have to be text")
+        raise ValueError(f"{at} is not a whole number; pass large numbers as strings")
     least, end = (-1 << bits - 1, 1 << bits - 1) if is_signed else (0, 1 << bits)
     if bits > 256 or bits % 8 or not least <= value < end:
         raise ValueError(
@@ -194,7 +196,7 @@ def _bytes_of(value: Any, at: str) -> bytes:
     if isinstance(value, int) and value >= 0:
         return value.to_bytes(max(1, (value.bit_length() + 7) // 8), "big")
     if not isinstance(value, str):
-        raise ValueError(f"{at} is no text")
+        raise ValueError(f"{at} is not a string")
     digits = _HEX.fullmatch(value)
     if digits is None:
         return value.encode()
@@ -350,7 +352,7 @@ class WalletMethods:
         if key is None:
             raise RpcError(
                 -32602,
-                f"no signer available for 0x{at.hex()}: it is none of eth_accounts; "
+                f"no signer available for 0x{at.hex()}: it is not in eth_accounts; "
                 "impersonate it, or sign and use eth_sendRawTransaction",
             )
         return key

@@ -315,14 +315,18 @@ def _raw_questions(number: int, count: int) -> list[Question]:
 def _whole(header: Header, answers: Sequence[Any]) -> Block:
     raws = tuple(map(bytes_of, answers))
     if list_root(raws) != header.transactions_root:
-        raise ProofInvalid(f"block {header.number} has other transactions")
+        raise ProofInvalid(
+            f"the transactions of block {header.number} do not match its header"
+        )
     return Block(header, raws)
 
 
 def _receipts(header: Header, rows: Sequence[Any]) -> tuple[bytes, ...]:
     raws = tuple(encode_receipt(_receipt(row)) for row in rows)
     if list_root(raws) != header.receipts_root:
-        raise ProofInvalid(f"block {header.number} has other receipts")
+        raise ProofInvalid(
+            f"the receipts of block {header.number} do not match its header"
+        )
     return raws
 
 
@@ -332,7 +336,7 @@ def _read(number: int, answers: Sequence[Any]) -> tuple[Header, CommitCertificat
         raise ProofInvalid(f"block {header.number} is not block {number}")
     certificate = CommitCertificate.decode(bytes_of(answers[1]["raw"]))
     if (certificate.height, certificate.digest) != (header.number, header.digest):
-        raise ProofInvalid(f"the certificate is not of block {header.number}")
+        raise ProofInvalid(f"the certificate is not for block {header.number}")
     return header, certificate
 
 
@@ -373,5 +377,5 @@ def _receipt(row: Mapping[str, Any]) -> Receipt:
 def bytes_of(text: str) -> bytes:
     """Parse a JSON-RPC DATA string. Raises ValueError, also for a non-string."""
     if not isinstance(text, str):
-        raise ValueError("hexadecimal digits are needed")
+        raise ValueError("expected a hex string")
     return bytes.fromhex(text.removeprefix("0x"))

@@ -117,8 +117,8 @@ class Gateway:
                 raise RemoteFailed(chain.unaccepted)
             if not await asyncio.to_thread(chain.is_shown):
                 raise RemoteFailed(
-                    "no node shows a block that the validators of this genesis signed: "
-                    "is it the right genesis file, and do the nodes run?"
+                    "no node serves a block that the validators of this genesis "
+                    "signed: is it the right genesis file, and are the nodes running?"
                 )
             gateway = cls(chain, config)
             await gateway.rpc.start()
@@ -443,7 +443,9 @@ def proven_account(
         root = Hash32(rlp.to_bytes(fields[2], 32))
         code_hash = Hash32(rlp.to_bytes(fields[3], 32))
     if keccak256(code) != code_hash:
-        raise ProofInvalid(f"0x{account.hex()} has other code")
+        raise ProofInvalid(
+            f"the code of 0x{account.hex()} does not match its code hash"
+        )
     slots = []
     for row in answer["storageProof"]:
         slot, found = int(row["key"], 16), tuple(map(bytes_of, row["proof"]))
@@ -517,7 +519,9 @@ class ProvenOrigin:
                 code = bytes_of(text)
                 proven = proven_account(self.header, at, proof, code)
                 if {slot for slot, _, _ in proven.storage_proofs} != set(wanted[at]):
-                    raise ProofInvalid(f"0x{at.hex()}: other slots than were asked for")
+                    raise ProofInvalid(
+                        f"0x{at.hex()}: the proof does not cover the requested slots"
+                    )
                 found[at] = proven, code
             return found
 

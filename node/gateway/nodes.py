@@ -72,7 +72,7 @@ class Nodes:
                 unaccepted = error
                 self._demote(client, "")
             except WRONG as error:
-                log.error("%s answers falsely: %s", client.shown, error)
+                log.error("%s sent a false response: %s", client.shown, error)
                 self._demote(client, "")
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted
 
@@ -109,7 +109,7 @@ class Nodes:
             if len(self._order) > 1 and self._order[0] is client:
                 self._order = [*self._order[1:], client]
                 if why:
-                    log.warning("%s; going on with %s", why, self._order[0].shown)
+                    log.warning("%s; switching to %s", why, self._order[0].shown)
 
 
 def _told(client: OriginClient, questions: Sequence[Question]) -> list[Any]:
@@ -118,5 +118,5 @@ def _told(client: OriginClient, questions: Sequence[Question]) -> list[Any]:
         if isinstance(answer, Failure):
             raise Absent(answer.message)
         if answer is None:
-            raise Absent(f"no node has what {method} was asked for")
+            raise Absent(f"no node has the data requested by {method}")
     return answers

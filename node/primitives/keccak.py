@@ -37,6 +37,6 @@ def parse_address(text: str) -> Address:
     digits, address = found[1], Address(bytes.fromhex(found[1]))
     if digits not in (digits.lower(), digits.upper(), to_checksum_address(address)[2:]):
         raise ValueError(
-            "a digit is mistyped: the address's capital letters do not fit (EIP-55)"
+            "a digit is mistyped: the address's EIP-55 checksum does not match"
         )
     return address

@@ -137,14 +137,18 @@ def _driver(driver: Driver) -> Iterator[Row]:
 
 def _peers(driver: Driver) -> Iterator[Row]:
     inbox = driver.inbox
-    yield "open questions", len(inbox.fetching.requests._open), MAX_OPEN
+    yield "open requests", len(inbox.fetching.requests._open), MAX_OPEN
     collected = inbox.collecting.requests._open
-    yield "open questions to collect signatures", len(collected), MAX_OPEN
+    yield "open requests for signatures", len(collected), MAX_OPEN
     served = max(inbox.serving._reading.values(), default=0)
-    yield "answers in the making for a peer", served, MAX_SERVING
+    yield "responses in progress for a peer", served, MAX_SERVING
     observed = inbox.observed._messages
     yield "observed validators", len(observed), MAX_OBSERVED_VALIDATORS
-    yield "observed of one", _longest(observed.values()), MAX_OBSERVED_SIGNATURES
+    yield (
+        "observed signatures of a validator",
+        _longest(observed.values()),
+        MAX_OBSERVED_SIGNATURES,
+    )
     yield "own signatures known", len(inbox.own._known), MAX_SIGNATURES_KNOWN
     machine = inbox.catching_up.machine
     yield "peers of sync", len(machine._peers), MAX_PEERS
@@ -321,7 +325,7 @@ class Observer:
         spoke_ms = now_ms if self._spoke_ms is None else self._spoke_ms
         is_silent = now_ms - spoke_ms > MAX_SILENCE_MS and has_to_speak(self._driver)
         if is_silent and self._was_silent:
-            self._history.lags.append(f"{self._name} does not say again what it said")
+            self._history.lags.append(f"{self._name} does not retransmit its messages")
         self._was_silent = is_silent
 
 

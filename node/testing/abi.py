@@ -113,7 +113,7 @@ def wei_of(amount: Amount) -> int:
             f"{shown(amount)} is not an amount: use {expected}"
         ) from None
     if wei < 0:
-        raise ArgumentError(f"{shown(amount)} is less than nothing")
+        raise ArgumentError(f"{shown(amount)} is negative")
     if wei.denominator != 1:
         raise ArgumentError(f"{shown(amount)} is not a whole number of wei")
     return int(wei)

@@ -460,7 +460,7 @@ class Deploying(ABC):
         code = made.creation
         if not code:
             raise SourcesError(
-                f"{made.name} is an interface, or abstract: without code"
+                f"{made.name} is an interface or abstract, so it has no code to deploy"
             )
         for placeholder, library in sorted(self.project.libraries_of(made).items()):
             code = code.replace(placeholder, self._library(library)[2:].lower())
@@ -568,7 +568,9 @@ class Deploying(ABC):
             found = self.failure_of(failed)
         caught.value = found
         if reason is None and found.hints:
-            raise AssertionError(f"it failed for the hard fork: {found}") from found
+            raise AssertionError(
+                f"it failed because of the chain's hard fork: {found}"
+            ) from found
         if reason is not None and not found.is_for(reason, arguments):
             wanted = repr(getattr(reason, "pattern", reason))
             wanted = f"panic {reason:#04x}" if isinstance(reason, int) else wanted

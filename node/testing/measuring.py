@@ -445,8 +445,8 @@ def _record(
 
 OUTPUT = "chandlery_measured"
 NO_SOURCES = (
-    "names and lines are those of contracts that tests deploy by name, or of a "
-    "compiler's output: devchain_sources = artifacts in the ini file"
+    "no contract sources are known: deploy contracts by name, or set devchain_sources "
+    "= artifacts (the compiler's output) in the ini file"
 )
 
 
@@ -511,4 +511,7 @@ class Measuring:
         if not is_known:
             say(NO_SOURCES)
         if recorder.missed:
-            say(f"{recorder.missed} runs were too long to follow their lines")
+            say(
+                f"{recorder.missed} transactions or calls were too long to trace for "
+                "coverage"
+            )

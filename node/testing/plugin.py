@@ -152,16 +152,26 @@ HIDDEN = (
 )
 NETWORKS: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKey()
 SETTINGS = {
-    "executor": "native or pyevm",
-    "hardfork": "the hard fork, such as cancun",
-    "code_size_limit": "the maximum size of a contract in bytes",
-    "enable_tx_gas_limit": "true caps the gas of a transaction (EIP-7825)",
-    "chain_id": "the chain id",
-    "gas_limit": "the block gas limit",
-    "timestamps": "rising or shared",
-    "fork_url": "the node to fork, such as $NODE_URL or URL@BLOCK",
-    "fork_block": "the block to fork",
-    "fork_transaction_hash": "the transaction to fork at, instead of a block",
+    "executor": ("The EVM implementation: auto (default), native or pyevm"),
+    "hardfork": (
+        "The hard fork, such as cancun (default: osaka, or a fork's own rules)"
+    ),
+    "code_size_limit": (
+        "The maximum size of a contract's code in bytes (default: 24576)"
+    ),
+    "enable_tx_gas_limit": (
+        "Whether to cap a transaction's gas as in EIP-7825: true or false (default)"
+    ),
+    "chain_id": ("The chain id (default: 31337, or a fork's own)"),
+    "gas_limit": ("The block gas limit (default: 30000000, or a fork's own)"),
+    "timestamps": (
+        "rising (default), or shared to let a block have its parent's timestamp"
+    ),
+    "fork_url": ("The JSON-RPC URL to fork, such as $NODE_URL or URL@BLOCK"),
+    "fork_block": ("The number of the block to fork (default: the latest)"),
+    "fork_transaction_hash": (
+        "The hash of the transaction to fork at, instead of a block"
+    ),
 }
 """The help texts of the ini options, whose names have the prefix `devchain_`."""
 BOOLEANS = {"true": True, "false": False}
@@ -169,11 +179,12 @@ STARTS = frozenset({"fork_block", "fork_transaction_hash"})
 """The mutually exclusive settings for the point at which a fork starts."""
 CHOSEN: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
 MARKS = (
-    "devchain(**settings): a dev chain with settings of its own (chain_id, executor, "
-    "automine, block_time_s, timestamps, gas_limit, hardfork, code_size_limit, compat, "
-    "enable_tx_gas_limit, mnemonic, fork_url, fork_block, fork_transaction_hash)",
-    "qbft(validators=4, seed=None, **settings): the network of qbft_network, or of "
-    "qbft_simulation",
+    "devchain(**settings): run the test on a dev chain with these settings, which "
+    "override the ini options (chain_id, executor, automine, block_time_s, "
+    "timestamps, gas_limit, hardfork, code_size_limit, compat, enable_tx_gas_limit, "
+    "mnemonic, fork_url, fork_block, fork_transaction_hash)",
+    "qbft(validators=4, seed=None, **settings): set the size and seed of qbft_network "
+    "or qbft_simulation; qbft_network also takes chain_id, executor and consensus",
 )
 
 
@@ -254,13 +265,15 @@ def pytest_addoption(
     group.addoption(
         "--chandlery-coverage",
         action="store_true",
-        help="report the lines of contracts that ran on dev chains, also as lcov",
+        help=(
+            "report the line coverage of contracts on dev chains, also as lcov"
+        ),
     )
     group.addoption(
         "--chandlery-lcov",
         default="lcov.info",
         metavar="FILE",
-        help="where --chandlery-coverage writes (lcov.info)",
+        help=("the lcov file that --chandlery-coverage writes (default: lcov.info)"),
     )
     group.addoption(
         "--chandlery-fork-url",
@@ -271,9 +284,14 @@ def pytest_addoption(
     config: Any = pluginmanager.get_plugin("pytestconfig")
     for name, text in SETTINGS.items():
         if not _has_ini_key(config, f"devchain_{name}"):
-            parser.addini(f"devchain_{name}", f"of all dev chains: {text}", default="")
+            parser.addini(
+                f"devchain_{name}", f"{text}. Applies to all dev chains.", default=""
+            )
     if not _has_ini_key(config, "devchain_sources"):
-        text = "compiler output, so that failures are shown with their source line"
+        text = (
+            "Compiler output (files, folders or globs) for source lines in failures "
+            "and reports."
+        )
         parser.addini("devchain_sources", text, type="paths")
     if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
         # A conftest loads this plugin, too late for pytest_load_initial_conftests.

@@ -94,9 +94,11 @@ class QbftSimulation:
         value: float = 0.0,
     ) -> None:
         if self._is_drawn:
-            raise TypeError("faults_by_seed has faults of its own: name them before")
+            raise TypeError(
+                "faults cannot be added after faults_by_seed, which sets the whole plan"
+            )
         if not 0 < at_s < until_s <= HEAL_S:
-            raise TypeError(f"a fault is between 0 and {HEAL_S:g} s, in this order")
+            raise TypeError(f"a fault needs 0 < at_s < until_s <= {HEAL_S:g}")
         hosts = tuple(NAMES[node] for node in nodes)
         added = (*self.plan.faults, Fault(at_s, until_s, kind, hosts, value))
         ordered = tuple(sorted(added, key=lambda fault: fault.at_s))

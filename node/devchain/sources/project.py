@@ -50,9 +50,9 @@ ABOUT_OTHERS = frozenset({"source_id_to_path", "buildInfo"})
 MAX_ARTIFACTS = 20_000
 """Maximum number of JSON files in a folder of artifacts."""
 HOW = (
-    "make one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
-    "--standard-json`, or name the folder that Hardhat (artifacts) or Foundry (out) "
-    "writes"
+    "create one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
+    "--standard-json`, or pass the output folder of Hardhat (artifacts) or Foundry "
+    "(out)"
 )
 
 
@@ -169,7 +169,8 @@ def contracts_in(path: Path) -> Iterator[Compiled]:
     files = sorted(path.rglob("*.json"))
     if len(files) > MAX_ARTIFACTS:
         raise SourcesError(
-            f"{path} has {len(files):,} JSON files: name the folder of the artifacts"
+            f"{path} has {len(files):,} JSON files: pass only the folder of the "
+            "artifacts"
         )
     for file in files:
         try:
@@ -296,7 +297,7 @@ class Project:
         found = {at.full_name: at for at in contracts if own in (None, at.name)}
         if len(found) != 1:
             names = ", ".join(sorted(at.name for at in contracts)) or "no contract"
-            raise SourcesError(f"{file} has {names}: name one as {file.name}:NAME")
+            raise SourcesError(f"{file} has {names}: select one as {file.name}:NAME")
         return self._the_one(found, str(file), own or file.stem)
 
     def _the_one(self, found: Mapping[str, Compiled], path: str, own: str) -> Compiled:
@@ -304,9 +305,7 @@ class Project:
             raise SourcesError(self._missing(path, own))
         if len(found) > 1:
             names = " or ".join(sorted(found))
-            raise SourcesError(
-                f"there are several contracts called {own}: name {names}"
-            )
+            raise SourcesError(f"there are several contracts called {own}: use {names}")
         [made] = found.values()
         changed = made.changed()
         if changed:
@@ -395,7 +394,7 @@ class Project:
         fitting = [at for at in known if _is_at(path, at)]
         if known and not fitting:
             there = ", ".join(map(str, known))
-            return f"the file that was named has no {own}; there is {there}"
+            return f"the given file has no {own}; there is {there}"
         made = {at.stem for at in files if _is_artifact(at)}
         waiting = fitting or [at for at in sources if at.suffix == ".sol" and not made]
         if waiting:

@@ -301,7 +301,7 @@ def _compiled(name: str, root: Path) -> dict[str, Any]:
     )
     if ended.returncode:
         raise SourcesError(f"{name} cannot be compiled:\n{ended.stderr.strip()}")
-    found = parse_json(ended.stdout, f"what Vyper says of {name}", MAX_DEPTH)
+    found = parse_json(ended.stdout, f"Vyper's output for {name}", MAX_DEPTH)
     return {name: {"abi": found}} if is_interface else dict(found)
 
 

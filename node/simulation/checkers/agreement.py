@@ -58,7 +58,7 @@ def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
         header, certificate = final.block.header, final.certificate
         place = f"certificate of height {header.number} at {final.host}"
         if (certificate.height, certificate.digest) != (header.number, header.digest):
-            yield f"validity: the {place} is of another block"
+            yield (f"validity: the {place} is for another block")
         if final.block.certificate in checked:
             continue
         checked[final.block.certificate] = None
@@ -90,9 +90,11 @@ def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
             return
         ledger.commit(header.digest)
         if executed.validators != final.block.validators.addresses:
-            yield f"validity: the set after block {header.number} is not its own"
+            yield (f"validity: block {header.number} stores the wrong validator set")
         if header.coinbase not in sets[header.number]:
-            yield f"validity: the coinbase of block {header.number} is no validator"
+            yield (
+                f"validity: the coinbase of block {header.number} is not a validator"
+            )
         if header.timestamp < parent.timestamp:
             yield f"validity: block {header.number} is older than its parent"
         parent = header
@@ -117,7 +119,7 @@ def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterato
         header = final.block.header
         if header.timestamp > max(now_s + drift_s, reached_s):
             late_s = header.timestamp - now_s
-            yield f"validity: block {header.number} is {late_s} s ahead of its time"
+            yield (f"validity: block {header.number} is {late_s} s in the future")
         reached_s = header.timestamp
 
 

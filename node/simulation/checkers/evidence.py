@@ -94,7 +94,7 @@ def true_evidence(
         try:
             verify_evidence(found, domain, SimulatedVerifier())
         except EvidenceInvalid as error:
-            yield f"evidence: {host} keeps what proves nothing: {error}"
+            yield (f"evidence: {host} stores invalid evidence: {error}")
         if accused not in names:
             yield f"evidence: {host} accuses {accused}, who is honest"
 
@@ -107,7 +107,10 @@ def whole_evidence(
     for seen, at_ms in history.doubled.items():
         if seen.host == host and at_ms <= history.healed_ms and seen not in found:
             place = f"two payloads of kind {seen.kind} at height {seen.height}"
-            yield f"evidence: {host} saw {place} by {name_of(seen.author)}, keeps none"
+            yield (
+                f"evidence: {host} saw {place} by {name_of(seen.author)} but stored no "
+                "evidence"
+            )
 
 
 def _doubled(host: str, evidence: Evidence) -> Doubled:

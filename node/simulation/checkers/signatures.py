@@ -78,9 +78,9 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
         payload = fact.message.signed.payload
         place = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
         if not fact.is_logged:
-            yield f"durability: {place} left before its safety record was on disk"
+            yield (f"durability: {place} was sent before its safety record was on disk")
         if not fact.has_body:
-            yield f"durability: {place} left before its block's body was on disk"
+            yield (f"durability: {place} was sent before its block's body was on disk")
 
 
 def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:

@@ -74,7 +74,7 @@ def liveness(world: World) -> Iterator[str]:
     for host in world.honest:
         resumed_ms = history.resumed_ms.get(host.name)
         if resumed_ms is None:
-            yield f"liveness: {host.name} made no block final in {bound_s:g} s"
+            yield (f"liveness: {host.name} finalized no block in {bound_s:g} s")
     for pair in world.wire.lost_links(host.name for host in world.honest):
         yield f"addresses: {pair} have not found each other again"
     for client in history.unfinished:
@@ -89,7 +89,10 @@ def settings(world: World) -> Iterator[str]:
             status = host.driver.status()
             first = known.setdefault(status.height, status.consensus)
             if status.consensus != first:
-                yield f"settings: {host.name} has its own after block {status.height}"
+                yield (
+                    f"settings: {host.name} has different settings after block "
+                    f"{status.height}"
+                )
 
 
 def evidence(world: World) -> Iterator[str]:
@@ -110,4 +113,4 @@ def endings(
         code = getattr(ended.error, "exit_code", None)
         is_right = code == 4 or (code == 3 and ended.host in wiped)
         if ended.host in honest and not is_right:
-            yield f"ending: {ended.host} ended by itself: {ended.error!r}"
+            yield (f"ending: {ended.host} exited unexpectedly: {ended.error!r}")

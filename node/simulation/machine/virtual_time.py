@@ -139,7 +139,9 @@ class VirtualLoop(base_events.BaseEventLoop):
             turn, self._ready = self._ready, []
             if not turn:
                 if not timers:
-                    raise NothingLeft("every task waits for what never comes")
+                    raise NothingLeft(
+                        "deadlock: every task is waiting and no timer is set"
+                    )
                 if timers[0][0] > self._now_s:
                     self._now_s = timers[0][0]
             now_s = self._now_s

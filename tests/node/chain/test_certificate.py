@@ -63,7 +63,7 @@ def test_what_proves_nothing_is_refused_with_its_reason() -> None:
     assert "not a validator" in refusal(certificate([*KEYS[:2], stranger]))
     assert "more seals" in refusal(certificate([*KEYS, stranger]))
     no_seal = CommitCertificate(9, 1, DIGEST, (Signature(bytes(65)),))
-    assert "no signature" in refusal(no_seal)
+    assert "not a valid signature" in refusal(no_seal)
 
 
 def test_seals_bind_kind_chain_genesis_and_round() -> None:

@@ -169,7 +169,7 @@ EDITS: dict[str, tuple[Callable[[dict[str, Any]], object], str]] = {
             d.pop("mixHash"),
             d["config"]["qbft"].update(fork_schedule=[{"height": 5, "fork": "prague"}]),
         ),
-        "starts at 0",
+        "must start at height 0",
     ),
 }
 
@@ -206,7 +206,7 @@ EDITS |= {
     ),
     "an address twice": (
         lambda d: d["alloc"].update({TYPED: {}, TYPED.lower(): {}}),
-        "stands there twice",
+        "is listed twice",
     ),
 }
 
@@ -348,7 +348,7 @@ def test_a_network_with_free_gas_begins_at_zero():
         ({"validators": [Address(bytes(20))]}, "zero address"),
         ({"consensus": ConsensusConfig(min_validators=4)}, "min_validators is 4"),
         ({"consensus": ConsensusConfig(min_validators=0)}, "min_validators is 0"),
-        ({"balances": {VALIDATOR_CONTRACT: 1}}, "contract of the system"),
+        ({"balances": {VALIDATOR_CONTRACT: 1}}, "system contract"),
     ],
 )
 def test_what_makes_no_network_is_refused(changes, says):
@@ -412,7 +412,7 @@ def test_a_quorum_or_a_stranger_cannot_go_on_so(
 ) -> None:
     members = ValidatorSet.of([key.address for key in left]).addresses
     changes = [SetChange(certified(chain, 2), members)]
-    with pytest.raises(ProofInvalid, match="other validators than its header"):
+    with pytest.raises(ProofInvalid, match="do not match its header"):
         verify_finality(certified(chain, 3), changes, chain.genesis)
 
 

@@ -99,7 +99,7 @@ def test_a_block_before_the_last_change_is_refused(changing: MadeChain) -> None:
 
 def test_members_that_the_header_does_not_name_are_refused(changing: MadeChain) -> None:
     forged = SetChange(certified(changing, 2), changing.validators(0))
-    with pytest.raises(ProofInvalid, match="other validators than its header"):
+    with pytest.raises(ProofInvalid, match="do not match its header"):
         verify_finality(certified(changing, 3), [forged], changing.genesis)
 
 
@@ -168,7 +168,7 @@ def test_absence_is_no_receipt() -> None:
     chain = MadeChain()
     receipts = [receipt_of(placed_log(number)) for number in range(4)]
     header = chain.header(chain.add(*receipts))
-    with pytest.raises(ProofInvalid, match="there is none"):
+    with pytest.raises(ProofInvalid, match="no such receipt"):
         verify_receipt(header, 9, prove_receipt(receipts, 9))
 
 
@@ -342,7 +342,7 @@ def test_the_same_proof_twice_is_refused(chain: MadeChain) -> None:
 
 
 def test_another_orders_transaction_proves_nothing(chain: MadeChain) -> None:
-    with pytest.raises(ProofInvalid, match="says nothing of order 7"):
+    with pytest.raises(ProofInvalid, match="no event for order 7"):
         verify_order(document_of(chain, (2, 20), (3, 0)), chain.genesis)
 
 

@@ -102,8 +102,8 @@ def test_a_dataclass_stays_a_value() -> None:
     ("text", "why"),
     [
         ("def f():\n    async def g():\n        await f()", "line 5 waits in an inner"),
-        ("async def f(*many) -> None: ...", "f is no plain, typed one"),
-        ("@cache\nasync def f() -> None: ...", "f is no plain, typed one"),
+        ("async def f(*many) -> None: ...", "f needs a return type"),
+        ("@cache\nasync def f() -> None: ...", "f needs a return type"),
         ("@total_ordering\nclass A: ...", "A has another decorator"),
         ("rest = rest[write(rest) :]", "line 3 has a call in a slice"),
         ("x = 1\nclass A(Exception): ...", "line 3 is not empty"),

@@ -283,8 +283,8 @@ def test_what_is_longer_than_any_is_not_looked_into() -> None:
     seal_item, prepare = rlp.encode(bytes(65)), rlp.encode([b"\1", b"", X.digest])
     for parts, reason in (
         ([b"\x01"] * 100, "more than 7 items"),
-        ([b"\x01", many, seal_item], "longer than any can be"),
-        ([b"\x01", prepare, many], "longer than any can be"),
+        ([b"\x01", many, seal_item], "too long"),
+        ([b"\x01", prepare, many], "too long"),
         ([b"\x80", prepare, seal_item, many, *[b"\xc0"] * 3], "a header of more"),
     ):
         with pytest.raises(MessageInvalid, match=reason):
@@ -304,7 +304,7 @@ def test_the_largest_justified_proposal_fits() -> None:
 
 def test_a_proposal_of_another_block_than_it_carries_is_refused() -> None:
     draft = ProposalDraft(Proposal(1, 0, Y.digest), X)
-    with pytest.raises(MessageInvalid, match=r"not the .*proposed"):
+    with pytest.raises(MessageInvalid, match=r"the proposed digest"):
         decode_message(encode_message(really(draft)), DOMAIN, REAL)
 
 
@@ -358,9 +358,9 @@ def test_what_proves_nothing_is_refused() -> None:
     commit = A.commit(0, X.digest).signed
     cases: list[tuple[Evidence, str]] = [
         (Evidence(first, first), "are equal"),
-        (Evidence(first, commit), "two kinds"),
-        (Evidence(first, A.prepare(1, Y.digest).signed), "two rounds"),
-        (Evidence(first, A.prepare(0, Y.digest, 2).signed), "two rounds"),
+        (Evidence(first, commit), "different kinds"),
+        (Evidence(first, A.prepare(1, Y.digest).signed), "or rounds"),
+        (Evidence(first, A.prepare(0, Y.digest, 2).signed), "or rounds"),
         (Evidence(first, B.prepare(0, Y.digest).signed), "not by the accused"),
         (
             Evidence(first, Signed(second.payload, first.author, first.signature)),

@@ -100,7 +100,7 @@ async def test_accounts_of_the_chain_send_blobs_as_anvil_takes_them() -> None:
             assert receipt["blobGasUsed"] == hex(GAS_PER_BLOB)
             sent = await ask("eth_getTransactionByHash", receipt["transactionHash"])
             assert sent["blobVersionedHashes"] == ["0x" + versioned.hex()]
-        with pytest.raises(Asked, match="are not those of the blobs"):
+        with pytest.raises(Asked, match="do not match the blobs"):
             await ask.send(to=AT, blobs=[BLOB], blobVersionedHashes=[SOME_HASH])
         with pytest.raises(Asked, match="without its blobs"):
             await ask.send(to=AT, blobVersionedHashes=[SOME_HASH])

@@ -230,9 +230,9 @@ async def test_a_reorganisation_puts_transactions_into_the_blocks_named(
     ]
     assert await ask("anvil_getAutomine") is True
     for pairs, words in (
-        ([[own, 2]], "none of the 2 new ones"),
+        ([[own, 2]], "not one of the 2 new"),
         ([own], "expected"),
-        ([["0x00", 0]], "old blocks are gone"),
+        ([["0x00", 0]], "already removed"),
     ):
         with pytest.raises(Asked, match=words):
             await ask("anvil_reorg", 2, pairs)
@@ -378,5 +378,5 @@ async def test_tokens_are_dealt_wherever_their_contract_keeps_them() -> None:
             await ask("anvil_setERC20Allowance", owner, spender, token, hex(amount))
             assert await ask.number("eth_call", balance, "latest") == amount
             assert await ask.number("eth_call", allowance, "latest") == amount
-        with pytest.raises(Asked, match="keeps no such number"):
+        with pytest.raises(Asked, match="in a single slot"):
             await ask("anvil_dealERC20", owner, spender, "0x5")

@@ -176,7 +176,7 @@ async def test_a_state_that_could_not_be_loaded_is_not_dumped(
     ("document", "reason"),
     [
         (account(code="0x" + "00" * 500), "larger than 1,000 bytes"),
-        ({"accounts": [[]] * 90}, "values in .* are no accounts"),
+        ({"accounts": [[]] * 90}, "too many values"),
         ({"accounts": {}, "deep": json.loads("[" * 70 + "]" * 70)}, "nested"),
         (account(nonce=2**64), "out of range"),
         (account(balance=hex(2**256)), "out of range"),

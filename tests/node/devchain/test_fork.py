@@ -244,7 +244,7 @@ async def test_a_fork_in_a_directory_goes_on(
     async with dev_chain(fork=fork(door), directory=tmp_path / "kept") as ask:
         await ask.send(to=counter)
         head = await ask.block()
-        with pytest.raises(Asked, match="stays with its first block"):
+        with pytest.raises(Asked, match="cannot be reset to a new fork"):
             await ask("anvil_reset", {"forking": {"blockNumber": 0}})
     await origin("anvil_mine")
     async with dev_chain(fork=fork(door), directory=tmp_path / "kept") as ask:
@@ -252,8 +252,8 @@ async def test_a_fork_in_a_directory_goes_on(
         await ask.send(to=counter)
         assert await count(ask, counter) == 2
     for settings, why in (
-        ({}, "name its --fork-url"),
-        ({"fork": fork(door, 0)}, "leave out --fork-block"),
+        ({}, "pass its --fork-url"),
+        ({"fork": fork(door, 0)}, "omit --fork-block"),
     ):
         with pytest.raises(ForkRefused, match=why):
             async with dev_chain(directory=tmp_path / "kept", **settings):

@@ -62,16 +62,16 @@ def status(number: int, text: str = "") -> Answer:
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (errors(-32000, "missing trie node"), "takes an archive node, or a newer"),
-        (status(429), "limits how much it is asked, also after 3 tries"),
-        (errors(429, "slow down"), "limits how much it is asked"),
-        (errors(-32002, "request timed out"), "limits how much it is asked"),
-        (errors(-32002, "No state available for block 0x10"), "takes an archive node"),
-        (errors(-32005, "project ID request rate exceeded"), "limits how much"),
-        (errors(-32012, "credits limited to 6000/sec"), "limits how much"),
+        (errors(-32000, "missing trie node"), "use an archive node or a newer"),
+        (status(429), "its rate limit after 3 tries"),
+        (errors(429, "slow down"), "its rate limit"),
+        (errors(-32002, "request timed out"), "its rate limit"),
+        (errors(-32002, "No state available for block 0x10"), "use an archive node"),
+        (errors(-32005, "project ID request rate exceeded"), "its rate limit"),
+        (errors(-32012, "credits limited to 6000/sec"), "its rate limit"),
         (errors(-32000, "header not found"), "does not have the block yet"),
         (status(503), "answers 503, also after 3 tries"),
-        (status(401), "it wants a key, or another one"),
+        (status(401), "check the API key"),
         (status(200, "<html>"), "does not answer as an Ethereum node does"),
         (lambda _: web.json_response([]), "does not answer as an Ethereum node does"),
     ],
@@ -142,7 +142,7 @@ async def test_a_null_in_the_place_of_a_pruned_state_is_not_kept(door: Door) -> 
 
     door.instead = pruned
     for _ in range(2):
-        with pytest.raises(RemoteFailed, match="takes an archive node"):
+        with pytest.raises(RemoteFailed, match="use an archive node"):
             async with dev_chain(fork=quick(door, block=0)):
                 pass
     door.instead = None
@@ -153,9 +153,9 @@ async def test_a_null_in_the_place_of_a_pruned_state_is_not_kept(door: Door) -> 
 async def test_what_fails_later_fails_alone(origin: Asker, door: Door) -> None:
     async with dev_chain(fork=quick(door)) as ask:
         door.instead = status(401)
-        with pytest.raises(Asked, match="it wants a key"):
+        with pytest.raises(Asked, match="check the API key"):
             await ask.balance(STRANGER)
-        with pytest.raises(Asked, match="it wants a key"):
+        with pytest.raises(Asked, match="check the API key"):
             await ask.send(to=STRANGER)
         assert await ask.balance(ask.accounts[0])
         door.instead = None
@@ -164,7 +164,7 @@ async def test_what_fails_later_fails_alone(origin: Asker, door: Door) -> None:
 
 
 async def test_a_block_that_is_not_made_cannot_be_forked(door: Door) -> None:
-    with pytest.raises(RemoteFailed, match="has no block 9: name one that is made"):
+    with pytest.raises(RemoteFailed, match="has no block 9: pass an existing block"):
         async with dev_chain(fork=quick(door, block=9)):
             pass
 
@@ -180,7 +180,7 @@ async def test_another_chain_at_the_same_address_is_noticed(
     await origin("anvil_mine", "0x2")
     monkeypatch.setattr(psutil, "net_connections", lambda _: [])
     async with dev_chain(fork=quick(door, block=1)) as ask:
-        with pytest.raises(Asked, match="block 1 has another hash"):
+        with pytest.raises(Asked, match="block 1 has a different hash"):
             await ask.balance(STRANGER)
     async with dev_chain(fork=quick(door, block=1)) as ask:
         assert await ask.block("0x1") == await origin.block("0x1")

@@ -174,7 +174,7 @@ async def test_what_cannot_run_here_is_passed_over(origin: Asker, door: Door) ->
         assert await count(ask, counter) == 4
         assert len((await ask.block())["transactions"]) == 4
     for own in (sent[0], sent[3]):
-        with pytest.raises(RemoteFailed, match="which cannot run here"):
+        with pytest.raises(RemoteFailed, match="which cannot be replayed"):
             async with dev_chain(fork=at(door, own)):
                 pass
 

@@ -99,7 +99,7 @@ def test_what_nobody_knows_appears_as_it_is() -> None:
         f"├─ [1,000] {payer} {{7 wei}}",
         f"├─ [1,000] {other}.0xdeadbeef(0x01) → 0x02",
         "├─ [1,000] new contract() ✗ out of gas",
-        f"├─ [1,000] selfdestruct, the rest to {payer}",
+        f"├─ [1,000] selfdestruct, balance to {payer}",
         f"└─ emit (0x{'05' * 32}, 0x06)",
     ]
 

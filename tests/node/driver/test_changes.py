@@ -131,7 +131,7 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
 @pytest.mark.parametrize(
     ("fork", "newest", "says"),
     [
-        (77, Hardfork.OSAKA, r"fork 77, which this release .* install a newer one"),
+        (77, Hardfork.OSAKA, r"fork 77, which this release .* install a newer"),
         (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which the executor pyevm here"),
     ],
 )

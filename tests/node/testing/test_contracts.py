@@ -86,7 +86,7 @@ def test_functions_return_what_the_contract_returns(
 def test_amounts_have_units_as_people_write_them(vault: Contract) -> None:
     assert vault.deposit(value="1.5 ether") == 100 + 15 * 10**17
     assert vault.deposit(value="3 gwei") == 100 + 15 * 10**17 + 3 * 10**9
-    with pytest.raises(ValueError, match="less than nothing"):
+    with pytest.raises(ValueError, match="is negative"):
         vault.deposit(value=-1)
     for wrong in ("much", "1 euro", "ether"):
         with pytest.raises(ValueError, match=r"such as '1\.5 ether'"):

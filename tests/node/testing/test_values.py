@@ -221,7 +221,7 @@ def test_a_wrong_argument_is_named_with_its_cause(make, kind, value, cause):
         ((1,), {"x": 1}, "twice"),
         ((1,), {"valeu": 1}, "valeu; did you mean 'value'"),
         ((1,), {"value": "0.5 wei"}, "whole number"),
-        ((1,), {"value": "-1 ether"}, "less than nothing"),
+        ((1,), {"value": "-1 ether"}, "is negative"),
         ((1,), {"value": 1.5}, "not an amount"),
         ((1,), {"gas": "much"}, "gas="),
         ((1,), {"sender": "me"}, "not an address"),
