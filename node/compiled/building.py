@@ -60,7 +60,7 @@ COMPILING = (
 LINKING = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
 MAX_COMPILERS = 8
 """Maximum number of parallel C compilers. Each needs a few hundred megabytes."""
-TOLD_TIMES = 4
+PROGRESS_STEPS = 4
 
 
 class NotCompiled(Exception):
@@ -159,7 +159,7 @@ def _compile(
     with ThreadPoolExecutor(min(MAX_COMPILERS, os.cpu_count() or 1)) as threads:
         for size in threads.map(one, files):
             done += size
-            if told < (reached := TOLD_TIMES * done // total) < TOLD_TIMES:
+            if told < (reached := PROGRESS_STEPS * done // total) < PROGRESS_STEPS:
                 told = reached
                 say(f"the node is {100 * done // total} % compiled")
 

@@ -29,7 +29,7 @@ GROUP = "chandlery_node"
 LIBRARY = f"{GROUP}__mypyc"
 """The shared library with all compiled code. The per-module files are only shims."""
 CHECKSUM = "crc32"
-ROOMS = {
+MODULES_BY_PACKAGE = {
     "common": "timing",
     "common.ethereum": "rlp",
     "node.chain": "block validators",
@@ -48,7 +48,9 @@ through. The on-disk stores and logs stay interpreted. So does request handling,
 the centralized baseline.
 """
 MODULES = tuple(
-    f"chandlery.{room}.{name}" for room in ROOMS for name in ROOMS[room].split()
+    f"chandlery.{room}.{name}"
+    for room in MODULES_BY_PACKAGE
+    for name in MODULES_BY_PACKAGE[room].split()
 )
 
 

@@ -61,7 +61,7 @@ MAX_PROPOSAL_TRANSACTIONS = 32_768
 MAX_JUSTIFICATION = MAX_VALIDATORS
 """Maximum number of signed ROUND_CHANGEs in one message; also the limit on PREPAREs."""
 MAX_MESSAGE_BYTES = 1_250_000
-KNOWN_VOTES = 16
+MAX_CACHED_VOTES = 16
 """Maximum number of PREPARE and COMMIT payloads that `VoteDecoder` caches."""
 MAX_PARTS = 7
 MAX_PAYLOAD_BYTES = 128
@@ -179,7 +179,7 @@ class VoteDecoder:
         vote = rlp.encode_list((rlp.encode_int(payload.code), encoded, NO_SIGNATURE))
         signed_digest = self._domain.digest(payload.code, encoded)
         self._known[vote[:-65]] = payload, signed_digest
-        if len(self._known) > KNOWN_VOTES:
+        if len(self._known) > MAX_CACHED_VOTES:
             del self._known[next(iter(self._known))]
 
 

@@ -38,7 +38,7 @@ from chandlery.node.consensus.round_state import (
     Phase,
 )
 from chandlery.node.consensus.safety import SafetyState, SigningGuard
-from chandlery.node.consensus.timers import EngineConfig, Turns, missed_turns
+from chandlery.node.consensus.timers import EngineConfig, ProposerTimeouts, missed_turns
 from chandlery.node.primitives.types import Address, Hash32
 
 
@@ -86,7 +86,7 @@ class Engine:
         self._guard = SigningGuard(safety)
         self._out = Outbox(self._guard)
         self._future = FutureWindow()
-        self._turns = Turns()
+        self._turns = ProposerTimeouts()
         self._finals: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
         """Hashes of the latest final blocks, newest first, covering a full proposer
         rotation.

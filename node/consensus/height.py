@@ -67,9 +67,9 @@ from chandlery.node.consensus.round_state import (
     Phase,
 )
 from chandlery.node.consensus.timers import (
-    HASTE,
-    MAX_ROUNDS_A_STEP,
-    TURNS_IN_VAIN,
+    FAILED_ROTATIONS_BEFORE_JUMP,
+    MAX_ROUND_JUMP,
+    TIMEOUT_DIVISOR,
     EngineConfig,
     block_halvings,
 )
@@ -270,11 +270,11 @@ class Rounds:
         state.in_vain += 1
         is_stuck = state.in_vain >= self._rounds_to_try
         common = rounds[-1 if is_stuck else state.validators.quorum - 1]
-        return max(following, min(common, state.round + MAX_ROUNDS_A_STEP))
+        return max(following, min(common, state.round + MAX_ROUND_JUMP))
 
     @property
     def _rounds_to_try(self) -> int:
-        return TURNS_IN_VAIN * len(self._state.validators)
+        return FAILED_ROTATIONS_BEFORE_JUMP * len(self._state.validators)
 
     def _resend(self) -> None:
         """Retransmit this round's messages, in case they were lost."""
@@ -373,12 +373,14 @@ class Rounds:
             if not state.accepted:
                 # Do not leave immediately, or a Byzantine validator in a later round
                 # could outrun honest validators with slow links.
-                self._out.hasten(TimerKind.ROUND, full_ms // HASTE, state)
+                self._out.hasten(TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state)
             elif full_ms == self._config.timeout_cap_ms:
                 # Timeouts have reached the cap, so a validator that is one timeout
                 # ahead would leave each round just as the others enter it. The shorter
                 # wait is enough, since any block executes in half of the cap.
-                self._out.hasten(TimerKind.ROUND, full_ms - full_ms // HASTE, state)
+                self._out.hasten(
+                    TimerKind.ROUND, full_ms - full_ms // TIMEOUT_DIVISOR, state
+                )
 
     def _on_quorum(self) -> None:
         """Restart the timer now that a quorum is present in this round.

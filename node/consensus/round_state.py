@@ -250,7 +250,7 @@ class FutureWindow:
 
 MAX_KNOWN_BLOCKS = 8
 """Maximum number of proposed blocks remembered per height. The oldest are evicted."""
-MAX_PASSED_ON = 16
+RELAY_QUOTA = 16
 """Maximum number of new messages relayed per validator and retransmission interval. An
 honest validator sends four per round; a Byzantine one could run through rounds without
 limit.
@@ -379,7 +379,7 @@ class Relay:
         self._counts.clear()
 
     def begin_interval(self) -> None:
-        """Reset every author's relay quota of MAX_PASSED_ON messages."""
+        """Let each author have RELAY_QUOTA more messages relayed."""
         self._counts.clear()
 
     def peers_for(self, source: Address | None, message: Message) -> list[Address]:
@@ -393,7 +393,7 @@ class Relay:
             return []
         place = payload.round, ORDER.index(payload.code)
         count = self._counts.get(author, 0)
-        if place <= self._newest.get(author, (-1, 0)) or count >= MAX_PASSED_ON:
+        if place <= self._newest.get(author, (-1, 0)) or count >= RELAY_QUOTA:
             return []
         self._newest[author] = place
         self._counts[author] = count + 1

@@ -13,7 +13,7 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
-UNCHOSEN_INTERVAL_MS = 100
+ON_DEMAND_INTERVAL_MS = 100
 """The default `min_block_interval_ms`, which selects on-demand block production."""
 MAX_MISSED_TURNS = 3
 """Maximum number of times that missed turns halve the wait for a proposer."""
@@ -26,13 +26,13 @@ MAX_HALVINGS = 4
 ALIVE_TIMEOUTS = 2
 """A validator counts as present for this number of round timeouts after a message."""
 RESENDS_PER_TIMEOUT = 2
-HASTE = 4
+TIMEOUT_DIVISOR = 4
 """Divides the round timeout when a quorum needs validators in later rounds."""
-MAX_ROUNDS_A_STEP = 1_000
+MAX_ROUND_JUMP = 1_000
 """Maximum number of rounds that one timeout may skip. It keeps a Byzantine validator
 from pulling the others to the largest possible round number.
 """
-TURNS_IN_VAIN = 2
+FAILED_ROTATIONS_BEFORE_JUMP = 2
 """After this many full proposer rotations fail with a quorum present, a validator jumps
 to the highest round of any live validator.
 """
@@ -133,7 +133,7 @@ class EngineConfig:
 
 def follows_need(consensus: ConsensusConfig) -> bool:
     """Return whether blocks are produced on demand, as with the default interval."""
-    return consensus.min_block_interval_ms == UNCHOSEN_INTERVAL_MS
+    return consensus.min_block_interval_ms == ON_DEMAND_INTERVAL_MS
 
 
 def missed_turns(
@@ -157,7 +157,7 @@ def missed_turns(
     return missed
 
 
-class Turns:
+class ProposerTimeouts:
     """Chooses the round 0 timeout for each proposer from its earlier turns.
 
     A proposer that missed a turn and has been silent since is presumed dead. Its

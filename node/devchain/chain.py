@@ -66,10 +66,12 @@ T = TypeVar("T")
 
 log = logging.getLogger("chandlery.dev")
 
-MAX_TOGETHER = 1_000
+MAX_BATCH_TRANSACTIONS = 1_000
 """Maximum number of simultaneous transactions that are batched before mining."""
 
-GONE = "dropped: another transaction took its nonce, or the chain was reverted"
+DROPPED_MESSAGE = (
+    "dropped: another transaction took its nonce, or the chain was reverted"
+)
 
 Answer = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
@@ -743,7 +745,7 @@ class Intake:
         if not self._arrived.waiters:
             loop.call_soon(self._take)
         self._arrived.add(answers, waiter)
-        if len(self._arrived.answers) >= MAX_TOGETHER:
+        if len(self._arrived.answers) >= MAX_BATCH_TRANSACTIONS:
             self._take()
         return waiter
 
@@ -809,7 +811,7 @@ class Intake:
             return answer
         if self._chain.sealed.locate(answer):
             return answer
-        return TxError(answer, DropReason.NONCE_USED, GONE)
+        return TxError(answer, DropReason.NONCE_USED, DROPPED_MESSAGE)
 
 
 class _Group:

@@ -558,7 +558,7 @@ class CheatMethods:
 OpenFork = Callable[[ForkSettings], Awaitable[ForkBase]]
 
 
-class Resetting:
+class ResetMethod:
     """Handles `anvil_reset`, which returns to the first block or starts a new fork.
 
         {"forking": {"jsonRpcUrl": URL, "blockNumber": N}}

@@ -16,7 +16,7 @@ HARDHAT = "hardhat"
 PRIORITY_FEE = "eth_maxPriorityFeePerGas"
 ZERO, SHORT_ZERO = "0x0", "0x"
 GAS_LIMIT, METADATA = "setBlockGasLimit", "metadata"
-OF_NUMBERS = (
+NUMERIC_METHODS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
 )
@@ -41,7 +41,7 @@ def add_hardhat(dispatcher: Dispatcher) -> None:
         found = await handler(raw)
         return {name: value for name, value in found.items() if value is not None}
 
-    for name in OF_NUMBERS:
+    for name in NUMERIC_METHODS:
         every = dispatcher.handlers([prefix + name for prefix in PREFIXES])
         dispatcher.extend(
             {at: partial(with_numbers, name, handler) for at, handler in every.items()}

@@ -32,7 +32,7 @@ MAX_DUMP_BYTES = 256_000_000
 MAX_PACKED_BYTES = 125_000_000
 """Maximum size of a gzipped dump. Hex encoding doubles it in a request."""
 SPARE_VALUES = 1_000_000
-BYTES_A_VALUE = 16
+MIN_BYTES_PER_VALUE = 16
 """Minimum average size of a JSON value, beyond the first SPARE_VALUES. It bounds memory
 use: an empty list takes two bytes in JSON but seventy in memory.
 """
@@ -193,6 +193,6 @@ def _unpack(data: bytes) -> bytes:
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     values = sum(map(text.count, (b",", b"[", b"{")))
-    if values > SPARE_VALUES + len(text) // BYTES_A_VALUE:
+    if values > SPARE_VALUES + len(text) // MIN_BYTES_PER_VALUE:
         raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
     return text

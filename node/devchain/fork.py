@@ -56,14 +56,14 @@ T = TypeVar("T")
 REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
-PREFETCH_TURN = 2
+PREFETCH_ATTEMPT = 2
 """The attempt after which an access list is requested. Most calls need only two
 fetches, one for code and one for slots.
 """
 METHOD = "eth_createAccessList"
 MAX_REFUSALS = 3
 """After this many consecutive failures, access lists are no longer requested."""
-RICH = hex(2**128)
+DRY_RUN_BALANCE = hex(2**128)
 """The balance given to senders in the upstream dry run, since they may be funded only
 on the fork.
 """
@@ -143,7 +143,7 @@ class FetchingExecutor:
                 undo(result)
             if missing:
                 self._fetch(missing)
-            if turn == PREFETCH_TURN:
+            if turn == PREFETCH_ATTEMPT:
                 self._fetch_touched(calls())
         raise AssertionError("the loop has no end")
 
@@ -366,7 +366,7 @@ class AccessListPrefetch:
             asked["value"] = hex(call.value)
         params: list[Any] = [asked, hex(self._origin.number)]
         if self._takes_overrides:
-            params.append({sender: {"balance": RICH}})
+            params.append({sender: {"balance": DRY_RUN_BALANCE}})
         return METHOD, params
 
 

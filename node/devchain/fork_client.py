@@ -36,7 +36,7 @@ Question: TypeAlias = tuple[str, list[Any]]
 
 MAX_BATCH = 100
 MAX_ANSWER_BYTES = 250_000_000
-UNITS_A_QUESTION = 17
+COMPUTE_UNITS_PER_REQUEST = 17
 """The average cost of one request in a provider's compute units, as anvil assumes."""
 BUSY = frozenset({429, 502, 503, 504, 520, 522, 524})
 REFUSES_BATCHES = frozenset({400, 405, 413, 422})
@@ -51,9 +51,9 @@ LIMIT_WORDS = (
     "credits limited",
     "request timed out",  # geth says this of batch items that it had no time for.
 )
-TOO_MUCH = ("results", "range", "more than")
+SIZE_LIMIT_WORDS = ("results", "range", "more than")
 """Phrases of errors about oversized log queries, which share the rate limit codes."""
-LAGS = "header not found"
+HEADER_NOT_FOUND = "header not found"
 """The error from a load-balanced provider whose backend does not have the block yet."""
 BATCH_REFUSED = -32600
 PROGRESS_S = 2.0
@@ -77,7 +77,7 @@ class Failure:
     def is_limit(self) -> bool:
         """Whether this is a rate limit error, so that a retry may succeed."""
         said = self.message.lower()
-        if any(word in said for word in TOO_MUCH):
+        if any(word in said for word in SIZE_LIMIT_WORDS):
             return False
         return self.code in LIMIT_CODES or any(word in said for word in LIMIT_WORDS)
 
@@ -86,7 +86,7 @@ class NodeUnreachable(RemoteFailed):
     """The upstream node does not respond."""
 
 
-class _Again(Exception):
+class _Retry(Exception):
     """A transient failure, after which the request is retried."""
 
     def __init__(self, message: str, wait_s: float = 0.0, is_limit: bool = False):
@@ -95,7 +95,7 @@ class _Again(Exception):
         self.is_limit = is_limit
 
 
-class _TooMany(Exception):
+class _BatchTooLarge(Exception):
     """The node does not accept a batch of this size."""
 
 
@@ -160,7 +160,7 @@ class OriginClient:
             part = questions[len(answers) : len(answers) + self._most]
             try:
                 answers += await self._ask_patiently(part)
-            except _TooMany:
+            except _BatchTooLarge:
                 self._most = max(1, len(part) // 2)
             if time.monotonic() - told_s > PROGRESS_S:
                 told_s = time.monotonic()
@@ -174,18 +174,18 @@ class OriginClient:
         for attempt in range(settings.retries + 1):
             try:
                 return await self._try(questions)
-            except _Again as error:
+            except _Retry as error:
                 if attempt == settings.retries:
                     raise self._given_up(error) from None
                 wait_s = max(error.wait_s, backoff_s)
                 if error.is_limit and settings.compute_units_per_second:
-                    units = UNITS_A_QUESTION * len(questions)
+                    units = COMPUTE_UNITS_PER_REQUEST * len(questions)
                     wait_s += units / settings.compute_units_per_second
                 log.info("fork: %s %s; trying again", self.shown, error)
                 await asyncio.sleep(wait_s)
         raise AssertionError("the last attempt returns or raises")
 
-    def _given_up(self, error: _Again) -> RemoteFailed:
+    def _given_up(self, error: _Retry) -> RemoteFailed:
         tries = f"after {self.settings.retries + 1} tries"
         if error.is_limit:
             return RemoteFailed(
@@ -207,16 +207,16 @@ class OriginClient:
         if status in BUSY:
             self._slow_down(status)
             message = f"answers {status}"
-            raise _Again(message, _retry_after(headers), is_limit=status == 429)
+            raise _Retry(message, _retry_after(headers), is_limit=status == 429)
         try:
             found = orjson.loads(body)
         except ValueError:
             found = None
         if (limit := self._limit_in(found)) is not None:
             self._slow_down(429)
-            raise _Again(limit.message, _retry_after(headers), is_limit=True)
+            raise _Retry(limit.message, _retry_after(headers), is_limit=True)
         if is_batch and (status in REFUSES_BATCHES or _is_refused(found)):
-            raise _TooMany
+            raise _BatchTooLarge
         if status in (401, 403):
             raise RemoteFailed(
                 f"{self.shown} answers {status}: check the API key in --fork-url or "
@@ -247,7 +247,7 @@ class OriginClient:
             self._most = max(1, self._most // 2)
 
     def _in_order(self, answers: list[dict[str, Any]]) -> list[Any]:
-        """Return the results in request order. Raises _Again on a transient error."""
+        """Return the results in request order. Raises _Retry on a transient error."""
         found: list[Any] = [None] * len(answers)
         for answer in answers:
             error = answer.get("error")
@@ -257,9 +257,9 @@ class OriginClient:
             failure = self._failure(error)
             if failure.is_limit:
                 self._slow_down(429)
-                raise _Again(failure.message, is_limit=True)
-            if failure.message == LAGS:
-                raise _Again(f"does not have the block yet ({LAGS})")
+                raise _Retry(failure.message, is_limit=True)
+            if failure.message == HEADER_NOT_FOUND:
+                raise _Retry(f"does not have the block yet ({HEADER_NOT_FOUND})")
             found[answer["id"]] = failure
         return found
 
@@ -283,7 +283,7 @@ class OriginClient:
     async def _post(self, request: Any) -> tuple[int, bytes, Mapping[str, str]]:
         """Send a request and return the response's status, body and headers.
 
-        Raises _Again or NodeUnreachable.
+        Raises _Retry or NodeUnreachable.
         """
         if self._session is None:
             self._session = aiohttp.ClientSession(
@@ -298,7 +298,7 @@ class OriginClient:
                 return response.status, body, dict(response.headers)
         except TimeoutError:
             seconds = f"{self.settings.timeout_ms / 1000:g} s"
-            raise _Again(f"does not answer within {seconds}") from None
+            raise _Retry(f"does not answer within {seconds}") from None
         except aiohttp.ClientConnectorCertificateError:
             raise NodeUnreachable(
                 f"{self.shown} has a TLS certificate that is not trusted"
@@ -311,7 +311,7 @@ class OriginClient:
                 "this its JSON-RPC address?"
             ) from None
         except (aiohttp.ClientError, OSError):
-            raise _Again("closes the connection") from None
+            raise _Retry("closes the connection") from None
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytes:

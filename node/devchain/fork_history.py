@@ -24,7 +24,15 @@ from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 Ask = Callable[[str, list[Any]], Awaitable[Any]]
 """A function that sends one request to the upstream node and returns its result."""
 
-TOO_WIDE = ("range", "limit", "too many", "too large", "more than", "exceed", "timeout")
+RANGE_LIMIT_WORDS = (
+    "range",
+    "limit",
+    "too many",
+    "too large",
+    "more than",
+    "exceed",
+    "timeout",
+)
 """Phrases in the errors of nodes that limit the size of a log query."""
 JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
 OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
@@ -67,7 +75,9 @@ async def _logs(ask: Ask, criteria: dict[str, Any], first: int, last: int) -> li
         return found
     except RpcError as error:
         said = error.message.lower()
-        is_too_wide = error.code == LIMIT_EXCEEDED or any(w in said for w in TOO_WIDE)
+        is_too_wide = error.code == LIMIT_EXCEEDED or any(
+            w in said for w in RANGE_LIMIT_WORDS
+        )
         if not is_too_wide or first == last:
             raise
     middle = (first + last) // 2
@@ -124,7 +134,7 @@ async def traces_across(
     return rows[page_of(request)]
 
 
-OF_BLOCKS = {
+BLOCK_METHODS = {
     "eth_getBlockByNumber": 0,
     "eth_getBlockByHash": 0,
     "eth_getBlockTransactionCountByNumber": 0,
@@ -150,7 +160,7 @@ OF_BLOCKS = {
 """The index of the block parameter in each method that reads a block. The upstream node
 answers for the forked block too.
 """
-OF_STATE = {
+STATE_METHODS = {
     "eth_getBalance": 1,
     "eth_getTransactionCount": 1,
     "eth_getCode": 1,
@@ -169,7 +179,7 @@ forked block is answered locally, because it may have been edited.
 """
 BLOCKS = ("eth_getBlockByNumber", "eth_getBlockByHash")
 READS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode", "eth_getStorageAt")
-OF_TRANSACTIONS = frozenset(
+TRANSACTION_METHODS = frozenset(
     {
         "eth_getTransactionByHash",
         "eth_getTransactionReceipt",
@@ -181,7 +191,7 @@ OF_TRANSACTIONS = frozenset(
         "trace_replayTransaction",
     }
 )
-HERE = object()
+LOCAL = object()
 """A sentinel for a request that the dev chain answers itself."""
 
 
@@ -212,7 +222,7 @@ class ForkHistory:
         try:
             params = list(raw) if isinstance(raw, list) else []
             found = await self._from_origin(executor.origin, name, params, handler)
-            if found is HERE:
+            if found is LOCAL:
                 found = await handler(raw)
                 if executor.number_ahead and name in BLOCKS and found:
                     below = int(found["number"], 16) + executor.number_ahead
@@ -234,16 +244,16 @@ class ForkHistory:
     async def _from_origin(
         self, origin: Origin, name: str, params: list[Any], handler: Handler
     ) -> Any:
-        """Return the result if the request needs the upstream node, or else HERE."""
-        if name in OF_TRANSACTIONS and params:
+        """Return the result if the request needs the upstream node, or else LOCAL."""
+        if name in TRANSACTION_METHODS and params:
             return await self._transaction(origin, name, params)
         ask, head = partial(_ask, origin), self._chain.head.number
         if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
             if await self._is_own(origin, params[0].get("blockHash")):
-                return HERE
+                return LOCAL
             found, is_all = await logs_before(ask, origin.number, params[0], head)
             if is_all or not found:
-                return found if is_all else HERE
+                return found if is_all else LOCAL
             # The fork does not store the forked block's logs, so none is repeated.
             own = {**params[0], "fromBlock": hex(origin.number)}
             return found + await handler([own])
@@ -257,13 +267,13 @@ class ForkHistory:
             return await fee_history(ask, heights, params, handler)
         if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
             return await traces_across(ask, (origin.number, head), params[0], handler)
-        is_of_block = name in OF_BLOCKS
-        at = OF_BLOCKS.get(name, OF_STATE.get(name))
+        is_of_block = name in BLOCK_METHODS
+        at = BLOCK_METHODS.get(name, STATE_METHODS.get(name))
         if at is None or len(params) <= at:
-            return HERE
+            return LOCAL
         number = await self._number(origin, params[at])
         if number is None or number > origin.number - (not is_of_block):
-            return HERE
+            return LOCAL
         if not isinstance(params[at], dict) and len(str(params[at])) != 66:
             params = [*params[:at], hex(number), *params[at + 1 :]]
         if name not in READS:
@@ -301,18 +311,18 @@ class ForkHistory:
     async def _transaction(self, origin: Origin, name: str, params: list[Any]) -> Any:
         wanted = params[0]
         if not isinstance(wanted, str) or len(wanted) != 66:
-            return HERE
+            return LOCAL
         try:
             digest = parse_block_id(wanted, "hash").digest
         except RpcError:
-            return HERE
+            return LOCAL
         chain = self._chain
         if digest is None or chain.locate(digest) or chain.pooled(digest):
-            return HERE
+            return LOCAL
         found = await _ask(origin, "eth_getTransactionByHash", [wanted])
         number = found.get("blockNumber") if isinstance(found, Mapping) else None
         if number is None or int(number, 16) > origin.number:
-            return HERE  # The transaction is not from before the fork.
+            return LOCAL  # The transaction is not from before the fork.
         if name == "eth_getTransactionByHash":
             return found
         return await _ask(origin, name, params)

@@ -28,7 +28,7 @@ from chandlery.node.devchain.chain import VALIDATOR, MiningChain, Sealer
 from chandlery.node.devchain.cheats import (
     CheatMethods,
     MiningMethods,
-    Resetting,
+    ResetMethod,
     under_all_names,
 )
 from chandlery.node.devchain.clock import DevClock, clock_from, wall_s
@@ -236,7 +236,7 @@ class DevNode:
         def open_fork(fork: ForkSettings) -> Awaitable[ForkBase]:
             return fork_for(settings, self.keys, fork)
 
-        resetting = Resetting(self.snapshots, settings.fork, open_fork)
+        resetting = ResetMethod(self.snapshots, settings.fork, open_fork)
         resetting.is_kept = settings.directory is not None
         if settings.compat == HARDHAT:
             resetting.plain = partial(plain_base, settings, self.keys)

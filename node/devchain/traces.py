@@ -36,7 +36,7 @@ NAME = b"console.log"
 """The console's address in ASCII. Any code that prints contains these bytes."""
 PRINTABLE = ("uint256", "string", "bool", "address")
 SINGLE = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
-MOST_VALUES = 4
+MAX_LOG_ARGUMENTS = 4
 MAX_CHARACTERS = 10_000
 """Maximum length of a line of console output; longer lines are truncated."""
 _PLACE = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
@@ -77,7 +77,7 @@ def _signatures() -> dict[bytes, tuple[str, ...]]:
     """Return the argument types of each console.log selector."""
     known: list[tuple[str, ...]] = [(), ("string", "bytes"), ("string", "int256")]
     known += [(kind,) for kind in SINGLE]
-    for count in range(1, MOST_VALUES + 1):
+    for count in range(1, MAX_LOG_ARGUMENTS + 1):
         known += product(PRINTABLE, repeat=count)
     names = {"uint256": "uint", "int256": "int"}
     selectors = {}

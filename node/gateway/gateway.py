@@ -74,9 +74,9 @@ THREADS = 16
 STATES = 8
 """Maximum number of cached block states. The oldest is evicted first."""
 KNOWN_ALREADY = "already known"
-AHEAD = 32
+READ_AHEAD_BLOCKS = 32
 """Number of blocks to prefetch for a client that reads blocks in sequence."""
-TOLD_AT_ONCE = 64
+MAX_HEAD_BACKLOG = 64
 """Maximum backlog of blocks sent to subscribers after a pause; older ones are skipped.
 """
 EMPTY_CODE_HASH = keccak256(b"")
@@ -196,7 +196,7 @@ class GatewayChain(Chain):
         while True:
             await self.blocking(self._proven.follow)
             newest = self._proven.head.number
-            first = max(told + 1, newest - TOLD_AT_ONCE)
+            first = max(told + 1, newest - MAX_HEAD_BACKLOG)
             with suppress(RemoteFailed):  # The rest is published when a node responds.
                 for number in range(first, newest + 1):
                     whole = await self.blocking(partial(self._whole, number))
@@ -277,7 +277,9 @@ class GatewayChain(Chain):
             return None
         # The client reads sequentially, as a log search does.
         if number - 1 in blocks and number not in blocks:
-            self._proven.read_ahead(range(number, min(number + AHEAD, head + 1)))
+            self._proven.read_ahead(
+                range(number, min(number + READ_AHEAD_BLOCKS, head + 1))
+            )
         return self._proven.block(number)
 
     def made(self, number: int) -> BlockAndReceipts | None:

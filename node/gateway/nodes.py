@@ -27,7 +27,7 @@ Ask = Callable[[Sequence[Question]], list[Any]]
 """A function that sends requests to one node and returns its non-null results."""
 
 TIMEOUT_MS = 2_000
-WRONG = (ProofInvalid, RlpError, ValueError, LookupError, TypeError)
+BAD_RESPONSE_ERRORS = (ProofInvalid, RlpError, ValueError, LookupError, TypeError)
 """The exceptions that indicate a false or malformed response. AttributeError is left
 out, because it indicates a bug here that must not be blamed on the node.
 """
@@ -71,7 +71,7 @@ class Nodes:
             except NotAccepted as error:
                 unaccepted = error
                 self._demote(client, "")
-            except WRONG as error:
+            except BAD_RESPONSE_ERRORS as error:
                 log.error("%s sent a false response: %s", client.shown, error)
                 self._demote(client, "")
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted

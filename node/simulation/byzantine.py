@@ -46,7 +46,7 @@ from chandlery.node.simulation.machine.ledger import Ledger
 from chandlery.node.simulation.plan import Lie, quorum_of
 
 FAR = 1 << 40
-STRANGERS = "PQRSTUV"
+NON_VALIDATORS = "PQRSTUV"
 """Names of keys that are not validators in any simulation."""
 REMEMBERED = 64
 
@@ -210,7 +210,7 @@ class ByzantineNode:
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
-        made = sign_draft(draft, self.domain, SimulatedSigner(STRANGERS[0])).signed
+        made = sign_draft(draft, self.domain, SimulatedSigner(NON_VALIDATORS[0])).signed
         return (*changes[: max(0, len(changes) - 1)], made)  # type: ignore[arg-type]
 
     def _prepared_earlier(
@@ -332,7 +332,9 @@ class ByzantineNode:
         """Return the certificate with too few seals, sometimes padded with bad ones."""
         true = CommitCertificate.decode(raw)
         kept = true.seals[: max(1, quorum_of(len(self.driver.head.validators)) - 1)]
-        stranger = self._seal(SimulatedSigner(STRANGERS[0]), true.height, true.digest)
+        stranger = self._seal(
+            SimulatedSigner(NON_VALIDATORS[0]), true.height, true.digest
+        )
         more = self.random.choice(((), (), kept[:1], (stranger,)))
         return replace(true, seals=(*kept, *more)).encode()
 
@@ -372,7 +374,7 @@ class ByzantineNode:
         if trick == 1:
             seals = (own,) * len(self.driver.head.validators)
         elif trick == 2:
-            strangers = [SimulatedSigner(name) for name in STRANGERS]
+            strangers = [SimulatedSigner(name) for name in NON_VALIDATORS]
             others = [self._seal(signer, number, digest) for signer in strangers]
             seals = (own, *others)[: len(self.driver.head.validators)]
         elif trick > 2:

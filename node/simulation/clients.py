@@ -19,7 +19,7 @@ from chandlery.node.simulation.history import History
 from chandlery.node.simulation.machine.ledger import PAY, PRICES, transaction
 
 POLL_S = 0.2
-PATIENCE_S = 3.0
+RESEND_AFTER_S = 3.0
 SUBMIT_TIMEOUT_S = 1.0
 PAYEE = Address(b"\x5a" * 20)
 MAX_IDLE_S = 1.5
@@ -95,7 +95,7 @@ class Client:
             await asyncio.wait_for(server.submit([raw]), SUBMIT_TIMEOUT_S)
         except TimeoutError:
             return False
-        for _ in range(int(PATIENCE_S / POLL_S)):
+        for _ in range(int(RESEND_AFTER_S / POLL_S)):
             if server.driver is not driver:
                 return False
             place = server.location(digest)

@@ -63,7 +63,7 @@ class Ended:
 
 
 @dataclass(frozen=True, slots=True)
-class Doubled:
+class Equivocation:
     """A record that a host's engine received two conflicting payloads from one
     validator.
     """
@@ -95,7 +95,7 @@ class History:
     finals: list[Final] = field(default_factory=list)
     ended: list[Ended] = field(default_factory=list)
     recovered: list[Recovered] = field(default_factory=list)
-    doubled: dict[Doubled, int] = field(default_factory=dict)
+    doubled: dict[Equivocation, int] = field(default_factory=dict)
     """The equivocations that hosts must store as evidence, and when they saw them."""
     proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = field(
         default_factory=dict

@@ -21,7 +21,10 @@ from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
-from chandlery.node.simulation.checkers.evidence import Watch, forget_unkept
+from chandlery.node.simulation.checkers.evidence import (
+    EquivocationWatch,
+    forget_unstored,
+)
 from chandlery.node.simulation.history import Ended, Final, History, Recovered
 from chandlery.node.simulation.machine.disk import Disk, PowerLost, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedSigner, SimulatedVerifier
@@ -53,7 +56,7 @@ QUICK_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class SharedEnvironment:
     """The objects shared by all hosts of a simulation."""
 
     loop: VirtualLoop
@@ -75,7 +78,7 @@ class Host:
     def __init__(
         self,
         name: str,
-        around: Surroundings,
+        around: SharedEnvironment,
         random: Random,
         rate: float = 1.0,
         lies: tuple[Lie, ...] = (),
@@ -205,7 +208,9 @@ class Host:
         suspects = [a for a in around.suspects if a != self.signer.address]
         if suspects and not self.lies:
             engine, history = driver._engine, around.history
-            driver._loop.engine = Watch(engine, self.name, suspects, history)
+            driver._loop.engine = EquivocationWatch(
+                engine, self.name, suspects, history
+            )
         if self.lies:
             port.liar = ByzantineNode(
                 self.lies,
@@ -249,7 +254,7 @@ class Host:
         if self.observer is not None:
             self.observer.close()
             kept = self.store.evidence()
-            forget_unkept(self._around.history, self.name, kept)
+            forget_unstored(self._around.history, self.name, kept)
         if self._port is not None:
             self._port.inbox = None
             self._around.wire.leave(self._port)

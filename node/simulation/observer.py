@@ -89,7 +89,7 @@ def lagging(driver: Driver) -> str:
     return f"stays in round {state.round}, where {needed} others are in {target}"
 
 
-def has_to_speak(driver: Driver) -> bool:
+def must_retransmit(driver: Driver) -> bool:
     """Return whether the node must retransmit every `EngineConfig.resend_ms`.
 
     It must while it is in a round above 0 for which it has signed a message.
@@ -323,7 +323,7 @@ class Observer:
             self._spoke_ms = now_ms
         self._looked_ms = now_ms
         spoke_ms = now_ms if self._spoke_ms is None else self._spoke_ms
-        is_silent = now_ms - spoke_ms > MAX_SILENCE_MS and has_to_speak(self._driver)
+        is_silent = now_ms - spoke_ms > MAX_SILENCE_MS and must_retransmit(self._driver)
         if is_silent and self._was_silent:
             self._history.lags.append(f"{self._name} does not retransmit its messages")
         self._was_silent = is_silent

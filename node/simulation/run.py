@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TextIO
 
 from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
-from chandlery.node.simulation.machine.virtual_time import NothingLeft, VirtualLoop
+from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
 from chandlery.node.simulation.plan import Plan
 from chandlery.node.simulation.world import Record, World
 
@@ -58,7 +58,7 @@ def _outcome(
         prepare(world)
         try:
             loop.run_until_complete(world.run())
-        except NothingLeft as error:
+        except Deadlock as error:
             world.history.unfinished.append(str(error))
         history = world.history
         digest, lines = history.digest, tuple(history.lines)
@@ -86,7 +86,7 @@ def _end(loop: VirtualLoop) -> None:
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
         task.cancel()
-    with contextlib.suppress(NothingLeft):
+    with contextlib.suppress(Deadlock):
         loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
     loop.close()
 

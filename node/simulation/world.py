@@ -17,7 +17,7 @@ from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.simulation.clients import Client, account_of, burst
 from chandlery.node.simulation.history import History
-from chandlery.node.simulation.host import Host, Surroundings
+from chandlery.node.simulation.host import Host, SharedEnvironment
 from chandlery.node.simulation.machine.disk import Moment
 from chandlery.node.simulation.machine.keys import address_of
 from chandlery.node.simulation.machine.ledger import (
@@ -99,7 +99,7 @@ class World:
         movers = [f.hosts[0] for f in plan.faults if f.kind is Kind.MOVE]
         if movers:
             self.wire.addresses = Addresses(named=tuple(movers[2:]))
-        self._around = Surroundings(
+        self._around = SharedEnvironment(
             loop,
             self.wire,
             self.history,

@@ -29,7 +29,7 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.testing.abi import Account, Amount, address_of, wei_of
 from chandlery.node.testing.background import Background
 from chandlery.node.testing.contracts import Deploying
-from chandlery.node.testing.isolated import Isolated, Rest
+from chandlery.node.testing.isolated import Isolated, SavedState
 from chandlery.node.testing.lazy_imports import (
     import_eth_account,
     import_web3,
@@ -57,7 +57,9 @@ ACCEPTED: dict[object, tuple[type, ...]] = {
 FORK = "fork_"
 OPEN: list["InProcessChain"] = []
 """The open chains of this process, which the pytest plugin isolates between tests."""
-HEARD: ContextVar[list[Explained] | None] = ContextVar("HEARD", default=None)
+REQUEST_TRACES: ContextVar[list[Explained] | None] = ContextVar(
+    "REQUEST_TRACES", default=None
+)
 """Collects the current request's traces, so that its error can show a source line."""
 
 
@@ -88,7 +90,7 @@ class InProcessChain(Deploying):
         self._checkpoints = Checkpoints(self._node.snapshots)
         self.is_closed = False
         self._asked = 0
-        self._rest: Rest | None = None
+        self._rest: SavedState | None = None
         self._began_at = 0
         self._printed: deque[str] = deque()
         self._refused: deque[str] = deque(maxlen=MAX_EXPLAINED)
@@ -241,7 +243,7 @@ class InProcessChain(Deploying):
 
     # -- support for `isolated`
 
-    def keep(self) -> Rest:
+    def keep(self) -> SavedState:
         """Save and return the current state, for `bring_back`."""
         if self._rest is None or self._rest.asked != self._asked or self._is_driven:
             self._rest = self._background.run(self._now())
@@ -249,14 +251,14 @@ class InProcessChain(Deploying):
         self._refused.clear()
         return self._rest
 
-    def bring_back(self, rest: Rest) -> None:
+    def bring_back(self, rest: SavedState) -> None:
         """Restore a state that `keep` returned. Raises CannotBringBack."""
         if rest.asked != self._asked or self._is_driven:
             self._background.run(self._restore(rest))
             self._rest = rest._replace(asked=self._asked)
         self._client = self.last_receipt = None
 
-    def is_at(self, rest: Rest) -> bool:
+    def is_at(self, rest: SavedState) -> bool:
         """Return whether the chain is unchanged since `rest` was saved."""
         return self._background.run(self._now())[1:] == rest[1:]
 
@@ -279,12 +281,12 @@ class InProcessChain(Deploying):
         """Whether the chain can change without a request from this process."""
         return self._url is not None or self._node.sealer.interval_s > 0
 
-    async def _now(self) -> Rest:
+    async def _now(self) -> SavedState:
         chain, interval_s = self._node.chain, self._node.sealer.interval_s
         settings = chain.automine, interval_s, chain.impersonates_all
-        return Rest(self._asked, await self._checkpoints.keep(), *settings)
+        return SavedState(self._asked, await self._checkpoints.keep(), *settings)
 
-    async def _restore(self, rest: Rest) -> None:
+    async def _restore(self, rest: SavedState) -> None:
         chain, sealer = self._node.chain, self._node.sealer
         await self._node.report.settled()
         if sealer.interval_s != rest.interval_s:
@@ -314,7 +316,7 @@ class InProcessChain(Deploying):
         self, body: bytes, heard: list[Explained] | None = None
     ) -> bytes:
         self._asked += 1
-        HEARD.set(heard)
+        REQUEST_TRACES.set(heard)
         answer = await self._node.dispatcher.answer(body) or b""
         await self._node.report.settled()
         return answer
@@ -322,7 +324,7 @@ class InProcessChain(Deploying):
     def _note(self, told: tuple[str, Explained]) -> None:
         source, explained = told
         self._printed += explained.printed
-        heard = HEARD.get()
+        heard = REQUEST_TRACES.get()
         if heard is not None:
             heard.append(explained)
         if explained.failure:

@@ -19,7 +19,7 @@ from chandlery.node.devchain.history import Checkpoint, Made
 DIFFERENCES = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
 
 
-class Asks(Protocol):
+class RequestTarget(Protocol):
     """A chain that answers JSON-RPC requests."""
 
     def request(self, method: str, *params: Any) -> Any: ...
@@ -29,7 +29,7 @@ class Asks(Protocol):
     def repeat(self, made: Sequence[Made]) -> bool: ...
 
 
-class Rest(NamedTuple):
+class SavedState(NamedTuple):
     """A saved chain state, with the number of requests that the chain had received."""
 
     asked: int
@@ -39,7 +39,7 @@ class Rest(NamedTuple):
     impersonates_all: bool
 
 
-class Restorable(Asks, Protocol):
+class Restorable(RequestTarget, Protocol):
     """A chain whose state can be saved and restored."""
 
     is_closed: bool
@@ -47,11 +47,11 @@ class Restorable(Asks, Protocol):
     @property
     def steps(self) -> list[Step]: ...
 
-    def keep(self) -> Rest: ...
+    def keep(self) -> SavedState: ...
 
-    def bring_back(self, rest: Rest) -> None: ...
+    def bring_back(self, rest: SavedState) -> None: ...
 
-    def is_at(self, rest: Rest) -> bool: ...
+    def is_at(self, rest: SavedState) -> bool: ...
 
     def failures(self) -> str: ...
 
@@ -75,7 +75,7 @@ class Changes:
     a contract that the test deployed, only their net changes to accounts are applied.
     """
 
-    def __init__(self, chain: Asks, steps: Sequence[Step]) -> None:
+    def __init__(self, chain: RequestTarget, steps: Sequence[Step]) -> None:
         """Record `steps`, which must be the chain's latest steps."""
         self._made = chain.made_by(steps)
         self._accounts: dict[str, _Account] = defaultdict(_Account)
@@ -107,14 +107,14 @@ class Changes:
             account.code = f"0x{change.code.hex()}"
         account.slots.update({hex(k): hex(v) for k, v in change.state_diff.items()})
 
-    def apply(self, chain: Asks) -> None:
+    def apply(self, chain: RequestTarget) -> None:
         """Apply the recorded changes to the chain's current state."""
         if chain.repeat(self._made):
             return
         for method, *params in self._requests(chain):
             chain.request(method, *params)
 
-    def _requests(self, chain: Asks) -> Iterator[tuple[str, ...]]:
+    def _requests(self, chain: RequestTarget) -> Iterator[tuple[str, ...]]:
         for at, account in self._accounts.items():
             if account.earned:
                 held = int(chain.request("eth_getBalance", at, "latest"), 16)
@@ -134,7 +134,7 @@ class Isolated:
 
     def __init__(self, chain: Restorable) -> None:
         self._chain = chain
-        self._rest: Rest | None = None
+        self._rest: SavedState | None = None
         self._later: list[Changes] = []
 
     def __enter__(self) -> "Isolated":

@@ -369,7 +369,7 @@ def _is_foreign(path: str) -> bool:
     return parts[0] == LIBRARIES or not FOREIGN.isdisjoint(parts)
 
 
-def line_lines(hits: Hits) -> Iterator[str]:
+def coverage_lines(hits: Hits) -> Iterator[str]:
     """Yield the coverage table: one row per file, with the lines that never ran."""
     width = max([len(path) for path in hits] + [len("total")])
     total = missing = 0
@@ -501,7 +501,7 @@ class Measuring:
         if self._shows_lines and is_known:
             terminalreporter.section("lines run on dev chains")
             hits = hits_of(self._sources, recorder.lines, recorder.known)
-            for line in line_lines(hits):
+            for line in coverage_lines(hits):
                 say(line)
             path = Path(self._config.getoption("chandlery_lcov"))
             branches = recorder.all_branches()

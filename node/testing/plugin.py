@@ -265,9 +265,7 @@ def pytest_addoption(
     group.addoption(
         "--chandlery-coverage",
         action="store_true",
-        help=(
-            "report the line coverage of contracts on dev chains, also as lcov"
-        ),
+        help=("report the line coverage of contracts on dev chains, also as lcov"),
     )
     group.addoption(
         "--chandlery-lcov",

@@ -45,7 +45,7 @@ from chandlery.node.primitives.keccak import keccak256
 LAST_STEPS = 1000
 """Maximum number of instructions before a failure that are searched for its line."""
 KNOWN_CODES = 1_000
-ABOUT_OTHERS = frozenset({"source_id_to_path", "buildInfo"})
+INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
 """Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
 MAX_ARTIFACTS = 20_000
 """Maximum number of JSON files in a folder of artifacts."""
@@ -187,7 +187,7 @@ def read_contracts(path: Path) -> list[Compiled]:
             return solidity_contracts(document, path)
         if is_artifact(document):
             return [artifact_contract(document, path)]
-        if isinstance(document, dict) and not ABOUT_OTHERS.isdisjoint(document):
+        if isinstance(document, dict) and not INDEX_FILE_KEYS.isdisjoint(document):
             return []
         interface = _interface(document)
         if interface:
@@ -227,7 +227,7 @@ def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
     return found
 
 
-PASSED_OVER = frozenset({"node_modules", "site-packages", "__pycache__", "venv"})
+IGNORED_FOLDERS = frozenset({"node_modules", "site-packages", "__pycache__", "venv"})
 """Directories that are not searched for contracts, in addition to hidden ones."""
 MAX_FILES = 100_000
 KINDS = (".vy", ".vyi", ".sol", ".json")
@@ -376,7 +376,7 @@ class Project:
         self._files, count = {}, 0
         for folder, folders, names in os.walk(self.root):
             folders[:] = [
-                at for at in folders if at[0] != "." and at not in PASSED_OVER
+                at for at in folders if at[0] != "." and at not in IGNORED_FOLDERS
             ]
             count += len(names)
             if count > MAX_FILES:

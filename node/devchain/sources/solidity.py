@@ -353,7 +353,7 @@ class Placed(NamedTuple):
         return PUSH0 <= self.code.opcode <= PUSH32
 
 
-def has_gone_on(earlier: Sequence[Placed], label: Placed) -> bool:
+def fell_through(earlier: Sequence[Placed], label: Placed) -> bool:
     """Return whether execution fell through to `label` instead of jumping to it."""
     if not earlier:
         return False
@@ -362,7 +362,7 @@ def has_gone_on(earlier: Sequence[Placed], label: Placed) -> bool:
     return not is_jump and last.at + 1 + last.size == label.code.at
 
 
-class _Unclear(Exception):
+class _Ambiguous(Exception):
     """The failure could belong to more than one statement."""
 
 
@@ -400,7 +400,7 @@ class _Failures:
         found: SourceRange | None
         try:
             found = self._ran(counters)
-        except _Unclear:
+        except _Ambiguous:
             found = said[0] if len(said) == 1 else None
         if found and self._statement(found) not in said and self._demand(found) in said:
             found = self._demand(found)
@@ -498,16 +498,16 @@ class _Failures:
     # -- evidence from the executed instructions
 
     def _ran(self, counters: Sequence[int]) -> SourceRange:
-        """Return the last range run in the innermost user function. Raises _Unclear."""
+        """Return the innermost user function's last range. Raises _Ambiguous."""
         for steps, call in self._functions(counters):
             entry = steps[-1].place
             if call is None:
                 return self._last(steps)
             if self._is_known(entry):
                 if not self._is_call_of(call.place, entry):
-                    raise _Unclear  # The optimizer merged identical functions.
+                    raise _Ambiguous  # The optimizer merged identical functions.
                 return self._last(steps)
-        raise _Unclear
+        raise _Ambiguous
 
     def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
         """Return whether `call` names `function` or is a modifier's `_;`."""
@@ -540,17 +540,17 @@ class _Failures:
         yield steps, None
 
     def _last(self, steps: Sequence[Placed]) -> SourceRange:
-        """Return the source range that a function executed last. Raises _Unclear."""
+        """Return the source range that a function executed last. Raises _Ambiguous."""
         found, is_near = None, steps[0].code.opcode in FAILS
         for at, step in enumerate(steps):
             is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
             found = found or self._own(steps, at)
             if is_near and self._is_own(step) and self._are_apart(step, found):
-                raise _Unclear  # The optimizer merged identical reverts.
+                raise _Ambiguous  # The optimizer merged identical reverts.
             if found and step.code.opcode == JUMPDEST:
                 found = self._before_jump(steps, at, found)
         if found is None:
-            raise _Unclear
+            raise _Ambiguous
         return found
 
     def _is_own(self, step: Placed) -> bool:
@@ -560,7 +560,7 @@ class _Failures:
     def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
         """Return the range of `steps[at]` if it identifies a statement, or else None.
 
-        Raises _Unclear for a branch whose statement cannot be identified.
+        Raises _Ambiguous for a branch whose statement cannot be identified.
         """
         step = steps[at]
         if self._is_own(step):
@@ -571,7 +571,7 @@ class _Failures:
             return None
         if compared := self._compared(steps, at):
             return compared
-        raise _Unclear
+        raise _Ambiguous
 
     def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
         """Return the range of a JUMPI's condition, if it can make a statement fail."""
@@ -618,14 +618,14 @@ class _Failures:
         """Correct `found` for the jump that led to the label at `steps[at]`.
 
         Return `found`, or the range of another statement that jumped there, or None if
-        the jump has no usable range. Raises _Unclear if several statements remain.
+        the jump has no usable range. Raises _Ambiguous if several statements remain.
         """
         label, *earlier = steps[at:]
         if self._has_one_way(label):
             return found
         pushed = (each for each in earlier if each.code.size)
         named = (each for each in pushed if each.code.pushed == label.code.at)
-        jumper = label if has_gone_on(earlier, label) else next(named, label)
+        jumper = label if fell_through(earlier, label) else next(named, label)
         if not self._is_known(label.place):
             jumpers = self._jumpers[label.code.at]
             if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:at]):
@@ -633,7 +633,7 @@ class _Failures:
             known = [each for each in jumpers if self._is_inside(each.place)]
             is_other = jumper in known and self._are_apart(jumper, found)
             if is_other or len({self._statement(each.place) for each in known}) > 1:
-                raise _Unclear
+                raise _Ambiguous
             return found
         whole = self._statement(label.place)
         is_loop = self._text(whole).startswith(b"for")
@@ -642,7 +642,7 @@ class _Failures:
         if is_own or is_around or label.place.holds(jumper.place):
             return found
         if whole != self._statement(found):
-            raise _Unclear
+            raise _Ambiguous
         return jumper.place if self._is_known(jumper.place) else None
 
     def _has_one_way(self, label: Placed) -> bool:

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-LOOKED_AT_STEPS = 16
+REVERT_SEARCH_STEPS = 16
 """Number of instructions before a revert that are searched for its cause, since a
 failed check jumps to revert code that all checks share.
 """
@@ -135,7 +135,7 @@ class SourceMap:
         """
         is_refusal = bool(counters) and self.runtime[counters[0]] in REFUSALS
         if self.failures and is_refusal:
-            last = counters[:LOOKED_AT_STEPS]
+            last = counters[:REVERT_SEARCH_STEPS]
             marked = (at for at in last if self.failures.get(at, SHARED) != SHARED)
         else:
             known = self.lines.keys() - self.headers

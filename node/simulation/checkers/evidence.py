@@ -1,10 +1,10 @@
 """Checks that stored evidence is valid and that observed equivocation is stored.
 
-`Watch` sits between a host's event loop and its engine, and independently records the
-equivocations that the engine saw: two different payloads of one type and round from one
-validator, both processed at the current height. Each must end up on the host's disk,
-unless the host crashed first. ROUND_CHANGEs are excluded, because the engine keeps only
-the latest.
+`EquivocationWatch` sits between a host's event loop and its engine, and independently
+records the equivocations that the engine saw: two different payloads of one type and
+round from one validator, both processed at the current height. Each must end up on the
+host's disk, unless the host crashed first. ROUND_CHANGEs are excluded, because the
+engine keeps only the latest.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -18,11 +18,11 @@ from chandlery.node.consensus.events import Event, MessageReceived
 from chandlery.node.consensus.messages import Evidence, Message, RoundChange
 from chandlery.node.consensus.round_state import ROUNDS_KEPT, HeightState, Phase
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import Doubled, History
+from chandlery.node.simulation.history import Equivocation, History
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
 
 
-class Watch:
+class EquivocationWatch:
     """Wraps a host's engine until its next restart (`node.driver.loop.Steps`)."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Watch:
             self._crowded[author, kind] = None
         first = self._first.setdefault((author, kind, payload.round), payload.digest)
         if first != payload.digest and (author, kind) not in self._crowded:
-            seen = Doubled(self._host, author, kind, payload.height)
+            seen = Equivocation(self._host, author, kind, payload.height)
             self._history.doubled.setdefault(seen, self._history.now_ms())
 
 
@@ -77,7 +77,7 @@ def _kept(state: HeightState, kind: int) -> Mapping[Address, Mapping[int, Any]]:
     return (log._proposals, log._prepares, log._commits)[kind]
 
 
-def forget_unkept(history: History, host: str, kept: Iterable[Evidence]) -> None:
+def forget_unstored(history: History, host: str, kept: Iterable[Evidence]) -> None:
     """Stop expecting evidence that `host` had not stored when it crashed."""
     found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
     for seen in [s for s in history.doubled if s.host == host and s not in found]:
@@ -113,6 +113,6 @@ def whole_evidence(
             )
 
 
-def _doubled(host: str, evidence: Evidence) -> Doubled:
+def _doubled(host: str, evidence: Evidence) -> Equivocation:
     payload = evidence.first.payload
-    return Doubled(host, evidence.first.author, int(payload.code), payload.height)
+    return Equivocation(host, evidence.first.author, int(payload.code), payload.height)

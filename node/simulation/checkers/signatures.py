@@ -24,7 +24,7 @@ HIGHEST_ROUND = 100_000
 Sets = Mapping[int, tuple[Address, ...]]
 
 
-def not_forgiven(
+def without_recovered(
     signed: Sequence[FirstSent], recovered: Sequence[Recovered]
 ) -> list[FirstSent]:
     """Return the signatures that the checkers should consider.

@@ -9,7 +9,7 @@ from chandlery.node.simulation.checkers.evidence import true_evidence, whole_evi
 from chandlery.node.simulation.history import History
 from chandlery.node.simulation.world import World, resume_bound_s
 
-MOST_FINDINGS = 12
+MAX_FINDINGS = 12
 """Maximum number of violations reported per run. One bug usually causes many."""
 
 
@@ -28,7 +28,7 @@ class Verdict:
 def verdict_of(world: World) -> Verdict:
     """Run all checkers on the honest hosts' behaviour."""
     found = list(dict.fromkeys(_findings(world)))
-    return Verdict(tuple(found[:MOST_FINDINGS]))
+    return Verdict(tuple(found[:MAX_FINDINGS]))
 
 
 def _findings(world: World) -> Iterator[str]:
@@ -36,7 +36,7 @@ def _findings(world: World) -> Iterator[str]:
     honest = [host.name for host in world.honest]
     finals = [f for f in history.finals if f.host in honest]
     signed = [s for s in history.signed if s.host in honest]
-    signed = signatures.not_forgiven(signed, history.recovered)
+    signed = signatures.without_recovered(signed, history.recovered)
     yield from agreement.agreement(finals)
     yield from agreement.certificates(genesis, finals)
     yield from agreement.validity(genesis, finals)

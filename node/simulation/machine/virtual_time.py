@@ -26,7 +26,7 @@ START_S = 1_800_000_000
 """The Unix time at which every simulation starts."""
 
 
-class NothingLeft(Exception):
+class Deadlock(Exception):
     """The simulation is deadlocked: every task is waiting and no timer is set."""
 
 
@@ -139,7 +139,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             turn, self._ready = self._ready, []
             if not turn:
                 if not timers:
-                    raise NothingLeft(
+                    raise Deadlock(
                         "deadlock: every task is waiting and no timer is set"
                     )
                 if timers[0][0] > self._now_s:

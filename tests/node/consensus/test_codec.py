@@ -455,10 +455,10 @@ def test_a_vote_that_begins_like_another_is_checked_like_the_first() -> None:
 
 def test_the_votes_that_are_known_by_their_beginning_are_few() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
-    for height in range(1, 3 * codec.KNOWN_VOTES):
+    for height in range(1, 3 * codec.MAX_CACHED_VOTES):
         draft = PrepareDraft(Prepare(height, 0, keccak256(b"b")))
         decoder.decode(encode_message(sign_draft(draft, DOMAIN, KEYS[0])))
-    assert len(decoder._known) == codec.KNOWN_VOTES
+    assert len(decoder._known) == codec.MAX_CACHED_VOTES
 
 
 def test_votes_for_a_proposed_block_are_known_before_they_come() -> None:

@@ -3,7 +3,7 @@
 from chandlery.node.consensus.effects import SendTo, ValidateBlock
 from chandlery.node.consensus.events import RoutesChanged, TimerKind
 from chandlery.node.consensus.messages import Message
-from chandlery.node.consensus.round_state import MAX_PASSED_ON
+from chandlery.node.consensus.round_state import RELAY_QUOTA
 from tests.node.consensus.one_engine import (
     Stage,
     block,
@@ -117,7 +117,7 @@ def test_in_a_waiting_round_it_is_passed_on_again() -> None:
 def test_a_liar_that_runs_through_rounds_is_not_amplified() -> None:
     stage = route(Stage("B").start(), D="AC").clear()
     stage.receive(*(D.round_change(round_) for round_ in range(1, 200)))
-    assert len(passed_on(stage)) == 2 * MAX_PASSED_ON
+    assert len(passed_on(stage)) == 2 * RELAY_QUOTA
     stage.receive(A.round_change(1)).fire(TimerKind.RESEND).clear()
     stage.receive(D.round_change(200))
     assert passed_on(stage) == [(name, D.round_change(200)) for name in "AC"]

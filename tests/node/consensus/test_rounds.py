@@ -19,7 +19,7 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     RoundChange,
 )
-from chandlery.node.consensus.timers import MAX_ROUNDS_A_STEP
+from chandlery.node.consensus.timers import MAX_ROUND_JUMP
 from tests.node.consensus.one_engine import (
     CONFIG,
     Stage,
@@ -495,14 +495,14 @@ def test_who_attends_without_voting_keeps_nobody_from_those_ahead(behind: int) -
 
 def test_everybody_has_two_turns_before_the_next_step_up() -> None:
     """Else a liar far ahead would choose whose turn it is."""
-    first = 12 + MAX_ROUNDS_A_STEP
-    expected = [*range(first, first + 8), first + 7 + MAX_ROUNDS_A_STEP]
+    first = 12 + MAX_ROUND_JUMP
+    expected = [*range(first, first + 8), first + 7 + MAX_ROUND_JUMP]
     assert rounds_beside(2**63, 0, 16)[7:] == expected
 
 
 def test_one_step_up_is_bounded() -> None:
     stage = lonely(5).receive(A.round_change(2**63), C.round_change(5))
-    assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUNDS_A_STEP
+    assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUND_JUMP
 
 
 def test_the_messages_of_the_round_are_sent_to_a_peer_that_comes_back() -> None:

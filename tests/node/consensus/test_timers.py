@@ -13,7 +13,7 @@ from chandlery.node.consensus.timers import (
     MAX_MISSED_TURNS,
     PROMPT_MARGIN_MS,
     EngineConfig,
-    Turns,
+    ProposerTimeouts,
     block_halvings,
     missed_turns,
 )
@@ -72,10 +72,10 @@ def test_a_proposer_is_always_given_time_to_gather() -> None:
     assert quick.proposal_timeout_ms(3) == 50
 
 
-def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> Turns:
+def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     """A's PROPOSALs take 100 ms; B let these turns pass, and signed something for each
     height up to this one."""
-    turns = Turns()
+    turns = ProposerTimeouts()
     turns.on_taken(who("A"), 100)
     for height in passed:
         turns.on_signed(who("B"), min(height, signed))

@@ -15,7 +15,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
-from chandlery.node.simulation.history import Doubled, Ended, FirstSent, History
+from chandlery.node.simulation.history import Ended, Equivocation, FirstSent, History
 from chandlery.node.simulation.machine.keys import address_of
 from chandlery.node.simulation.plan import plan_of
 from chandlery.node.simulation.run import simulate_with
@@ -161,7 +161,7 @@ def test_a_node_that_ends_by_itself(world: World) -> None:
 
 def test_a_double_signature_that_was_seen_and_not_kept(world: World) -> None:
     def change(history: History) -> None:
-        seen = Doubled("A", address_of("B"), int(MessageCode.COMMIT), 3)
+        seen = Equivocation("A", address_of("B"), int(MessageCode.COMMIT), 3)
         history.doubled[seen] = history.healed_ms
 
     expect(judged(world, change), "evidence: A", "kind 2", "height 3")

@@ -15,11 +15,11 @@ from chandlery.node.testing.measuring import (
     Branch,
     Recorder,
     branches_of,
+    coverage_lines,
     executed,
     gas_lines,
     hits_of,
     lcov,
-    line_lines,
     structure_line,
     taken,
 )
@@ -102,7 +102,7 @@ def test_lines_that_never_ran_are_spans_between_those_that_did() -> None:
     sources = Sources([contract("a.vy", 3, 4, 9, 11, 12, 20), contract("long.vy", 1)])
     ran = Counter({("a.vy", 11): 2, ("long.vy", 1): 1, ("elsewhere.vy", 1): 1})
     hits = hits_of(sources, ran)
-    assert list(line_lines(hits)) == [
+    assert list(coverage_lines(hits)) == [
         "a.vy         1 of 6      16%  3-9, 12-20",
         "long.vy      1 of 1     100%",
         "total        2 of 7      28%",
@@ -124,7 +124,7 @@ def test_dependencies_are_not_what_the_tests_are_for() -> None:
 
 def test_nearly_everything_is_not_everything() -> None:
     hits = {"a.vy": dict.fromkeys(range(1, 1_001), 1) | {500: 0}}
-    assert next(line_lines(hits)).endswith(" 99%  500")
+    assert next(coverage_lines(hits)).endswith(" 99%  500")
 
 
 def test_gas_is_a_table_for_each_contract() -> None:
