@@ -243,7 +243,7 @@ def validate_certificate(
         raise CertificateError(f"sealed by 0x{strangers[0].hex()}, not a validator")
     if len(signers) < validators.quorum:
         raise CertificateError(
-            f"no quorum: only {len(signers)} of {len(validators)} validators sealed it"
+            f"no quorum: only {len(signers)} seals for {len(validators)} validators"
         )
     return signers
 

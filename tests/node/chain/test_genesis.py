@@ -141,11 +141,11 @@ TYPED = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
 EDITS: dict[str, tuple[Callable[[dict[str, Any]], object], str]] = {
     "a timer": (
         lambda d: d["config"]["qbft"].update(round_timeout_ms=1),
-        "mixHash does not follow",
+        "mixHash does not match",
     ),
     "the set's hash": (
         lambda d: d.update(extraData="0x" + "00" * 32),
-        "extraData does not follow",
+        "extraData does not match",
     ),
     "an unknown setting": (
         lambda d: d["config"]["qbft"].update(colour="red"),
@@ -177,15 +177,18 @@ EDITS: dict[str, tuple[Callable[[dict[str, Any]], object], str]] = {
 EDITS |= {
     "a number that is none": (lambda d: d["config"].update(chainId=4.99), "chainId"),
     "a flag as a number": (lambda d: d["config"].update(chainId=True), "chainId"),
-    "grouped digits": (lambda d: d.update(timestamp="1_000"), "timestamp: a whole"),
+    "grouped digits": (
+        lambda d: d.update(timestamp="1_000"),
+        "timestamp: expected a whole",
+    ),
     "a negative number": (lambda d: d.update(timestamp=-1), "timestamp"),
     "a flag as text": (
         lambda d: d["config"]["qbft"].update(zero_base_fee="false"),
-        "zero_base_fee: true or false",
+        "zero_base_fee: expected true or false",
     ),
     "a timer with its unit": (
         lambda d: d["config"]["qbft"].update(gathering_ms="40ms"),
-        "gathering_ms: a whole number",
+        "gathering_ms: expected a whole number",
     ),
     "a misspelt setting": (
         lambda d: d["config"]["qbft"].update(gatherin_ms=40),

@@ -93,7 +93,7 @@ def test_what_is_compiled_is_not_compiled_again(place, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("lack", "why"),
     [
-        (lambda m: m.setenv("CC", "no-compiler"), "here is no no-compiler"),
+        (lambda m: m.setenv("CC", "no-compiler"), "no-compiler was not found"),
         (lambda m: m.setattr(sysconfig, "get_path", str), "python3-dev"),
         (lambda m: m.setattr(building, "find_spec", {}.get), "install mypy=="),
         (lambda m: m.setattr(building, "version", lambda _: "1.18"), "not tested"),

@@ -101,7 +101,10 @@ def test_a_dataclass_stays_a_value() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("def f():\n    async def g():\n        await f()", "line 5 waits in an inner"),
+        (
+            "def f():\n    async def g():\n        await f()",
+            "line 5 awaits in an inner",
+        ),
         ("async def f(*many) -> None: ...", "f needs a return type"),
         ("@cache\nasync def f() -> None: ...", "f needs a return type"),
         ("@total_ordering\nclass A: ...", "A has another decorator"),

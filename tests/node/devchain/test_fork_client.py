@@ -70,7 +70,7 @@ def status(number: int, text: str = "") -> Answer:
         (errors(-32005, "project ID request rate exceeded"), "its rate limit"),
         (errors(-32012, "credits limited to 6000/sec"), "its rate limit"),
         (errors(-32000, "header not found"), "does not have the block yet"),
-        (status(503), "answers 503, also after 3 tries"),
+        (status(503), "answers 503 .*after 3 tries"),
         (status(401), "check the API key"),
         (status(200, "<html>"), "does not answer as an Ethereum node does"),
         (lambda _: web.json_response([]), "does not answer as an Ethereum node does"),

@@ -183,7 +183,7 @@ async def test_it_says_what_is_wrong_with_the_transaction(door: Door) -> None:
     with pytest.raises(RemoteFailed, match="has no block with the transaction"):
         async with dev_chain(fork=at(door, NOWHERE)):
             pass
-    with pytest.raises(ForkRefused, match="0x and 64 digits"):
+    with pytest.raises(ForkRefused, match="0x and 64 hex digits"):
         at(door, NOWHERE[:-1])
     with pytest.raises(ForkRefused, match="name only one"):
         at(door, NOWHERE, block=3)

@@ -289,7 +289,7 @@ async def test_a_file_of_accounts_is_written_and_read_as_anvil_does(
         await load_file(ask.node.chain, path)
         assert (await ask.balance(STRANGER), await ask.height()) == (7, 1)
         path.write_text("{}")
-        with pytest.raises(StateFileError, match=r"state\.json is no state dump"):
+        with pytest.raises(StateFileError, match=r"state\.json is not a state dump"):
             await load_file(ask.node.chain, path)
 
 

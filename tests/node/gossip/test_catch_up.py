@@ -482,7 +482,7 @@ def test_the_certificate_is_of_exactly_this_height() -> None:
 def test_a_quorum_of_the_right_set_sealed_it() -> None:
     digest = FIRST_LINK.header.digest
     few = seal(1, digest, FIRST[:2])
-    assert refusal(FIRST_LINK.block, few).startswith("2 seals are no quorum")
+    assert refusal(FIRST_LINK.block, few).startswith("no quorum: only 2 seals")
     assert "no quorum" in refusal(FIRST_LINK.block, seal(1, digest, []))
     strangers = seal(1, digest, [*FIRST[:2], LATER[-1]])
     assert "not a validator" in refusal(FIRST_LINK.block, strangers)

@@ -141,7 +141,7 @@ def test_a_failing_simulation_shows_its_plan_and_its_seed(
             assert qbft_simulation.run().digest != outcome.digest
 
         def test_that_is_wrong(qbft_simulation):
-            with pytest.raises(TypeError, match="in this order"):
+            with pytest.raises(TypeError, match="at_s < until_s"):
                 qbft_simulation.kill(1, 5.0, 4.0)
             qbft_simulation.faults_by_seed()
             with pytest.raises(TypeError, match="of its own"):

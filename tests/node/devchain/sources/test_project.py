@@ -132,7 +132,7 @@ def test_of_several_contracts_of_a_name_one_is_found_as_the_message_writes_it(
     other = {"contractName": "Box", "sourceName": "old/Box.sol", "abi": content["abi"]}
     codes = {"bytecode": "0x60", "deployedBytecode": "0x60"}
     write(artifact.parents[2] / "old/Box.sol/Box.json", {**other, **codes})
-    with pytest.raises(SourcesError, match=r"name old/Box.sol:Box or src/Box.sol:Box"):
+    with pytest.raises(SourcesError, match=r"use old/Box.sol:Box or src/Box.sol:Box"):
         Project(project).find("Box")
     assert Project(project).find("old/Box.sol:Box").creation == "60"
 
