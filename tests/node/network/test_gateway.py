@@ -248,7 +248,7 @@ def test_who_is_behind_or_has_no_such_block_is_not_called_a_liar(
     chain.follow()
     assert chain.head.number > 0
     nodes.close()
-    assert "falsely" not in caplog.text
+    assert "false response" not in caplog.text
 
 
 def test_nodes_of_another_chain_are_not_believed(
