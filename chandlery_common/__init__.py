@@ -1,10 +1,11 @@
-"""Shared code of all packages: file and argument parsing, Ethereum primitives,
-processes.
+"""Code shared by all packages: file and argument parsing, Ethereum primitives and
+process supervision.
 
-All packages may import it; it imports none of them.
+Every package may import this one, and it imports none of them.
 """
 
-if __name__ == "chandlery_common":  # a checkout's folder, by its former name
+# The package was imported from a checkout under its former top-level name.
+if __name__ == "chandlery_common":
     from chandlery.common.former import hand_over
 
     hand_over(__name__)

@@ -1,12 +1,13 @@
-"""What all commands share: errors and exit codes, a parser, JSON and tables.
+"""Shared parts of all commands: errors, exit codes, the argument parser and output.
 
 Raise `CommandError` with a sentence that says what is wrong and what to do next. The
-dispatcher prints any exception with an `exit_code` without a traceback, so that other
+dispatcher prints any exception that has an `exit_code` without a traceback, so other
 packages can define their own.
 
-argparse prints values that it does not understand, so a misspelt `--rcp URL` or a
-mnemonic without quotes would end up in logs. Python's own `int` and `float` accept 1_0,
-digits of other scripts, NaN and infinity: here arguments of these types are strict.
+`Parser` differs from argparse in two ways. Its errors never echo argument values,
+because a misspelt `--rcp URL` or an unquoted mnemonic would put a secret into the logs.
+Its `int` and `float` types reject 1_0, non-ASCII digits, NaN and infinity, which Python
+accepts.
 """
 
 import argparse
@@ -41,7 +42,7 @@ class Exit(IntEnum):
 
 
 class CommandError(Exception):
-    """What is wrong and what to do next."""
+    """A user-facing error whose message says what is wrong and what to do next."""
 
     def __init__(self, message: str, exit_code: Exit = Exit.USAGE) -> None:
         super().__init__(message)
@@ -49,7 +50,7 @@ class CommandError(Exception):
 
 
 class Parser(argparse.ArgumentParser):
-    """The parser of a command and its subcommands."""
+    """An argument parser with strict numbers, whose errors never echo values."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -57,12 +58,13 @@ class Parser(argparse.ArgumentParser):
         self.register("type", float, decimal_number)
 
     def error(self, message: str) -> NoReturn:
-        """Say what is wrong with which argument, and exit with code 2."""
+        """Print the error without any argument values, and exit with code 2."""
         super().error(_without_values(message.replace("\n", " ")))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As in argparse, but a misspelt option is an error that suggests the right
-        one."""
+        """Parse as argparse does, but reject a misspelt option and suggest the right
+        one.
+        """
         known, rest = super().parse_known_args(args, namespace)
         for word in rest:
             if word.startswith("--"):
@@ -70,9 +72,12 @@ class Parser(argparse.ArgumentParser):
         return known, rest
 
     def _suggest(self, option: str) -> None:
-        """Exit with an error if a similar option exists. The input is not repeated, as
-        a value starting with hyphens may be a secret."""
-        from chandlery.common.documents import did_you_mean  # imported only when needed
+        """Exit with a suggestion if an option with a similar name exists.
+
+        The input is not echoed, because a value that starts with hyphens may be a
+        secret.
+        """
+        from chandlery.common.documents import did_you_mean
 
         near = did_you_mean(option, self._option_string_actions)
         if near.startswith("did"):
@@ -80,7 +85,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def whole_number(text: str) -> int:
-    """Raises argparse's error for anything but decimal digits."""
+    """Parse a decimal integer. Raises ArgumentTypeError for any other text."""
     if not _WHOLE.fullmatch(text):
         raise argparse.ArgumentTypeError(
             "invalid int value; a whole number is written in digits alone, such as 1000"
@@ -89,7 +94,7 @@ def whole_number(text: str) -> int:
 
 
 def decimal_number(text: str) -> float:
-    """Raises argparse's error for what is no finite decimal number."""
+    """Parse a finite decimal number. Raises ArgumentTypeError for any other text."""
     if not _DECIMAL.fullmatch(text) or not math.isfinite(float(text)):
         raise argparse.ArgumentTypeError(
             "invalid float value; a number is written without its unit, such as 2.5"
@@ -103,7 +108,7 @@ def _without_values(message: str) -> str:
         options = ", ".join(_OPTION.findall(typed))
         return f"{about}{found}: {options or 'more words than it takes'}"
     if match := _CHOICE.search(message):
-        from chandlery.common.documents import did_you_mean  # imported only when needed
+        from chandlery.common.documents import did_you_mean
 
         choices = [choice.strip(" '\"") for choice in match[2].split(",")]
         hint = did_you_mean(match[1], choices)
@@ -114,23 +119,23 @@ def _without_values(message: str) -> str:
 
 
 def add_json_flag(parser: argparse.ArgumentParser) -> None:
-    """`--json`."""
+    """Add the `--json` option to a parser."""
     parser.add_argument("--json", action="store_true", help="print one JSON document")
 
 
 def print_json(document: Any) -> None:
-    """One JSON document on stdout."""
+    """Print one JSON document to stdout."""
     json.dump(document, sys.stdout, indent=1)
     print()
 
 
 def print_table(titles: Sequence[object], rows: Sequence[Sequence[object]]) -> None:
-    """Columns as wide as their content."""
+    """Print a table whose columns are as wide as their content."""
     print("\n".join(table_lines([titles, *rows])))
 
 
 def table_lines(rows: Sequence[Sequence[object]]) -> list[str]:
-    """The rows, of which the first has the titles, with aligned columns."""
+    """Format rows as lines with aligned columns. The first row holds the titles."""
     cells = [[str(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]

@@ -1,5 +1,6 @@
-"""For ports that strangers reach: a connection is watched from its first byte on, and
-nothing of it is held after its last."""
+"""Helpers for servers on public ports. They let a server track a TLS connection from
+its first byte, and free the connection's buffers as soon as it closes.
+"""
 
 import asyncio
 import ssl
@@ -24,11 +25,11 @@ def server_tls(
     done: "asyncio.Future[None]",
     shutdown_s: float | None = None,
 ) -> SSLProtocol:
-    """The server's side of TLS as a protocol: `loop.create_server(ssl=...)` uses the
-    same class, but tells of a connection only after its handshake.
+    """Return a protocol that runs the server side of TLS for `application`.
 
-    `done` is resolved when that has ended, in whatever way. Without `shutdown_s` a
-    goodbye may take 30 seconds.
+    `loop.create_server(ssl=...)` uses the same class, but reports a connection only
+    after its handshake. `done` resolves when the handshake succeeds or fails.
+    `shutdown_s` limits the TLS shutdown, and defaults to 30 seconds.
     """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
@@ -45,7 +46,11 @@ def server_tls(
 
 
 def drop_frames(error: BaseException | None) -> None:
-    """For an error that is kept by what it passed through: as a cycle they would hold a
-    connection's buffers until garbage is collected, which a node does rarely."""
+    """Remove the tracebacks from an exception and from its chain of contexts.
+
+    An object that stores an exception raised in its own methods forms a reference cycle
+    through the traceback. The cycle would keep a connection's buffers alive until the
+    next garbage collection, which a node runs rarely.
+    """
     while error is not None:
         error.__traceback__, error = None, error.__context__

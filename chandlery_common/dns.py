@@ -2,10 +2,10 @@
 
     answers = await resolve("shop.test", [("127.0.0.1", 5353)], source="127.1.0.1")
 
-For health checks and load generators: the system's resolver can neither choose the
-source address, which determines a customer's region, nor report the TTL, which
-determines how soon customers leave a dead edge. Needs dnslib (the extra `central` or
-`bench`).
+Health checks and load generators use it because the system resolver lacks two features.
+It cannot choose the source address, which determines a client's region, and it does not
+report the TTL, which determines how soon clients leave a failed edge server. This
+module needs dnslib (the extra `central` or `bench`).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ TIMEOUT_S = 1.0
 
 
 class DnsAnswer(NamedTuple):
-    """An address, and for how long it may be kept."""
+    """An IP address and the number of seconds for which it may be cached."""
 
     address: str
     ttl_s: float
@@ -31,7 +31,8 @@ class _Question(asyncio.DatagramProtocol):
         self._reply = reply
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # asyncio's transports do not subclass their declared type.
+        # The cast is needed because asyncio's datagram transports do not subclass
+        # DatagramTransport.
         cast("asyncio.DatagramTransport", transport).sendto(self._question)
 
     def datagram_received(self, data: bytes, _: object) -> None:
@@ -49,8 +50,9 @@ async def resolve(
     source: str | None = None,
     timeout_s: float = TIMEOUT_S,
 ) -> list[DnsAnswer] | None:
-    """The IPv4 addresses of a name, as the first server says that answers in time;
-    None when none does."""
+    """Return the IPv4 addresses of `name` from the first server that responds in time,
+    or None if no server does.
+    """
     loop = asyncio.get_running_loop()
     question = DNSRecord.question(name, "A").pack()
     for server in servers:
@@ -65,7 +67,8 @@ async def resolve(
                 )
                 records = DNSRecord.parse(await reply).rr
         except (OSError, DNSError, ValueError, IndexError):
-            continue  # no answer, not reachable, or no DNS server
+            # The server timed out, is unreachable or sent an invalid response.
+            continue
         finally:
             if transport is not None:
                 transport.close()

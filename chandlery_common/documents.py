@@ -1,13 +1,12 @@
-"""Reads text, JSON and TOML files as people and their editors save them; writes files
-that may be secret.
+"""Reads text, JSON and TOML files as editors save them, and writes private files.
 
     settings = read_toml(path)
     rows = read_json(path)
 
-Byte-order marks are removed, UTF-16 and UTF-32 are supported if marked, and Windows
-line ends are accepted. Everything else must be UTF-8. Errors (`Unreadable`) name the
-file, the position and the cause, but never the content, which may be secret. Size and
-nesting are checked before parsing, because deep nesting would crash a recursive parser.
+Files must be UTF-8, or UTF-16 or UTF-32 with a byte-order mark. Byte-order marks are
+removed and Windows line endings are accepted. Errors (`Unreadable`) name the file, the
+position and the cause, but never the content, which may be secret. Size and nesting
+depth are limited, because deep nesting would crash a recursive parser.
 """
 
 import codecs
@@ -27,8 +26,8 @@ import orjson
 MAX_BYTES = 16 * 1024 * 1024
 MAX_DEPTH = 64
 NESTED = list, dict
-# Blanks that web pages and word processors put where a plain one was typed; in quotes
-# they are somebody's text.
+# Web pages and word processors replace plain spaces with these Unicode spaces. They are
+# treated as plain spaces, except inside quoted strings.
 _BLANK = re.compile("[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]")
 _JSON_BLANKS = re.compile(r'("(?:\\.|[^"\\])*")|' + _BLANK.pattern)
 _TOML_BLANKS = re.compile(
@@ -38,7 +37,8 @@ _TOML_BLANKS = re.compile(
 _PRINTED = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
 _WORD = re.compile(r"[A-Za-z_ -]{1,40}")
 
-# UTF-32 first, because its little-endian mark begins with that of UTF-16.
+# UTF-32 is tested before UTF-16, because its little-endian byte-order mark starts with
+# the UTF-16 one.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -49,19 +49,21 @@ _MARKS = (
 
 
 class Unreadable(ValueError):
-    """A file or message cannot be read; says where and why, without its content."""
+    """A file or message cannot be read. The error gives the position and the cause, but
+    never the content.
+    """
 
     exit_code = 2
 
 
 class Exposed(Unreadable):
-    """The file contains a secret but can be read by others than its owner."""
+    """A file that contains a secret is accessible to users other than its owner."""
 
     exit_code = 3
 
 
 def decode_text(data: bytes, name: str) -> str:
-    """The text of a file's bytes; `name` is used in errors. Raises Unreadable."""
+    """Decode a file's bytes. `name` identifies it in errors. Raises Unreadable."""
     encoding = "utf-8"
     for mark, marked in _MARKS:
         if data.startswith(mark):
@@ -84,8 +86,11 @@ def decode_text(data: bytes, name: str) -> str:
 
 
 def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> bytes:
-    """A file of at most `most` bytes. Raises Unreadable; Exposed if a `private` file
-    can be read by others than its owner."""
+    """Read a file of at most `most` bytes.
+
+    Raises Unreadable, or Exposed if `private` is set and other users can access the
+    file.
+    """
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
@@ -103,21 +108,22 @@ def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> byte
 
 
 def read_text(path: Path, most: int = MAX_BYTES) -> str:
-    """The text of a file. Raises Unreadable."""
+    """Read and decode a text file of at most `most` bytes. Raises Unreadable."""
     return decode_text(read_bytes(path, most), str(path))
 
 
 def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
-    """A JSON document with integers of any size and without duplicate names in an
-    object.
+    """Parse JSON, keeping integers of any size exact.
 
-    Raises Unreadable, also if it is nested deeper than `depth`.
+    Raises Unreadable if the text is invalid, has a duplicate key in an object, or is
+    nested deeper than `depth`.
     """
     if isinstance(text, bytes):
         text = decode_text(text, name)
     try:
-        # orjson rejects nesting beyond 1,024 levels, which would crash the standard
-        # library's parser. That one is needed to keep large numbers exact.
+        # orjson runs first because it rejects nesting beyond 1,024 levels, which would
+        # crash the standard library's parser. The standard parser is still needed to
+        # keep large integers exact.
         orjson.loads(text)
     except orjson.JSONDecodeError as error:
         if (plain := _JSON_BLANKS.sub(_as_typed, text)) != text:
@@ -131,7 +137,7 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
         raise _too_deep(name, depth) from None
     except (
         ValueError
-    ) as error:  # a duplicate name, or a number with thousands of digits
+    ) as error:  # The text has a duplicate key, or a number with thousands of digits.
         raise Unreadable(f"{name} is not valid JSON: {error}") from None
     if is_deeper(document, depth):
         raise _too_deep(name, depth)
@@ -139,12 +145,12 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
 
 
 def read_json(path: Path, most: int = MAX_BYTES, depth: int = MAX_DEPTH) -> Any:
-    """The JSON document of a file. Raises Unreadable."""
+    """Read and parse a JSON file. Raises Unreadable."""
     return parse_json(read_text(path, most), str(path), depth)
 
 
 def parse_toml(text: str, name: str) -> dict[str, Any]:
-    """A TOML document. Raises Unreadable."""
+    """Parse TOML. `name` identifies the text in errors. Raises Unreadable."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -159,12 +165,12 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """The TOML document of a file. Raises Unreadable."""
+    """Read and parse a TOML file of at most 1 MiB. Raises Unreadable."""
     return parse_toml(read_text(path, 1024 * 1024), str(path))
 
 
 def write_file(path: Path, content: str | bytes, mode: int = 0o600) -> None:
-    """Replace a file atomically; without another mode only its owner can read it."""
+    """Replace a file atomically. By default, only its owner can read it."""
     scratch = path.with_name(f".{path.name}.new")
     scratch.unlink(missing_ok=True)
     number = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
@@ -174,12 +180,12 @@ def write_file(path: Path, content: str | bytes, mode: int = 0o600) -> None:
 
 
 def write_json(path: Path, document: object, mode: int = 0o600) -> None:
-    """The same with a JSON document."""
+    """Replace a file atomically with a JSON document, as `write_file` does."""
     write_file(path, json.dumps(document, indent=2) + "\n", mode)
 
 
 def is_deeper(document: object, depth: int) -> bool:
-    """True if lists and dicts are nested in each other more than `depth` deep."""
+    """Return True if lists and dicts are nested more than `depth` levels deep."""
     level = [document] if isinstance(document, NESTED) else []
     for _ in range(depth):
         level = [
@@ -194,7 +200,9 @@ def is_deeper(document: object, depth: int) -> bool:
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """The end of an error message: the nearest known name, or all of them."""
+    """Return a hint for an error message: the known name that is closest to `name`, or
+    the list of all known names if none is close.
+    """
     names = sorted(known)
     folded = {known_name.casefold(): known_name for known_name in names}
     close = difflib.get_close_matches(name.casefold(), list(folded), n=1)
@@ -207,7 +215,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
-        # Only plain words are repeated; anything else may be a key or a password.
+        # Echo only plain words, because anything else may be a key or a password.
         named = f" ('{twice}')" if _WORD.fullmatch(twice) else ""
         raise ValueError(f"a name stands twice in one object{named}")
     return fields
@@ -220,12 +228,12 @@ def _refuse_json(name: str, text: str, error: json.JSONDecodeError) -> NoReturn:
 
 
 def _as_typed(found: re.Match[str]) -> str:
-    """What is in quotes or a comment as it is, any other blank as a plain one."""
+    """Keep a matched string or comment, and replace a matched space with " "."""
     return found[1] or " "
 
 
 def _sign(text: str) -> str:
-    """That quotes were made typographic on their way here, if any were."""
+    """Return a hint that points to the first typographic quote in `text`, if any."""
     for number, line in enumerate(text.split("\n"), 1):
         if found := _PRINTED.search(line):
             return f"; line {number} has a typographic {found[0]}: type a plain one"
@@ -237,6 +245,6 @@ def _too_deep(name: str, depth: int) -> Unreadable:
 
 
 def cache_folder(kind: str) -> Path:
-    """Where files of one kind are that can be made again; it may not exist yet."""
+    """Return the path of the cache directory for `kind`. It may not exist yet."""
     base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(base) / "chandlery" / kind

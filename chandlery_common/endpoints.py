@@ -1,13 +1,13 @@
-"""URLs of nodes as users type them, and requests to them.
+"""Validates the node URLs that users type, and sends HTTP requests to them.
 
     with open_url(post(endpoint_url(text), body), timeout_s=10) as answer:
 
-urllib would treat `user:password@` as part of the host. Here it becomes an
-Authorization header (Basic, RFC 7617), which redirects do not pass on to other hosts.
+urllib would treat `user:password@` as part of the host. This module turns it into an
+Authorization header (Basic, RFC 7617), which is not forwarded on redirects.
 
-Proxies from `http_proxy` and `all_proxy` cannot reach this machine's loopback, and
-usually not private addresses, so these are contacted directly, whatever `no_proxy`
-says. Other URLs follow the environment.
+A proxy from `http_proxy` or `all_proxy` cannot reach this machine's loopback interface,
+and usually cannot reach private addresses. Such hosts are therefore contacted directly,
+regardless of `no_proxy`. Other URLs use the proxy settings of the environment.
 """
 
 import base64
@@ -20,25 +20,29 @@ from urllib.parse import unquote, urlsplit
 from chandlery.common.documents import Unreadable
 
 VARIABLE = "CHANDLERY_ENDPOINT"
-"""A node's URL for commands that get none: unlike a command line, no other user of the
-machine can read the environment."""
+"""Environment variable with the default node URL of commands. Other users of the
+machine can read a command line, but not the environment.
+"""
 HERE = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
-"""Addresses that stand for all, and one of this machine that is among them."""
+"""Maps each wildcard listen address to the loopback address that reaches it."""
 PAST_PROXIES = {"proxies": {"no_proxy": "127.0.0.1,localhost"}}
-"""Keywords of each request for clients that are built on requests, for near URLs."""
-# Top-level domains reserved for private use (RFC 6761, RFC 6762, ICANN's `.internal`).
+"""Keyword arguments that make a client based on `requests` bypass proxies for
+localhost.
+"""
+# These top-level domains are reserved for private use (RFC 6761, RFC 6762, and ICANN's
+# `.internal`).
 _NEAR_NAMES = (".localhost", ".local", ".internal")
 _without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _HOST = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
 _PLACE = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST}(?:[/?]\S*)?")
-# A host that errors may repeat, as it cannot be a password.
+# Errors may echo a host of this form, because it cannot be a password.
 _PLAIN = re.compile(r"(?:localhost|[\w-]+(?:\.[\w-]+)+|[\w-]+(?=:\d))(?::\d{1,5})?")
 
 
 def endpoint_url(text: str) -> str:
-    """Validate a node's URL as typed by a user.
+    """Validate and normalize a node URL typed by a user.
 
-    Raises Unreadable, suggesting the nearest valid form without user, password or path.
+    Raises Unreadable with a suggested valid URL that has no user, password or path.
     """
     text = text.strip()
     scheme, mark, place = text.partition("://")
@@ -51,17 +55,17 @@ def endpoint_url(text: str) -> str:
 
 
 def place_of(host: str, port: int) -> str:
-    """HOST:PORT as in URLs: IPv6 addresses stand in brackets."""
+    """Format HOST:PORT as in a URL, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def url_here(host: str, port: int) -> str:
-    """The URL of a server that listens there, for programs on the same machine."""
+    """Return the URL at which local clients reach a server bound to host:port."""
     return f"http://{place_of(HERE.get(host, host), port)}"
 
 
 def _is_place(text: str) -> bool:
-    """True for [USER[:PASSWORD]@]HOST[:PORT][/PATH]."""
+    """Return True if `text` has the form [USER[:PASSWORD]@]HOST[:PORT][/PATH]."""
     try:
         port = urlsplit(f"//{text}").port
     except ValueError:
@@ -70,7 +74,7 @@ def _is_place(text: str) -> bool:
 
 
 def post(url: str, body: bytes | None = None) -> urllib.request.Request:
-    """A request with a JSON body; without one, a GET."""
+    """Build a POST request with a JSON body, or a GET request if `body` is None."""
     parts = urlsplit(url)
     plain = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
     request = urllib.request.Request(plain, body, {"Content-Type": "application/json"})
@@ -82,8 +86,9 @@ def post(url: str, body: bytes | None = None) -> urllib.request.Request:
 
 
 def is_near(url: str) -> bool:
-    """True for this machine, private addresses, and names of private networks, such as
-    those of containers."""
+    """Return True if the URL's host is this machine, a private address, or a name on a
+    private network (such as a container name).
+    """
     host = (urlsplit(url).hostname or "").rstrip(".")
     try:
         return not ipaddress.ip_address(host.partition("%")[0]).is_global
@@ -92,7 +97,7 @@ def is_near(url: str) -> bool:
 
 
 def open_url(request: urllib.request.Request, timeout_s: float) -> Any:
-    """`urllib.request.urlopen`, without a proxy for near URLs."""
+    """Call `urllib.request.urlopen`, bypassing proxies for local and private hosts."""
     if is_near(request.full_url):
         return _without_proxy.open(request, timeout=timeout_s)
     return urllib.request.urlopen(request, timeout=timeout_s)

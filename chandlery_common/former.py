@@ -1,13 +1,15 @@
-"""Keeps former module paths and names importable, for programs written for older
-releases.
+"""Keeps the module paths and names of older releases importable.
 
-`import bench.adapters.http` gives the module that has its content today: the same
-object, so that changes to its attributes are shared. `former.txt` beside this file says
-what moved, `old.module new.module` or `old.module:Old new.module:New` a line;
-`python -m tests.released_names` makes it from the sources, and
-`tests/test_released_names.py` imports every released name. What has no successor stands
-in the `former.py` of its package. `chandlery.released` asks here, for `node` and the
-others only where nobody else has the name.
+`import bench.adapters.http` returns the module that now holds that code. It is the same
+object, so changes to its attributes are visible under both names.
+
+`former.txt` in this directory lists the moves, one per line, as `old.module new.module`
+or `old.module:Old new.module:New`. `python -m tests.released_names` generates it from
+the sources, and `tests/test_released_names.py` imports every released name. Names
+without a successor are kept in the `former.py` of their package.
+
+The import hook in `chandlery.released` calls this module. It resolves a top-level name
+such as `node` only if no other installed package has that name.
 """
 
 import sys
@@ -27,12 +29,13 @@ TABLE = Path(__file__).with_name("former.txt")
 
 
 class Table:
-    """What moved, as released names and present ones."""
+    """The parsed `former.txt`, which maps released names to current names."""
 
     def __init__(self, text: str) -> None:
         self.paths: dict[str, str] = {}
         self.names: dict[str, dict[str, str]] = {}
-        """By former module."""
+        """Maps a former module to its moved names, and each name to its new location.
+        """
         for row in text.splitlines():
             old, new = row.split()
             module, _, name = old.partition(":")
@@ -43,7 +46,7 @@ class Table:
         moved = [*self.paths, *self.names]
         self.packages = {m[: m.rindex(".")] for m in moved if "." in m}
         self.additions: dict[str, dict[str, str]] = {}
-        """Former names that a present module answers to."""
+        """Maps a current module to the former names that it must also provide."""
         for module, names in self.names.items():
             now = self.paths.get(module) or present(module)
             for name, new in names.items():
@@ -51,13 +54,13 @@ class Table:
 
 
 def present(path: str) -> str:
-    """A module below `chandlery`, by its folder in the repository."""
+    """Convert a module path as in the repository to its path below `chandlery`."""
     package, dot, rest = path.partition(".")
     return TODAY.get(package, package) + dot + rest
 
 
 def released(path: str) -> str:
-    """The reverse of `present`."""
+    """Convert a module path below `chandlery` to its path in the repository."""
     for package, now in TODAY.items():
         if f"{path}.".startswith(f"{now}."):
             return package + path.removeprefix(now)
@@ -68,8 +71,11 @@ table = Table(TABLE.read_text())
 
 
 def spec_of(fullname: str) -> ModuleSpec | None:
-    """Where a module is today, by its former path; None if it never was, or if the
-    package above it is somebody else's."""
+    """Return an import spec that resolves a former module path to the current module.
+
+    Return None if the path never existed, or if its parent package belongs to another
+    project.
+    """
     above, _, _ = fullname.rpartition(".")
     old = released(fullname)
     if old != fullname:
@@ -82,7 +88,8 @@ def spec_of(fullname: str) -> ModuleSpec | None:
     if spec is None and old not in table.packages:
         return None
     loader = _Moved(spec, old)
-    origin = spec.origin if spec else None  # what `python -m` calls the program
+    # `python -m` uses the origin as the program's name.
+    origin = spec.origin if spec else None
     is_package = loader.is_package(fullname)
     return ModuleSpec(fullname, loader, origin=origin, is_package=is_package)
 
@@ -90,8 +97,9 @@ def spec_of(fullname: str) -> ModuleSpec | None:
 def spec_with_former_names(
     fullname: str, path: Sequence[str] | None
 ) -> ModuleSpec | None:
-    """A present module that also answers to names that were in it; None if there are
-    none."""
+    """Return an import spec for a current module that also provides its former names,
+    or None if the module has none.
+    """
     names = table.additions.get(fullname, {})
     was_package = released(fullname) in table.packages
     spec = PathFinder.find_spec(fullname, path) if names or was_package else None
@@ -104,8 +112,11 @@ def spec_with_former_names(
 
 
 def hand_over(package: str) -> None:
-    """For a package's own `__init__`, where a checkout's folder is imported by its
-    former name: what follows is imported from below `chandlery`."""
+    """Replace a package that was imported under its former top-level name with an alias
+    of the package below `chandlery`.
+
+    The package's `__init__` calls this when it is imported directly from a checkout.
+    """
     del sys.modules[package]
     spec = spec_of(package)
     assert spec is not None
@@ -125,7 +136,7 @@ class _WithFormerNames(SourceFileLoader):
 
 
 class _Moved(InspectLoader):
-    """Returns the module from its current path."""
+    """A loader that resolves a former module path to the current module."""
 
     def __init__(self, today: ModuleSpec | None, old: str) -> None:
         self._today = today
@@ -134,17 +145,20 @@ class _Moved(InspectLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         if self._today is None or self.is_package(spec.name):
-            return None  # a module of its own: submodules may have several new places
+            # Create a separate module, because the submodules may have moved to several
+            # different packages.
+            return None
         today = import_module(self._today.name)
         answers = table.additions.get(self._today.name, {})
         if any(n in vars(today) or answers[n] != new for n, new in self._names.items()):
-            return None  # the name means something else there
+            return None  # A former name has a different meaning in the current module.
         return today
 
     def exec_module(self, module: ModuleType) -> None:
         today = self._today.name if self._today else ""
         if module is sys.modules.get(today):
-            module.__spec__ = self._today  # keep the spec of its current name
+            # The module keeps the spec of its current name.
+            module.__spec__ = self._today
         else:
             _answer_for(module, self._names, today)
 
@@ -154,7 +168,7 @@ class _Moved(InspectLoader):
         return bool(self._today.submodule_search_locations)
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """For `python -m` with a former path."""
+        """Return the current module's code, so that `python -m OLD_PATH` works."""
         return self._loader().get_code(self._present())
 
     def get_source(self, fullname: str) -> str | None:
@@ -170,8 +184,9 @@ class _Moved(InspectLoader):
 
 
 def _answer_for(module: ModuleType, names: Names, today: str = "") -> None:
-    """Resolve missing names by the table, and for a former path in the current
-    module."""
+    """Give `module` a `__getattr__` that looks up missing attributes in `names`, and
+    then in the module named `today`.
+    """
     own = vars(module).get("__getattr__")
 
     def attribute(name: str) -> Any:

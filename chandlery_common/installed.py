@@ -1,12 +1,13 @@
-"""Describes this installation: how to run one of its modules, how to add packages to
-it, and where its documents are.
+"""Describes this installation: how to run its modules, how to install packages into it,
+and where its documentation is.
 
-A wheel has no checkout beside it, so messages cannot refer to a checkout's files. The
-installer records a package's source (direct_url.json, PEP 610), and documents are
-installed to `share/doc/chandlery`, in the same folders as in a checkout.
+A wheel is installed without a checkout, so messages cannot refer to repository files.
+Instead, this module uses the source URL that the installer recorded (direct_url.json,
+PEP 610). The documentation is installed to `share/doc/chandlery`, with the same layout
+as in a checkout.
 
-Install hints never ask an index for `chandlery` or `chandlery-native`: the project is
-not published there, so a package of that name would be somebody else's.
+Install hints never fetch `chandlery` or `chandlery-native` from a package index. The
+project is not published there, so a package of that name would belong to someone else.
 """
 
 import json
@@ -24,11 +25,13 @@ from chandlery.common.showing import NATIVE_SOURCE
 
 NAME = "chandlery"
 NATIVE = "chandlery-native"
-GUIDE = "ARCHITECTURE.md"  # the top-level document
+GUIDE = "ARCHITECTURE.md"  # This file marks the root of the documentation.
 ROOT = Path(__file__).resolve().parent.parent
-"""The top of a checkout; an installed package has only itself there."""
+"""The root of the checkout. In an installed wheel, it contains only the package."""
 PYTHON_MODULE = (sys.executable, "-P", "-m")
-"""Runs a module in a process that imports no file of the folder it starts in."""
+"""Command prefix that runs a module without putting the working directory on
+`sys.path`.
+"""
 
 
 _OF_AN_EXTRA = re.compile(r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]""")
@@ -44,7 +47,7 @@ def how_to_get(*arguments: str) -> str:
 
 
 def how_to_get_extras(*extras: str) -> str:
-    """Return the same for the packages of these extras, such as "central"."""
+    """Return a hint that installs the packages of these extras, such as "central"."""
     found = _distribution()
     lines = map(_OF_AN_EXTRA.fullmatch, (found and found.requires) or ())
     wanted = [line[1].replace("'", '"') for line in lines if line and line[2] in extras]
@@ -52,7 +55,7 @@ def how_to_get_extras(*extras: str) -> str:
 
 
 def how_to_get_native() -> str:
-    """Return the same for the native executor; an older build is replaced."""
+    """Return a hint that installs the native executor or replaces an older build."""
     if (ROOT / "Makefile").exists() and Path(sys.prefix).parent == ROOT and _has_pip():
         where = "" if Path.cwd() == ROOT else f"-C {shlex.quote(str(ROOT))} "
         return f"run `make {where}native`"
@@ -69,7 +72,7 @@ def how_to_get_native() -> str:
 
 
 def documents() -> Path:
-    """The folder that paths of documents in messages are relative to."""
+    """Return the directory that documentation paths in messages are relative to."""
     if (ROOT / GUIDE).exists():
         return ROOT
     found = _distribution()
@@ -80,7 +83,7 @@ def documents() -> Path:
 
 
 def _install_command() -> list[str]:
-    if not _has_pip():  # Environments that uv creates have none.
+    if not _has_pip():  # Environments created by uv have no pip.
         return ["uv", "pip", "install", "--python", sys.executable]
     found = shutil.which("pip")
     is_ours = found is not None and Path(found).parent == Path(sys.executable).parent
@@ -92,7 +95,9 @@ def _has_pip() -> bool:
 
 
 def _folder_of_wheels() -> str:
-    """The folder of the wheel that was installed, if the executor's lies there, too."""
+    """Return the directory of the installed wheel if it also holds a wheel of the
+    native executor, and "" otherwise.
+    """
     url = str(_origin().get("url", ""))
     folder = Path(unquote(urlsplit(url).path)).parent
     is_here = url.startswith("file:") and any(folder.glob("chandlery_native-*.whl"))
@@ -100,7 +105,7 @@ def _folder_of_wheels() -> str:
 
 
 def _origin() -> dict[str, Any]:
-    """What pip recorded of the source (PEP 610); empty for an index."""
+    """Return the install source that pip recorded (PEP 610), or {} if there is none."""
     found = _distribution()
     recorded = (found and found.read_text("direct_url.json")) or "{}"
     origin: dict[str, Any] = json.loads(recorded)
@@ -108,7 +113,7 @@ def _origin() -> dict[str, Any]:
 
 
 def _native_source() -> str:
-    """The argument for pip; empty if unknown."""
+    """Return the pip argument for the native executor's source, or "" if unknown."""
     if (ROOT / NATIVE_SOURCE).is_dir():
         is_here = Path.cwd() == ROOT
         return f"./{NATIVE_SOURCE}" if is_here else str(ROOT / NATIVE_SOURCE)
@@ -126,8 +131,10 @@ def _native_source() -> str:
 
 
 def _without_password(url: str) -> str:
-    """Not every installer removes passwords, and none removes tokens used as user
-    names."""
+    """Remove credentials from a URL.
+
+    Some installers record passwords, and all of them record tokens used as user names.
+    """
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     user, _, host = host.rpartition("@")

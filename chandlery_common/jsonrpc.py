@@ -1,8 +1,9 @@
-"""One JSON-RPC request at a time over HTTP, with errors that say what to do next.
+"""A minimal blocking JSON-RPC client over HTTP, with errors that say what to do next.
 
     height = int(call("http://127.0.0.1:8545", "eth_blockNumber"), 16)
 
-For commands and tests: what asks much, or keeps connections, has a client of its own.
+It is meant for commands and tests. Code that sends many requests or needs persistent
+connections has its own client.
 """
 
 import json
@@ -23,7 +24,7 @@ TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 
 
 class RpcAnswerError(CommandError):
-    """The node answered with an error, whose code, message and data these are."""
+    """A JSON-RPC error response, with its code, message and data."""
 
     def __init__(self, method: str, error: Any) -> None:
         said = error if isinstance(error, dict) else {"message": error}
@@ -34,8 +35,11 @@ class RpcAnswerError(CommandError):
 
 
 class NoAnswer(CommandError, ConnectionError):
-    """No node answers at the address: `reason` says why nobody does, and `status` what
-    an HTTP server answered that is no node, or refuses."""
+    """The address gave no JSON-RPC response.
+
+    `reason` is the connection error, if there was one. `status` is the HTTP status, if
+    a server responded with an HTTP error.
+    """
 
     def __init__(
         self,
@@ -59,11 +63,13 @@ def call(
     depth: int = MAX_DEPTH,
     token: str | None = None,
 ) -> Any:
-    """The result of a method; `most_bytes` and `depth` bound the answer. Raises
-    NoAnswer, RpcAnswerError, and Unreadable for what is no URL.
+    """Call a JSON-RPC method and return its result.
 
-    `token` is the node's `[rpc] token`; by default that in CHANDLERY_RPC_TOKEN, which
-    only near nodes and CHANDLERY_ENDPOINT are told.
+    `most_bytes` and `depth` limit the size and nesting of the response. `token` is the
+    node's `[rpc] token`. It defaults to CHANDLERY_RPC_TOKEN, which is sent only to
+    local or private hosts and to the URL in CHANDLERY_ENDPOINT.
+
+    Raises NoAnswer, RpcAnswerError, or Unreadable if `url` is invalid.
     """
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = endpoint_url(url)
@@ -82,7 +88,8 @@ def call(
         if error.code == HTTPStatus.UNAUTHORIZED:
             wanted = f"{shown} wants its token: set {TOKEN_VARIABLE}"
             raise NoAnswer(wanted, Exit.USAGE, status=error.code) from None
-        if b'"error"' not in data:  # hosted nodes refuse a method with a status, too
+        # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
+        if b'"error"' not in data:
             refused = f"{shown} answered {error.code} {error.reason}"
             raise NoAnswer(refused, Exit.USAGE, status=error.code) from None
     except (urllib.error.URLError, HTTPException, OSError, ValueError) as error:

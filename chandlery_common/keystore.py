@@ -1,14 +1,14 @@
-"""Private keys as people have them: key files in Web3 Secret Storage v3, hexadecimal
-digits, lists of accounts, and the PEM file that opens delivery addresses.
+"""Reads and writes private keys: v3 keystores, hex keys, account lists, and the PEM key
+that decrypts delivery addresses.
 
     secret = read_key(path, lambda: spellings("the password as it was typed"))
     secrets = private_keys(read_json(path), str(path))
 
-Reads scrypt and PBKDF2 files of any tool, and writes scrypt ones. Own code over the
-`cryptography` and pycryptodome packages, since eth-keyfile imports pairing curves,
-which takes 0.4 s of CPU at every start. Parameters are limited before the derivation,
-so that a file cannot use up memory or hours of CPU. Error messages never contain a key
-or a file's content.
+Keystores from any tool can be read (scrypt or PBKDF2), and new ones use scrypt. The
+code uses `cryptography` and pycryptodome directly, because importing eth-keyfile loads
+pairing curves and costs 0.4 s of CPU time at every start. Key derivation parameters are
+checked first, so that a file cannot exhaust memory or take hours of CPU time. Error
+messages never contain a key or a file's content.
 
 Source: the Web3 Secret Storage definition of ethereum.org.
 """
@@ -49,7 +49,7 @@ _FORM = 'a list of {"private_key": "0x…"}, a list of keys, or what anvil write
 
 
 def private_key(text: object, name: str) -> bytes:
-    """The 32 bytes of a key; `name` is used in errors. Raises Unreadable."""
+    """Parse a hex private key. `name` identifies it in errors. Raises Unreadable."""
     found = _KEY.fullmatch(text.strip()) if isinstance(text, str) else None
     if found is None:
         raise Unreadable(f"{name} is no private key: 64 hexadecimal digits are needed")
@@ -57,22 +57,23 @@ def private_key(text: object, name: str) -> bytes:
 
 
 def checked_key(secret: bytes, name: str) -> bytes:
-    """The secret, if it is a private key of secp256k1. Raises Unreadable."""
+    """Return `secret` if it is a valid secp256k1 private key, or raise Unreadable."""
     if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < _ORDER:
         raise Unreadable(f"{name} is no private key: no account has this number")
     return secret
 
 
 def private_keys(document: Any, name: str) -> list[bytes]:
-    """The keys in a document, in order; at least one. Raises Unreadable.
+    """Return the private keys in a JSON document, in order.
 
-    It is our accounts.json, a plain list of keys, or a file of anvil (`--config-out`)
-    or ganache (`--account_keys_path`).
+    The document is our accounts.json, a plain list of keys, or a file written by anvil
+    (`--config-out`) or ganache (`--account_keys_path`). Raises Unreadable if it has no
+    keys or an invalid one.
     """
     rows = document
     if isinstance(document, dict):
         rows = next((document[field] for field in _LISTS if document.get(field)), None)
-        if isinstance(rows, dict):  # ganache: keys by address
+        if isinstance(rows, dict):  # Ganache maps addresses to keys.
             rows = list(rows.values())
     if not isinstance(rows, list) or not rows:
         raise Unreadable(f"{name} lists no accounts with private keys: give {_FORM}")
@@ -89,8 +90,12 @@ def _key_in(row: object) -> object:
 
 
 MAX_SCRYPT_MEMORY_BYTES = 1 << 30
-MAX_SCRYPT_WORK = 1 << 24  # n * r * p: eight times that of a strong key, ten seconds
-MIN_SCRYPT_N = 1 << 12  # counted at least: r * p costs time however small n is
+# This limit on n * r * p is eight times the cost of a strong keystore, or about ten
+# seconds.
+MAX_SCRYPT_WORK = 1 << 24
+# A smaller n counts as this value in the work limit, because r * p takes time however
+# small n is.
+MIN_SCRYPT_N = 1 << 12
 MAX_PBKDF2_ROUNDS = 10_000_000
 MAX_FILE_BYTES = 64 * 1024
 DERIVED_BYTES = 32
@@ -101,16 +106,17 @@ Derivation = Callable[[bytes], bytes]
 
 
 class KeystoreError(Unreadable):
-    """Not a v3 keystore, or the wrong password; the message says which."""
+    """The file is not a v3 keystore, or the password is wrong."""
 
 
 def read_key(
     path: Path, password: Callable[[], Iterable[bytes]], private: bool = True
 ) -> bytes:
-    """The 32 bytes of the key in a file: a v3 keystore, or hexadecimal digits.
+    """Read a 32-byte private key from a v3 keystore or a file of hex digits.
 
-    `password` is called if the key is encrypted, and returns the possible encodings.
-    Raises Unreadable; Exposed if a `private` file can be read by others.
+    If the key is encrypted, `password` is called to get the password's possible
+    encodings. Raises Unreadable, or Exposed if `private` is set and other users can
+    access the file.
     """
     text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
@@ -125,7 +131,9 @@ def read_key(
 
 
 def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, Any]:
-    """The keystore of a 32-byte secret; `n` is scrypt's cost (a power of two)."""
+    """Encrypt a 32-byte secret as a v3 keystore. `n` is the scrypt cost, a power of
+    two.
+    """
     salt, nonce = secrets.token_bytes(32), secrets.token_bytes(16)
     parameters = {
         "dklen": DERIVED_BYTES,
@@ -152,8 +160,10 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
 
 
 def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
-    """The secret. `password` is the typed text, or its possible encodings, most likely
-    first. Raises KeystoreError."""
+    """Decrypt a v3 keystore and return its secret. Raises KeystoreError.
+
+    `password` is either the typed text or its possible encodings, most likely first.
+    """
     fields = _lower_case(keystore)
     version = fields.get("version")
     if version not in (3, "3"):
@@ -176,7 +186,9 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
 
 
 def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
-    """The key derivation function; KeystoreError if it would be too expensive."""
+    """Return the key derivation function, or raise KeystoreError if its parameters are
+    invalid or too expensive.
+    """
     salt = _hex(parameters, "salt")
     length = _whole(parameters, "dklen")
     if length < DERIVED_BYTES:
@@ -191,7 +203,8 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
             raise KeystoreError(f"scrypt n={n}, r={r} takes more than 1 GiB")
         if max(n, MIN_SCRYPT_N) * r * p > MAX_SCRYPT_WORK:
             raise KeystoreError(f"scrypt n={n}, r={r}, p={p} takes minutes to hours")
-        # Not OpenSSL's, which refuses n >= 2^16 with r = 1, as written by old wallets.
+        # Use pycryptodome's scrypt. OpenSSL's rejects n >= 2^16 with r = 1, which old
+        # wallets wrote.
         return lambda password: bytes(
             scrypt(password, salt, length, n, r, p)  # type: ignore[arg-type]
         )
@@ -208,8 +221,7 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
 
 
 def _lower_case(table: object) -> dict[str, Any]:
-    """The table with lower-case names, as other tools read it: old ones wrote
-    `Crypto`."""
+    """Lower-case all keys, as other tools do, because old wallets wrote `Crypto`."""
     if not isinstance(table, dict):
         raise KeystoreError("it is no v3 keystore, which is one JSON object")
     return {
@@ -233,7 +245,7 @@ def _hex(fields: dict[str, Any], name: str) -> bytes:
 
 
 def _whole(fields: dict[str, Any], name: str) -> int:
-    """A number above 0; some tools write 262144.0, or the digits as text."""
+    """Read a positive integer, which some tools write as a float or a string."""
     try:
         found = int(fields[name])
     except (KeyError, TypeError, ValueError, OverflowError):
@@ -255,16 +267,19 @@ def _cipher(derived: bytes, nonce: bytes, data: bytes) -> bytes:
 
 
 def delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey:
-    """The P-256 key of a shop, which decrypts customers' addresses. A missing file is
-    created, readable only by its owner: without it the addresses are lost.
+    """Load the shop's P-256 key, which decrypts customers' delivery addresses.
 
-    Raises Unreadable; Exposed if a `private` file can be read by others; OSError if it
-    cannot be written.
+    If the file is missing, a new key is saved there, readable only by its owner. The
+    addresses cannot be recovered without this key.
+
+    Raises Unreadable, Exposed if `private` is set and other users can access the file,
+    or OSError if the file cannot be written.
     """
     if not path.exists():
         made = ec.generate_private_key(ec.SECP256R1())
         pem = made.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL  # never over another one's
+        # Never overwrite a key that another process has just created.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
             file.write(pem)
         return made
@@ -279,5 +294,5 @@ def delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey
 
 
 def public_bytes(key: ec.EllipticCurvePublicKey) -> bytes:
-    """A shop's published key: an uncompressed point, 65 bytes."""
+    """Serialize a shop's public key as an uncompressed point of 65 bytes."""
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)

@@ -1,7 +1,7 @@
-"""Log files that are rotated by others, and that stay within a limit.
+"""Log file rotation: reopening on SIGHUP, and a size limit.
 
-reopen_on_hangup()      # a program whose output goes to a file, for logrotate
-limit(path, MAX_BYTES)  # its supervisor, once in a while
+A program whose output goes to a file calls `reopen_on_hangup` to support logrotate. A
+supervisor calls `limit` periodically on the logs of its children.
 """
 
 import fcntl
@@ -14,26 +14,29 @@ from contextlib import suppress
 from pathlib import Path
 
 MAX_BYTES = 64 << 20
-"""The most that a log grows to; as much again is kept of what was before."""
+"""Size at which a log is rotated. One previous log is kept."""
 STREAMS = (1, 2)
 F_GETPATH = 50
-"""fcntl(2) of macOS."""
+"""The fcntl(2) command that returns a file descriptor's path on macOS."""
 
 
 def reopen_on_hangup() -> None:
-    """From now on SIGHUP opens the files behind standard output and error again, by the
-    names that they have now. A service whose output a journal takes has nothing to do,
-    and goes on. In a terminal without such files it ends the program, as ever."""
+    """Install a SIGHUP handler that reopens the files behind stdout and stderr at their
+    current paths.
+
+    If neither stream is a file, a service (logging to a journal, for example) ignores
+    SIGHUP, and a program in a terminal still exits on it.
+    """
     named = {file: path for file in STREAMS if (path := _path_of(file))}
     if named or not _has_terminal():
         signal.signal(signal.SIGHUP, lambda *_: _reopen(named))
 
 
 def limit(path: Path, max_bytes: int) -> None:
-    """Empty a log above `max_bytes`, with a copy of it beside (`.1`).
+    """If a log exceeds `max_bytes`, copy it to `NAME.1` and truncate it.
 
-    Its writer must append. What it writes during the copy may be lost. Does nothing
-    where the disk has no room for the copy.
+    The writer must have opened the log in append mode. Lines written during the copy
+    may be lost. The log is left unchanged if the disk has no space for the copy.
     """
     with suppress(OSError):
         if path.stat().st_size > max_bytes:
@@ -42,7 +45,7 @@ def limit(path: Path, max_bytes: int) -> None:
 
 
 def _has_terminal() -> bool:
-    """Whether closing a terminal sends this program SIGHUP."""
+    """Return True if this process has a controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY))
     except OSError:
@@ -51,7 +54,7 @@ def _has_terminal() -> bool:
 
 
 def _path_of(file: int) -> Path | None:
-    """The name of an open regular file."""
+    """Return the path of a file descriptor, or None if it is not a regular file."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(file).st_mode):
             if sys.platform == "darwin":
@@ -63,7 +66,8 @@ def _path_of(file: int) -> Path | None:
 
 def _reopen(named: dict[int, Path]) -> None:
     for file, path in named.items():
-        with suppress(OSError):  # its folder is gone: go on with the file that is open
+        # If the directory is gone, keep writing to the file that is already open.
+        with suppress(OSError):
             fresh = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
             os.dup2(fresh, file)
             os.close(fresh)

@@ -1,13 +1,13 @@
-"""Serves the static files of web pages that packages publish.
+"""Serves the static files of the web pages that packages publish.
 
     files = published_page("shop")
     return file_response(request, files["index.html"], {"Cache-Control": "no-cache"})
 
-Each page is an entry point of the group `chandlery.pages`: a function that returns a
-folder with index.html and static/. Files are read once, on first use, and nothing
-outside the folder is reachable. Each file has a strong ETag, and is sent compressed to
-browsers that take it so. `index.html` holds the scripts and styles that it names, since
-each file more would cost a phone another way to the server; no build step makes it.
+Each page is an entry point in the group `chandlery.pages`: a function that returns a
+directory with index.html and static/. Files are read once, on first use, and nothing
+outside the directory is reachable. Each file has a strong ETag and is sent gzipped to
+browsers that accept it. Scripts and styles are inlined into `index.html` at load time,
+without a build step, because every extra file would cost a phone another round trip.
 """
 
 import base64
@@ -33,7 +33,8 @@ TYPES = {
     ".svg": "image/svg+xml",
     ".txt": "text/plain",
 }
-# Only own scripts and styles, no requests to other hosts, no embedding in frames.
+# These headers allow only same-origin scripts, styles and requests, and forbid
+# embedding the page in a frame.
 SECURITY = {
     "Content-Security-Policy": (
         "default-src 'self'; base-uri 'none'; form-action 'self'; "
@@ -51,25 +52,26 @@ class File:
     content_type: str
     etag: str
     policy: str = ""
-    """What a Content-Security-Policy needs besides for it, by the hashes of what is
-    within."""
+    """Extra Content-Security-Policy directives that allow the file's inline script and
+    style by their hashes.
+    """
     packed: bytes = b""
-    """The same by gzip."""
+    """The gzip-compressed body."""
 
     def answer(self, accepted: str) -> tuple[bytes, dict[str, str]]:
-        """Body and headers for a browser that takes these encodings."""
+        """Return the body and headers for the given Accept-Encoding header."""
         if not self.packed or "gzip" not in accepted:
             return self.body, {"Vary": "Accept-Encoding"}
         return self.packed, {"Vary": "Accept-Encoding", "Content-Encoding": "gzip"}
 
     def is_known(self, tags: str) -> bool:
-        """Whether an If-None-Match names it."""
+        """Return True if the If-None-Match header `tags` matches this file."""
         return self.etag in tags or tags.strip() == "*"
 
 
 @cache
 def published_page(name: str) -> Mapping[str, File]:
-    """The files of a page by their path below its folder."""
+    """Return the files of a page, keyed by their path relative to its directory."""
     (entry,) = entry_points(group=GROUP, name=name)
     folder, files = entry.load()(), {}
     for path in sorted(folder.rglob("*")):
@@ -88,7 +90,7 @@ def published_page(name: str) -> Mapping[str, File]:
 def file_response(
     request: web.Request, file: File, headers: Mapping[str, str]
 ) -> web.Response:
-    """The file, or 304 if the client has it already."""
+    """Respond with the file, or with 304 if the client's copy is current."""
     if file.is_known(request.headers.get("If-None-Match", "")):
         response = web.Response(status=304, headers=headers)
     else:
@@ -113,14 +115,18 @@ EXPORTED = re.compile(
 )
 LISTED = re.compile(r"^export \{([^}]*)\};$", re.MULTILINE)
 COMMENT = re.compile(r"^\s*(?://.*|/\*(?!!)(?:(?!\*/)[\s\S])*\*/) *\n", re.MULTILINE)
-"""Whole lines of them, but for those of licences."""
+"""Matches JavaScript comments that fill whole lines, except licence comments (`/*!`).
+"""
 LEFT = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
 DEFAULT = "export default "
 
 
 class Whole:
-    """A page's index.html with its one style sheet and its scripts within it. Modules
-    become functions that run in the order in which they need each other."""
+    """A page's index.html with its style sheet and scripts inlined.
+
+    Each JavaScript module becomes a function, and the functions run in dependency
+    order.
+    """
 
     def __init__(self, folder: Path) -> None:
         static = folder / "static"
@@ -137,8 +143,10 @@ class Whole:
 
 
 def one_script(static: Traversable, first: str) -> str:
-    """A module of a folder and all that it needs, as one script: what each exports is
-    then in `modules`."""
+    """Bundle the JavaScript module `first` and its dependencies into one script.
+
+    The script stores each module's exports in the object `modules`.
+    """
     parts: dict[str, str] = {}
 
     def add(name: str) -> None:

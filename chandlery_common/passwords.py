@@ -1,10 +1,10 @@
-"""Passwords of key files: their sources and possible encodings.
+"""Reads keystore passwords and lists their possible encodings.
 
-All tools derive keys from UTF-8, but normalise differently: geth, eth_account and web3j
-use the typed text, as new key files here do; ethers uses NFKC; and keyboards may
-produce "ä" as one character (NFC) or two (NFD, as in macOS file names). A key file
-opens with any of these, and with Latin-1, which the first release used. Only non-ASCII
-passwords have several encodings, so only those may need more than one derivation.
+All tools derive keys from UTF-8, but they normalize it differently. geth, eth_account,
+web3j and this project use the text as typed, and ethers uses NFKC. Keyboards may also
+produce "ä" as one character (NFC) or as two (NFD, as in macOS file names). All of these
+forms are tried, and so is Latin-1, which the first release used. An ASCII password has
+only one encoding, so it needs only one key derivation.
 """
 
 import getpass
@@ -20,12 +20,12 @@ from chandlery.common.documents import Unreadable, decode_text, read_bytes
 VARIABLE = "CHANDLERY_PASSWORD"
 MAX_BYTES = 64 * 1024
 FORMS: tuple[Literal["NFC", "NFKC", "NFD"], ...] = ("NFC", "NFKC", "NFD")
-# Bytes that the system could not decode are kept unchanged.
+# This error handler preserves bytes that the system could not decode.
 _AS_IT_WAS = "surrogateescape"
 
 
 def spellings(text: str) -> list[bytes]:
-    """The possible encodings of a password, the typed form first."""
+    """Return the possible encodings of a password, starting with the typed form."""
     if text.isascii():
         return [text.encode()]
     forms = [text, *(unicodedata.normalize(form, text) for form in FORMS)]
@@ -39,16 +39,17 @@ def spellings(text: str) -> list[bytes]:
 
 
 def from_environment() -> list[bytes] | None:
-    """The password of CHANDLERY_PASSWORD; None if it is not set."""
+    """Return the encodings of CHANDLERY_PASSWORD, or None if it is not set."""
     text = os.environ.get(VARIABLE)
     return None if text is None else spellings(text)
 
 
 def from_file(path: Path) -> list[bytes]:
-    """The password in a private file, without the last line end. Raises Unreadable.
+    """Return the encodings of the password in a private file. Raises Unreadable.
 
-    Also tried: without surrounding blanks, which the first release removed, and the
-    unchanged bytes, which geth uses, including any byte-order mark.
+    Trailing line endings are removed. The list also includes the password without
+    surrounding spaces, as the first release read it, and the raw bytes with any
+    byte-order mark, as geth reads them.
     """
     data = read_bytes(path, MAX_BYTES, private=True)
     try:
@@ -63,11 +64,11 @@ def from_file(path: Path) -> list[bytes]:
 
 
 def ask(prompt: str) -> str:
-    """Ask for a password without showing it. Raises Unreadable where nobody can be
-    asked."""
+    """Prompt for a password without echo. Raises Unreadable if there is no input."""
     try:
         with warnings.catch_warnings():
-            # Input from a pipe, so there is no terminal echo to disable.
+            # getpass warns if it cannot disable echo, which does not matter for piped
+            # input.
             warnings.simplefilter("ignore", getpass.GetPassWarning)
             return getpass.getpass(prompt)
     except (EOFError, OSError):

@@ -1,7 +1,7 @@
-"""Finds free TCP ports for servers that must keep them across restarts.
+"""Finds free TCP ports for servers that must keep their ports across restarts.
 
-They are below the kernel's range for outgoing connections, so that no connection can
-take a killed server's port before it restarts.
+The ports lie below the kernel's ephemeral range, so an outgoing connection cannot take
+a killed server's port before the server restarts.
 """
 
 import errno
@@ -12,17 +12,17 @@ from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = ("0.0.0.0", "::", "")
-"""Who sets one of these wants to be reached, by IPv4 and IPv6."""
+"""Wildcard hosts. Each of them means all IPv4 and IPv6 addresses of this machine."""
 FIRST_PORT = 10_000
 ATTEMPTS = 50
 OUTGOING_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
-    """Distinct free TCP ports, reserved for a minute against other callers.
+    """Return distinct free TCP ports, reserved against other callers for a minute.
 
-    They are below the kernel's range for outgoing connections, which could take one of
-    them before its server listens.
+    The ports lie below the kernel's ephemeral range, so an outgoing connection cannot
+    take one before its server starts listening.
     """
     found = []
     for _ in range(count):
@@ -33,13 +33,13 @@ def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
 
 
 def is_taken(host: str, port: int) -> bool:
-    """Whether somebody listens there already."""
+    """Return True if the address is already in use."""
     error = refusal_of(host, port)
     return error is not None and error.errno == errno.EADDRINUSE
 
 
 def refusal_of(host: str, port: int) -> OSError | None:
-    """Why this process could not listen there."""
+    """Try to bind the address, and return the error, or None if binding works."""
     with socket.socket(family_of(host)) as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -50,13 +50,12 @@ def refusal_of(host: str, port: int) -> OSError | None:
 
 
 def family_of(host: str) -> socket.AddressFamily:
-    """IPv6 for such an address; a name stands for an IPv4 address here."""
+    """Return AF_INET6 for an IPv6 address, and AF_INET for anything else."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def listen_everywhere(port: int, backlog: int) -> socket.socket:
-    """A listening socket on all addresses of this machine, IPv4 and IPv6. Raises
-    OSError."""
+    """Return a socket that listens on all IPv4 and IPv6 addresses. Raises OSError."""
     if socket.has_dualstack_ipv6():
         try:
             return socket.create_server(
@@ -67,22 +66,26 @@ def listen_everywhere(port: int, backlog: int) -> socket.socket:
             )
         except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                raise  # else IPv6 is switched off here
+                # The two tolerated errors mean that IPv6 is disabled, so IPv4 is used
+                # below.
+                raise
     return socket.create_server(("", port), backlog=backlog)
 
 
 def why_taken(error: OSError) -> str:
-    """Why the port cannot be bound, without the address that asyncio prefixes and, from
-    Python 3.13 on, the error number."""
+    """Describe a bind error, without the address and error number that asyncio adds to
+    the message (the number since Python 3.13).
+    """
     if error.errno and error.errno > 0:
         return os.strerror(error.errno).lower()
     return str(error.strerror or error)
 
 
 def remedy(error: OSError, if_taken: str) -> str:
-    """What to do when a host and port cannot be bound; `if_taken` for the usual case, a
-    port that another program uses."""
-    # Below zero are the errors of looking up a name.
+    """Return advice for a bind error. `if_taken` is the advice for the usual case, in
+    which another program uses the port.
+    """
+    # Negative error numbers come from name resolution.
     if (error.errno or 0) < 0 or error.errno == errno.EADDRNOTAVAIL:
         return "the host has to be an address of this machine, or 0.0.0.0 for all"
     if error.errno in (errno.EACCES, errno.EPERM):
@@ -110,17 +113,21 @@ def _bound(host: str) -> socket.socket:
 
 
 def _leave_in_time_wait(holder: socket.socket) -> None:
-    """Reserve the port: a closed connection blocks it for a minute for others looking
-    for a free port, but not for servers, which bind with SO_REUSEADDR (socket(7))."""
+    """Reserve the port for a minute by leaving a connection on it in TIME_WAIT.
+
+    This blocks other searches for a free port. It does not block servers, because they
+    bind with SO_REUSEADDR (socket(7)).
+    """
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.listen(1)
     with socket.create_connection(holder.getsockname()) as far:
         holder.accept()[0].close()
-        far.recv(1)  # the side that closes first enters TIME_WAIT
+        # Wait for the FIN, because the side that closes first enters TIME_WAIT.
+        far.recv(1)
 
 
 def _first_outgoing_port() -> int:
-    """The start of the kernel's range; 0 if unknown."""
+    """Return the first port of the kernel's ephemeral range, or 0 if unknown."""
     try:
         return int(OUTGOING_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):

@@ -1,21 +1,19 @@
-"""A TCP relay that can cut, delay or lose traffic, for fault injection without
-privileges.
+"""A TCP relay that injects partitions, delay and packet loss without root privileges.
 
     relay = TcpRelay("a>b", host, port)
     await relay.start()                     # `a` dials relay.port instead
     relay.forth.weather = LinkConditions(cut=True)
 
-It differs from a faulty network: the relay's kernel still acknowledges data, so a
-sender notices a cut only by missing answers; and a TCP stream cannot lose bytes, so a
-lost packet is simulated by the delay of its retransmission. Results are therefore
-labelled "relay", and compared with a baseline through the relay.
+The relay differs from a faulty network in two ways. Its kernel still acknowledges data,
+so a sender notices a partition only because responses stop. And a TCP stream cannot
+lose bytes, so a lost packet is simulated as the delay of its retransmission. Results
+are therefore labelled "relay", and compared with a baseline that also uses the relay.
 
-A link may also have a length (`way_s` of each direction), whatever its conditions: each
-byte then takes its way, and a new connection a round trip before it carries any. Not
-shown are what a network does to a stream of many packets: slow start and the search for
-its bandwidth. `wires` shows them.
+Each direction can also have a fixed one-way delay (`way_s`). It applies to all data,
+and a new connection waits one round trip before it carries any. The relay does not
+model TCP slow start or congestion control; the `wires` module does.
 
-Source: RFC 6298 (retransmission timer: a minimum, doubled at every further loss).
+Source: RFC 6298 (the retransmission timeout has a minimum and doubles with each loss).
 """
 
 import asyncio
@@ -29,7 +27,9 @@ from typing import Any
 from chandlery.common.ports import LOOPBACK
 
 CHUNK_BYTES = 1 << 14
-WAITING_CHUNKS_MAX = 256  # per connection and direction; then backpressure
+# Beyond this many queued chunks per connection and direction, the relay applies
+# backpressure.
+WAITING_CHUNKS_MAX = 256
 RETRANSMISSION_S = 0.2
 RETRANSMISSIONS_MAX = 6
 CONNECT_TIMEOUT_S = 5.0
@@ -38,7 +38,7 @@ BACKLOG = 1024
 
 @dataclass(frozen=True, slots=True, order=True)
 class LinkConditions:
-    """How one direction of a link currently treats traffic; the greater, the worse."""
+    """The faults applied to one direction of a link. Worse conditions sort higher."""
 
     cut: bool = False
     delay_s: float = 0.0
@@ -63,7 +63,7 @@ class Direction:
 
     @property
     def weather(self) -> LinkConditions:
-        """What holds at this moment."""
+        """The current conditions of this direction."""
         return self._weather
 
     @weather.setter
@@ -76,19 +76,19 @@ class Direction:
 
     @property
     def least_s(self) -> float:
-        """What every packet takes, without losses."""
+        """The one-way delay in seconds of a packet that is not lost."""
         return self.way_s + self._weather.delay_s
 
     async def passable(self) -> None:
-        """Return at once, or when the link is no longer cut."""
+        """Wait until the link is not cut."""
         await self._open.wait()
 
     def drops(self) -> bool:
-        """Whether the next packet is lost."""
+        """Decide at random whether the next packet is lost. A cut link loses all."""
         return self._weather.cut or self._random.random() < self._weather.loss_share
 
     def held_s(self) -> float:
-        """The delay of the next packet, including retransmissions."""
+        """Return the delay of the next packet, including any retransmissions."""
         held_s, timer_s = self.least_s, RETRANSMISSION_S
         for _ in range(RETRANSMISSIONS_MAX):
             if self._random.random() >= self._weather.loss_share:
@@ -99,8 +99,9 @@ class Direction:
 
 
 class Connections:
-    """Serves each connection to a listening socket by a task of its own, and closes it
-    when that ends."""
+    """A TCP server that runs one task per connection, and closes the connection when
+    its task ends.
+    """
 
     def __init__(self, serve: Callable[[Streams], Awaitable[None]]) -> None:
         self._serve = serve
@@ -109,12 +110,12 @@ class Connections:
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The port on which the server listens."""
         assert self._server is not None, "start() comes first"
         return int(self._server.sockets[0].getsockname()[1])
 
     async def start(self, listener: socket.socket | None = None) -> None:
-        """Listen there, or on a port of loopback that the system chooses."""
+        """Listen on `listener`, or by default on a free loopback port."""
         where: dict[str, Any] = {"host": LOOPBACK, "port": 0}
         if listener is not None:
             where = {"sock": listener}
@@ -131,7 +132,7 @@ class Connections:
             await self._server.wait_closed()
 
     def drop(self) -> "list[asyncio.Task[None]]":
-        """Close every connection at once, with data in transit."""
+        """Abort every connection, discarding data in transit. Return their tasks."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -145,20 +146,23 @@ class Connections:
         task.add_done_callback(self._tasks.discard)
 
     async def _attend(self, client: Streams) -> None:
-        # An error: one side has closed, so the connection ends.
+        # An error means that one side has disconnected, which simply ends the
+        # connection.
         with suppress(OSError, TimeoutError), _closing(client[1]):
             await self._serve(client)
 
 
 class TcpRelay(Connections):
-    """Listens in place of a server and forwards to it, in both directions."""
+    """A TCP proxy that forwards connections to a server under `LinkConditions`."""
 
     def __init__(
         self, name: str, host: str, port: int, find: Find | None = None
     ) -> None:
-        """`host` and `port` are those of the server; `name` seeds the random losses.
-        With `find`, each connection has a server of its own, by the port that it comes
-        from; None ends it."""
+        """Create a relay to the server at host:port. `name` seeds the random losses.
+
+        If `find` is given, it chooses the server for each connection from the client's
+        source port. The connection is closed if `find` returns None.
+        """
         super().__init__(self._forward)
         self.name = name
         self.forth = Direction(f"{name}/forth")
@@ -166,14 +170,16 @@ class TcpRelay(Connections):
         self._find: Find = find or (lambda _: (host, port))
 
     async def _forward(self, client: Streams) -> None:
-        peer = client[1].get_extra_info("peername")  # none, if it has hung up already
+        # The peer name is None if the client has already disconnected.
+        peer = client[1].get_extra_info("peername")
         if peer and (server := self._find(peer[1])) is not None:
             await self._carry(client, server)
 
     async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
-        """Forward one connection until it ends. New connections cannot pass a cut link
-        either."""
-        # The handshake's way there and back; what is sent meanwhile waits.
+        """Forward one connection until it ends. While the link is cut, a new connection
+        waits.
+        """
+        # Simulate the round trip of the TCP handshake. Data sent meanwhile is buffered.
         await asyncio.sleep(self.forth.way_s + self.back.way_s)
         await self.forth.passable()
         await self.back.passable()
@@ -186,13 +192,13 @@ class TcpRelay(Connections):
 
 
 async def dial(server: tuple[str, int]) -> Streams:
-    """A connection to a server on this machine."""
+    """Open a connection to a server on this machine."""
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         return await asyncio.open_connection(*server)
 
 
 async def join(client: Streams, server: Streams) -> None:
-    """Forward at once in both directions until one side ends; closes the server's."""
+    """Copy data both ways until one side closes, then close the server connection."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
@@ -205,7 +211,7 @@ async def join(client: Streams, server: Streams) -> None:
 
 @contextmanager
 def _closing(writer: asyncio.StreamWriter) -> Iterator[None]:
-    """What was written still leaves, unless the task is cancelled."""
+    """Close `writer` on exit. Buffered data is sent unless the task is cancelled."""
     try:
         yield
     except asyncio.CancelledError:
@@ -218,12 +224,12 @@ def _closing(writer: asyncio.StreamWriter) -> Iterator[None]:
 async def _pump(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction
 ) -> None:
-    """Read, delay by the link's conditions, write; in order."""
+    """Copy data in order from `reader` to `writer`, applying the link's delay."""
     loop = asyncio.get_running_loop()
     waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(WAITING_CHUNKS_MAX)
 
     async def read() -> None:
-        with suppress(ConnectionError):  # a reset ends the link as a farewell does
+        with suppress(ConnectionError):  # A reset is treated like a normal close.
             while data := await reader.read(CHUNK_BYTES):
                 await waiting.put((loop.time() + way.held_s(), data))
         await waiting.put((loop.time() + way.least_s, b""))
@@ -233,7 +239,8 @@ async def _pump(
             due, data = await waiting.get()
             await asyncio.sleep(max(0.0, due - loop.time()))
             await way.passable()
-            if not data or writer.is_closing():  # uvloop cannot write to a closed one
+            # uvloop raises an error on a write to a closed transport.
+            if not data or writer.is_closing():
                 return
             writer.write(data)
             await writer.drain()
@@ -249,7 +256,7 @@ async def _pump(
 
 
 async def _first_of(*works: Coroutine[object, object, None]) -> None:
-    """Run until one of them ends, then cancel the others; its error is raised."""
+    """Run coroutines until one ends, cancel the rest, and re-raise its error if any."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,12 +1,12 @@
-"""Reads tables that people write in TOML or JSON: field by field, or into a dataclass.
+"""Validates TOML and JSON tables written by users, field by field or into a dataclass.
 
     fields = Fields(read_toml(path), path.name)
     rate = fields.number("rate", low=0.1)
     phases = fields.inner("phases").record(Phases)
     fields.finish()
 
-The annotations of a dataclass say what is allowed; a field with a default may be left
-out:
+A dataclass's annotations define the allowed values, and a field with a default is
+optional:
 
     @dataclass(frozen=True, slots=True)
     class Phases:
@@ -16,10 +16,10 @@ out:
         steps: tuple[str, ...] = ()
         parts: tuple[Part, ...] = ()  # a list of tables
 
-Fields that nobody reads are errors too, since a misspelt setting must not be ignored.
-Errors name the place, the value, what is allowed and the nearest right word; a value
-that may be a secret is left out, in case the wrong file was named. They are
-`Unreadable`; a subclass may name another `error`:
+Unknown fields are errors, so that a misspelt setting is never ignored. An error names
+the field, its value, the allowed values and the closest valid word. A value that may be
+a secret is left out, in case the user passed the wrong file. Errors are `Unreadable`,
+unless a subclass overrides `error`:
 
     class Body(Fields):
         error = staticmethod(malformed)
@@ -44,7 +44,7 @@ from typing import (
 
 from chandlery.common.documents import Unreadable, did_you_mean
 
-# What errors may repeat: words and numbers, but no URLs and nothing as long as a key.
+# Errors may echo words and numbers, but not URLs or anything as long as a private key.
 _NUMBER = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
 _HARMLESS = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
 _hints: Callable[..., dict[str, Any]] = cache(get_type_hints)
@@ -53,14 +53,14 @@ Record = TypeVar("Record")
 
 @dataclass(frozen=True, slots=True)
 class Within:
-    """A number's limits, both allowed."""
+    """Inclusive lower and upper limits for a number."""
 
     low: float = 0
     high: float = 10**12
 
 
 class OneOf(tuple[str, ...]):
-    """The words that are allowed."""
+    """The allowed values of a string field."""
 
     __slots__ = ()
 
@@ -70,14 +70,14 @@ class OneOf(tuple[str, ...]):
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """A test that a value must pass, and what errors call such a value."""
+    """A predicate that a value must satisfy, and a description of it for errors."""
 
     is_right: Callable[[Any], bool]
     wanted: str
 
 
 class Fields:
-    """One table being read. `where` is its name in error messages."""
+    """A validating reader for one table. `where` names the table in error messages."""
 
     error: Callable[[str], Exception] = Unreadable
 
@@ -90,16 +90,17 @@ class Fields:
         self.where = where
 
     def expect(self, names: Iterable[str]) -> None:
-        """Declare the known fields, so that the error for a missing one can point to a
-        misspelt one."""
+        """Declare the known fields, so that the error for a missing field can point out
+        a misspelling of it.
+        """
         self._expected.update(names)
 
     def has(self, name: str) -> bool:
-        """True if the table holds the field."""
+        """Return True if the table has the field."""
         return name in self._table
 
     def take(self, name: str, default: object = ...) -> Any:
-        """The raw value of a field; `default` if it is absent and one is given."""
+        """Return a field's raw value. Without a `default`, the field is required."""
         self._asked.add(name)
         if name in self._table:
             return self._table[name]
@@ -110,14 +111,14 @@ class Fields:
         return default
 
     def text(self, name: str, default: object = ...) -> str:
-        """A non-empty string."""
+        """Read a string, which must not be empty unless the default is empty."""
         value = self.take(name, default)
         if not isinstance(value, str) or not (value or default == ""):
             raise self._wrong(name, "a non-empty text", value)
         return value
 
     def choice(self, name: str, allowed: tuple[str, ...], default: object = ...) -> str:
-        """One of the allowed words."""
+        """Read a string that must be one of `allowed`."""
         value = self.text(name, default)
         if value not in allowed:
             error = self._wrong(name, "one of " + ", ".join(allowed), value)
@@ -127,7 +128,7 @@ class Fields:
     def number(
         self, name: str, default: object = ..., low: float = 0.0, high: float = 1e12
     ) -> float:
-        """A number within [low, high]."""
+        """Read a number between `low` and `high`, inclusive."""
         value = self.take(name, default)
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise self._wrong(name, "a number", value)
@@ -138,7 +139,7 @@ class Fields:
     def integer(
         self, name: str, default: object = ..., low: int = 0, high: int = 10**12
     ) -> int:
-        """A whole number within [low, high]."""
+        """Read an integer between `low` and `high`, inclusive."""
         value = self.take(name, default)
         if isinstance(value, bool) or not isinstance(value, int):
             raise self._wrong(name, "a whole number", value)
@@ -147,14 +148,14 @@ class Fields:
         return value
 
     def flag(self, name: str, default: object = ...) -> bool:
-        """True or false."""
+        """Read a boolean."""
         value = self.take(name, default)
         if not isinstance(value, bool):
             raise self._wrong(name, "true or false", value)
         return value
 
     def texts(self, name: str, default: object = ...) -> tuple[str, ...]:
-        """A list of non-empty strings, not empty itself unless that is the default."""
+        """Read a list of non-empty strings. A required list must not be empty."""
         value = self.take(name, default)
         if isinstance(value, tuple):
             value = list(value)
@@ -164,11 +165,11 @@ class Fields:
         return tuple(value)
 
     def inner(self, name: str) -> Self:
-        """A table below this one."""
+        """Return a reader for a nested table."""
         return type(self)(self.take(name), f"{self.where}.{name}")
 
     def list_of(self, name: str, default: object = ...) -> Iterator[Self]:
-        """The tables of a list."""
+        """Yield a reader for each table in a list of tables."""
         value = self.take(name, default)
         if not isinstance(value, list | tuple):
             raise self._wrong(name, "a list of tables", value)
@@ -176,8 +177,10 @@ class Fields:
             yield type(self)(item, f"{self.where}.{name}[{number}]")
 
     def record(self, kind: type[Record], **defaults: object) -> Record:
-        """The whole table as a dataclass. `defaults` go before those of the class; with
-        `...` the field must be there."""
+        """Read the whole table into the dataclass `kind`.
+
+        `defaults` override the defaults of the class, and `...` makes a field required.
+        """
         hints = _hints(kind, include_extras=True)
         self.expect(hints)
         values = {}
@@ -201,7 +204,7 @@ class Fields:
             )
 
     def _typed(self, name: str, hint: Any, default: object) -> Any:
-        """A field as its annotation wants it."""
+        """Read a field and validate it against its type annotation."""
         rule: object = None
         read: Any
         if get_origin(hint) is Annotated:
@@ -233,7 +236,7 @@ class Fields:
         return read(name, default)
 
     def _instead_of(self, missing: str) -> str:
-        """The field that is probably the misspelt missing one, for an error message."""
+        """Return a hint that names the unknown field most similar to `missing`."""
         unknown = set(self._table) - self._expected if self._expected else set()
         close = difflib.get_close_matches(missing, sorted(unknown), n=1, cutoff=0.0)
         if not close:
@@ -256,8 +259,9 @@ def _kind(hint: Any) -> type[Any]:
 
 
 def shown(value: object) -> str:
-    """A value as an error message may repeat it: a number or a few words, else only its
-    type."""
+    """Format a value for an error message. Numbers and short, harmless strings are
+    echoed, and any other value is only described.
+    """
     match value:
         case None | bool() | int() | float():
             return repr(value)
@@ -273,7 +277,6 @@ def shown(value: object) -> str:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """The end of an error message that has listed the known names: the nearest one, if
-    any."""
+    """Return "; did you mean ...?" with the closest known name, or "" if none is close."""
     told = did_you_mean(name, known)
     return "" if told.startswith("known") else f"; {told}"

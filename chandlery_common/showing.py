@@ -1,10 +1,10 @@
 """Removes secrets from URLs, connection strings and error messages for display.
 
-    print(f"{shown_url(url)} does not answer")
+    print(f"{shown_url(url)} does not respond")
 
-URLs may contain passwords, and providers' keys in the path or query, so only scheme and
-host are shown, and `***` for the rest. Errors of libraries often repeat their input;
-`shown_error` removes it.
+A URL may contain a password, or an API key in its path or query. Only the scheme and
+host are shown, and the rest is replaced by `***`. Libraries often echo their input in
+error messages, and `shown_error` removes it.
 """
 
 import os
@@ -18,15 +18,18 @@ _OWN_SOURCE = re.compile(
     r"(?:[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{40}|file:///[^@?]+)"
     rf"#subdirectory={NATIVE_SOURCE}"
 )
-"""Whoever is to install from it must see it whole."""
+"""Matches the URL of the native executor's source. It is never redacted, because the
+user needs all of it to install the executor.
+"""
 _HOST = re.compile(r"(?:\[[0-9a-fA-F:.%]+\]|[\w.-]+)(?::\d{1,5})?")
 _HOSTS = re.compile(rf"{_HOST.pattern}(?:,{_HOST.pattern})*")
-# Within a text, a URL ends at a blank, a quote or the next URL of a list.
+# Within a text, a URL ends at whitespace, at a quote, or at the next URL in a list.
 _URL = re.compile(r"\b[A-Za-z][A-Za-z0-9+.-]*://(?:(?!,[a-z]+://)[^\s'\"<>`])+")
 _AFTER = ".,:;)]}?!"
 _QUOTED = re.compile(r"""b?'(?:[^'\\]|\\.)*'|b?"(?:[^"\\]|\\.)*\"""")
 _WORD = re.compile(r"['\"](?:[A-Za-z_][A-Za-z_. -]{0,40}|\d+(?:\.\d+){3})['\"]")
-# A random string of letters and digits, a private key, or a mnemonic.
+# This matches likely secrets: a random alphanumeric string, a private key or a
+# mnemonic.
 _SECRET = re.compile(
     r"(?=[^\W_]*[a-z])(?=[^\W_]*[A-Z])(?=[^\W_]*\d)[^\W_]{12}"
     r"|[0-9a-fA-F]{64}|(?:\S+\s+){11}"
@@ -35,13 +38,14 @@ _DIGITS = re.compile(r"(?:0x)?[0-9a-fA-F]{32,}")
 
 
 def shown_url(url: str) -> str:
-    """A URL or connection string without its secrets."""
+    """Return a URL or connection string with its secrets redacted."""
     scheme, found, rest = url.strip().partition("://")
     if not found or not scheme.isalnum():
         return HIDDEN
     authority, *path = re.split(r"[/?#]", rest, maxsplit=1)
     _, at, hosts = authority.rpartition("@")
-    if hosts.startswith("HOST"):  # a template
+    # This is a placeholder in a help text, not a real URL.
+    if hosts.startswith("HOST"):
         return url
     tail = path[0] if path else ""
     # A later @ may end a password that contains a slash, so hide everything.
@@ -52,7 +56,7 @@ def shown_url(url: str) -> str:
 
 
 def shown_text(text: str) -> str:
-    """A text in which every URL is replaced by its `shown_url`."""
+    """Return `text` with every URL redacted by `shown_url`."""
 
     def shown(match: re.Match[str]) -> str:
         url = match[0].rstrip(_AFTER)
@@ -64,8 +68,9 @@ def shown_text(text: str) -> str:
 
 
 def shown_without(typed: Iterable[str], text: str) -> str:
-    """A text that may repeat command-line words, without those that resemble a key,
-    password, mnemonic or URL with secrets. Names and paths remain."""
+    """Redact URLs in `text`, and any of the command-line arguments `typed` that look
+    like a key, password or mnemonic. Names and paths are kept.
+    """
     for word in typed:
         value = word.partition("=")[2] if word.startswith("--") else word
         if value in text and (_SECRET.search(value) and not _is_place(value)):
@@ -79,7 +84,7 @@ def _is_place(text: str) -> bool:
 
 
 def shown_error(error: BaseException, typed: Iterable[str] = ()) -> str:
-    """Type and message of a library's error, without values."""
+    """Format an exception's type and message, with possible secrets redacted."""
 
     def shown(match: re.Match[str]) -> str:
         return match[0] if _WORD.fullmatch(match[0]) else f"'{HIDDEN}'"
@@ -89,7 +94,7 @@ def shown_error(error: BaseException, typed: Iterable[str] = ()) -> str:
 
 
 def shown_traceback(error: BaseException, typed: Iterable[str] = ()) -> str:
-    """The traceback and causes of an error, without values."""
+    """Format an exception's traceback and causes, with possible secrets redacted."""
     before = error.__cause__ or (
         None if error.__suppress_context__ else error.__context__
     )

@@ -1,10 +1,11 @@
-"""Waits for others with a deadline, and limits how much others may ask in a time.
+"""Polling with a deadline, and token buckets for rate limiting.
 
-receipt = wait_until(lambda: find(transaction), "the receipt", within_s=60)
+Examples:
 
-requests = TokenBucket(per_s=200)
-if not requests.take(): ...             # refuse it
-await asyncio.sleep(sent.spend(size))   # or let it wait
+    receipt = wait_until(lambda: find(transaction), "the receipt", within_s=60)
+    requests = TokenBucket(per_s=200)
+    if not requests.take(): ...             # Reject the request.
+    await asyncio.sleep(sent.spend(size))   # Or delay it.
 """
 
 import time
@@ -19,7 +20,10 @@ POLL_S = 0.05
 def wait_until(
     probe: Callable[[], T | None], what: str, within_s: float, poll_s: float = POLL_S
 ) -> T:
-    """The first true result of the probe. Raises TimeoutError, which says `what`."""
+    """Poll `probe` and return its first truthy result.
+
+    After `within_s` seconds, raise a TimeoutError whose message includes `what`.
+    """
     deadline = time.monotonic() + within_s
     while True:
         answer = probe()
@@ -27,12 +31,16 @@ def wait_until(
             return answer
         if time.monotonic() > deadline:
             raise TimeoutError(f"not within {within_s:g} s: {what}")
-        time.sleep(poll_s)  # the other process sends no notification
+        # Polling is needed because other processes send no notification.
+        time.sleep(poll_s)
 
 
 class TokenBucket:
-    """Refills at `per_s` tokens per second up to `most`, by default those of a second;
-    full at first. `clock` gives seconds, by default those of `time.monotonic`."""
+    """A token bucket that starts full and refills at `per_s` tokens per second.
+
+    `most` is the capacity, and defaults to one second's worth of tokens. `clock`
+    returns the time in seconds, and defaults to `time.monotonic`.
+    """
 
     __slots__ = ("_at_s", "_clock", "_left", "_most", "_per_s")
 
@@ -49,7 +57,7 @@ class TokenBucket:
         self._at_s = time.monotonic() if clock is None else clock()
 
     def take(self, amount: float = 1) -> bool:
-        """Take tokens if there are as many; False takes none."""
+        """Take `amount` tokens and return True, or return False if there are too few."""
         self.spend(0)
         if self._left < amount:
             return False
@@ -57,8 +65,9 @@ class TokenBucket:
         return True
 
     def spend(self, amount: float) -> float:
-        """Take tokens in any case; returns for how many seconds the bucket is overdrawn
-        now, 0 if it is not."""
+        """Take `amount` tokens even if that overdraws the bucket. Return the seconds
+        until the balance is back at zero, or 0 if the bucket is not overdrawn.
+        """
         now_s = time.monotonic() if self._clock is None else self._clock()
         gained = (now_s - self._at_s) * self._per_s
         self._at_s = now_s
@@ -67,12 +76,14 @@ class TokenBucket:
 
     @property
     def is_rested(self) -> bool:
-        """True if it is at least half full, so it was not exhausted for a while."""
+        """True if the bucket is at least half full, so it was not recently empty."""
         return self._left >= self._most / 2
 
 
 class Buckets(dict[str, TokenBucket]):
-    """One for each name that is asked for; beyond `kept`, the oldest is forgotten."""
+    """One token bucket per key, created on first use. At most `kept` buckets are
+    stored, and the oldest is evicted first.
+    """
 
     def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
         self._kept, self._per_s, self._most = kept, per_s, most

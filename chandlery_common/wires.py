@@ -1,20 +1,22 @@
-"""Links that delay and lose real packets, between the kernel's own TCP at both ends.
+"""Emulated network links that delay and drop real packets between kernel TCP sockets.
 
-    wires = await Wires.open()              # OSError where there can be none
+    wires = await Wires.open()              # Raises OSError if unsupported.
     relay = wires.relay("a>b", host, port)
     await relay.start()                     # `a` dials relay.port instead
     relay.forth.way_s = relay.back.way_s = 0.04
 
-A `TcpRelay` holds bytes back, and knows nothing of slow start, windows or the recovery
-of losses. Here each connection is led on through a TCP connection within a network
-namespace of our own, whose only device (TUN) hands every packet to us: it is dropped or
-held for its way, and goes back in with its two addresses exchanged, which leaves all
-checksums right. Each link has an address. Nothing of the machine's network is touched,
-and the namespace ends with its last socket. The kernel needs no `netem` for it.
+A `TcpRelay` only delays bytes, so it does not model slow start, congestion windows or
+loss recovery. This module tunnels each connection through a second TCP connection in a
+private network namespace. The namespace's only device is a TUN device, which passes
+every packet to this process. The packet is either dropped, or delayed and written back
+with its source and destination addresses swapped, which keeps all checksums valid.
 
-Programs still speak to loopback, so what they set on their own sockets (keepalives, a
-timeout for connecting) meets no distance. It takes root, or user namespaces and a
-`/dev/net/tun` that everybody may open.
+Each link has its own IP address. The host's network is not changed, `netem` is not
+needed, and the namespace disappears when its last socket is closed.
+
+Programs still connect to loopback, so their own socket options (keepalives, connect
+timeouts) do not see the delay. This module needs either root, or user namespaces and a
+`/dev/net/tun` that all users may open.
 
 Source: Linux, Documentation/networking/tuntap.rst; unshare(2), netdevice(7); RFC 791.
 """
@@ -43,14 +45,19 @@ from chandlery.common.relay import (
 )
 
 OWN, MASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
-PORT = 4000  # below those that the kernel hands out, so it tells a packet's direction
+# This port is below the ephemeral range, so it identifies a packet's direction.
+PORT = 4000
 PACKET_BYTES = 1500
-PACKETS_MAX = 4096  # on their way in one direction; more are dropped, as by a router
-TURN_PACKETS = 256  # read before others have the event loop again
-EARLY_S = 0.0005  # an event loop's timers count in milliseconds
-STOCK = 32  # sockets that are asked for at once
+# Beyond this many packets in flight per direction, packets are dropped, as by a router.
+PACKETS_MAX = 4096
+TURN_PACKETS = 256  # The reader yields to the event loop after this many packets.
+# Packets may be delivered this much early, because event loop timers have millisecond
+# resolution.
+EARLY_S = 0.0005
+STOCK = 32  # Sockets are requested from the helper process in batches of this size.
 ANSWER_S = 60.0
-CONGESTION = b"cubic"  # Linux's own choice, whatever this machine has made
+# Use the Linux default algorithm, regardless of this machine's configuration.
+CONGESTION = b"cubic"
 
 CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
 TUNSETIFF, IFF_TUN, IFF_NO_PI, IFF_UP = 0x400454CA, 0x1, 0x1000, 0x1
@@ -64,7 +71,7 @@ DEVICE = b"wires"
 
 
 class _Way:
-    """Packets under way in one direction of a link, in the order in which they left."""
+    """A FIFO queue of the packets in flight in one direction of a link."""
 
     def __init__(self, direction: Direction, device: int) -> None:
         self._direction, self._device = direction, device
@@ -92,7 +99,7 @@ class _Way:
 
 
 class Wires:
-    """One namespace with all its links."""
+    """A network namespace and the emulated links in it."""
 
     def __init__(self, keeper: "_Keeper", device: int) -> None:
         self._keeper, self._device = keeper, device
@@ -104,7 +111,7 @@ class Wires:
 
     @classmethod
     async def open(cls) -> "Wires":
-        """OSError says why this machine, or this user, can have none."""
+        """Create the namespace. Raises OSError if the system or user cannot."""
         if sys.platform != "linux":
             raise OSError("network namespaces are Linux's")
         keeper = _Keeper()
@@ -122,21 +129,22 @@ class Wires:
     def relay(
         self, name: str, host: str, port: int, find: Find | None = None
     ) -> TcpRelay:
-        """As `TcpRelay`, with a link of packets. It counts no bytes."""
+        """Return a `TcpRelay` that uses an emulated link. It does not count bytes."""
         return _WiredRelay(self, name, host, port, find)
 
     def lay(self, forth: Direction, back: Direction) -> str:
-        """A new link; returns its address."""
+        """Add a link and return its IP address."""
         address = OWN + 1 + len(self._ways)
         self._ways[address.packed] = _Way(forth, self._device), _Way(back, self._device)
         return str(address)
 
     async def dial(self, link: str, server: tuple[str, int]) -> Streams:
-        """A connection through this link, whose far end dials the server."""
+        """Connect to `server` through the link that has the address `link`."""
         near = await self._socket()
         try:
             near.bind((str(OWN), 0))
-            self._servers[link, near.getsockname()[1]] = server  # one for each port
+            # The far end looks up the server by the connection's source port.
+            self._servers[link, near.getsockname()[1]] = server
             await asyncio.get_running_loop().sock_connect(near, (link, PORT))
             return await asyncio.open_connection(sock=near)
         except BaseException:
@@ -144,7 +152,7 @@ class Wires:
             raise
 
     async def close(self) -> None:
-        """End all connections, and the namespace."""
+        """Close all connections and destroy the namespace."""
         await self._far_ends.stop()
         asyncio.get_running_loop().remove_reader(self._device)
         for ways in self._ways.values():
@@ -177,7 +185,8 @@ class Wires:
             except BlockingIOError:
                 return
             source, link = packet[12:16], packet[16:20]
-            if packet[0] == 0x45 and (ways := self._ways.get(link)):  # IPv4, no options
+            # 0x45 is the first byte of an IPv4 header without options.
+            if packet[0] == 0x45 and (ways := self._ways.get(link)):
                 is_back = int.from_bytes(packet[22:24]) != PORT
                 ways[is_back].carry(packet[:12] + link + source + packet[20:])
 
@@ -195,8 +204,11 @@ class _WiredRelay(TcpRelay):
 
 
 class _Keeper:
-    """The process that lives in the namespace, where alone its sockets can be made. One
-    with threads could not enter a user namespace itself. Calls block."""
+    """A helper process that creates sockets inside the namespace.
+
+    A separate process is needed because a multithreaded one cannot enter a user
+    namespace. All methods block.
+    """
 
     def __init__(self) -> None:
         self._line, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -227,7 +239,9 @@ class _Keeper:
 
 
 def _enter_namespace() -> int:
-    """A network with nothing but the device; returns that."""
+    """Enter a new network namespace, create its TUN device, and return the device's
+    file descriptor.
+    """
     from fcntl import ioctl
 
     libc = ctypes.CDLL(None, use_errno=True)
@@ -239,10 +253,12 @@ def _enter_namespace() -> int:
         for what, address in ((SIOCSIFADDR, OWN), (SIOCSIFNETMASK, MASK)):
             told = struct.pack("16sH2x4s16x", DEVICE, socket.AF_INET, address.packed)
             ioctl(one, what, told)
-        with suppress(PermissionError):  # it is for the machine's own root to say
+        # Only the host's real root user may set the queue length.
+        with suppress(PermissionError):
             ioctl(one, SIOCSIFTXQLEN, struct.pack("16si20x", DEVICE, PACKETS_MAX))
         ioctl(one, SIOCSIFFLAGS, struct.pack("16sH22x", DEVICE, IFF_UP))
-    # What a connection learned while a link was short must not mislead later ones.
+    # Disable the TCP metrics cache, so that values measured under earlier link
+    # conditions do not affect later connections.
     with suppress(OSError), open("/proc/sys/net/ipv4/tcp_no_metrics_save", "w") as file:
         file.write("1")
     return device
@@ -257,8 +273,9 @@ def _new_socket() -> socket.socket:
 
 
 def _keep(line: socket.socket) -> None:
-    """Hand over the device and a listening socket, then sockets whenever asked, until
-    nobody is there."""
+    """Run the helper process: send the TUN device and a listening socket to the parent,
+    then a batch of sockets for each request, until the parent disconnects.
+    """
     try:
         device, listener = _enter_namespace(), _new_socket()
         listener.bind((str(OWN), PORT))

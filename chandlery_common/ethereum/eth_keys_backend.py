@@ -1,8 +1,9 @@
-"""Makes eth_keys use libsecp256k1, for web3.py and py-evm.
+"""An eth_keys backend that makes web3.py and py-evm use libsecp256k1.
 
-By itself, eth_keys supports only one fast library, coincurve, and otherwise uses pure
-Python: 8 ms instead of 0.1 ms per ECRECOVER. `install` makes this backend the default
-of the process; the variable ECC_BACKEND_CLASS still takes precedence.
+The only fast library that eth_keys supports is coincurve. Without it, eth_keys falls
+back to pure Python, which takes 8 ms instead of 0.1 ms per ECRECOVER. `install` makes
+this backend the default for the process. The environment variable ECC_BACKEND_CLASS
+still takes precedence.
 """
 
 from eth_keys import backends
@@ -12,10 +13,13 @@ from eth_keys.exceptions import BadSignature
 
 
 class Libsecp256k1Backend(NativeECCBackend):
-    """Signing, recovery and public keys; rare operations use the original code."""
+    """Uses libsecp256k1 to sign, recover signers and derive public keys. Rarer
+    operations are inherited from the pure Python backend.
+    """
 
     def __init__(self) -> None:
-        # Loaded with the first key, since many programs that import web3 use none.
+        # The library is imported lazily, because many programs that import web3 never
+        # use a key.
         from chandlery.common.ethereum import secp256k1
 
         self._curve = secp256k1
@@ -26,7 +30,7 @@ class Libsecp256k1Backend(NativeECCBackend):
         return Signature(made, backend=self)
 
     def ecdsa_recover(self, msg_hash: bytes, signature: Signature) -> PublicKey:
-        """The signer's key. Raises BadSignature."""
+        """Recover the signer's public key. Raises BadSignature."""
         try:
             point = self._curve.recover(msg_hash, signature.to_bytes())
         except ValueError as error:
@@ -34,7 +38,7 @@ class Libsecp256k1Backend(NativeECCBackend):
         return PublicKey(point[1:], backend=self)
 
     def private_key_to_public_key(self, private_key: PrivateKey) -> PublicKey:
-        """The public half."""
+        """Derive the public key of a private key."""
         point = self._curve.public_key(private_key.to_bytes())
         return PublicKey(point[1:], backend=self)
 

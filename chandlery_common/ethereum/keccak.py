@@ -1,7 +1,7 @@
 """Keccak-256 as used by Ethereum (with the padding from before FIPS 202).
 
-If the native executor's package is installed, its implementation is used, which is ten
-times faster; every consensus message and transaction is hashed.
+The native executor's implementation is used if that package is installed. It is ten
+times faster, which matters because every consensus message and transaction is hashed.
 """
 
 from collections.abc import Callable
@@ -16,4 +16,4 @@ except ImportError:
 
 
 keccak256: Callable[[bytes], bytes] = _keccak
-"""Hash of the bytes."""
+"""Return the 32-byte Keccak-256 hash of the given bytes."""

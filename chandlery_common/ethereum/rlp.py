@@ -1,10 +1,11 @@
 """Canonical RLP encoding and decoding (Ethereum yellow paper, appendix B).
 
-`decode` accepts exactly what `encode` produces: non-canonical encodings, trailing bytes
-and nesting deeper than MAX_DEPTH are rejected, so that every value has one hash.
+`decode` accepts exactly what `encode` produces, so that every value has one hash. It
+rejects non-canonical encodings, trailing bytes and nesting deeper than MAX_DEPTH.
 Integers are big-endian without leading zeros (`to_int`, `from_int`).
 
-Own code, because pyrlp takes 13 us for a header and recurses without limit.
+This module replaces pyrlp, which takes 13 us per block header and has no recursion
+limit.
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,14 +14,14 @@ from typing import TypeAlias
 MAX_DEPTH = 16
 _BYTES = tuple(bytes((number,)) for number in range(256))
 _SMALL = (b"\x80", *_BYTES[1:0x80])
-"""The integers of one byte, encoded."""
+"""Precomputed encodings of the integers 0 to 127."""
 _STRINGS, _LISTS = (
     tuple(
         bytes((offset + n,)) if n < 56 else bytes((offset + 56, n)) for n in range(256)
     )
     for offset in (0x80, 0xC0)
 )
-"""What comes before the payload of short strings and lists, by its length."""
+"""Precomputed prefixes of strings and lists, indexed by payload length (0 to 255)."""
 
 Item: TypeAlias = "bytes | Sequence[Item]"
 Decoded: TypeAlias = "bytes | list[Decoded]"
@@ -31,7 +32,7 @@ class RlpError(ValueError):
 
 
 def encode(item: Item) -> bytes:
-    """Bytes or nested sequences of bytes to RLP."""
+    """Encode bytes, or nested sequences of bytes, as RLP."""
     if isinstance(item, (bytes, bytearray)):
         size = len(item)
         if size == 1 and item[0] < 0x80:
@@ -41,7 +42,7 @@ def encode(item: Item) -> bytes:
 
 
 def encode_int(number: int) -> bytes:
-    """A non-negative integer below 2**440 to RLP."""
+    """Encode a non-negative integer below 2**440 as RLP."""
     if number < 0x80:
         return _SMALL[number]
     raw = from_int(number)
@@ -49,14 +50,14 @@ def encode_int(number: int) -> bytes:
 
 
 def encode_list(encoded_items: Iterable[bytes]) -> bytes:
-    """A list whose items are already encoded."""
+    """Encode a list whose items are already RLP-encoded."""
     payload = b"".join(encoded_items)
     size = len(payload)
     return (_LISTS[size] if size < 256 else _prefix(size, 0xC0)) + payload
 
 
 def decode(data: bytes) -> Decoded:
-    """RLP to bytes or nested lists of bytes. Raises RlpError."""
+    """Decode RLP into bytes or nested lists of bytes. Raises RlpError."""
     item, end = _decode_at(data, 0, len(data), 0)
     if end != len(data):
         raise RlpError(f"{len(data) - end} trailing bytes")
@@ -64,13 +65,16 @@ def decode(data: bytes) -> Decoded:
 
 
 def payload_of_list(data: bytes) -> bytes:
-    """All items of one list, joined as they are encoded. Raises RlpError."""
+    """Return an encoded list without its length prefix. Raises RlpError."""
     start = _start_of_list(data)
     return data[start:]
 
 
 def split_list(data: bytes, most: int | None = None) -> list[bytes]:
-    """The items of one list, still encoded; at most `most`. Raises RlpError."""
+    """Split an encoded list into its items, leaving each item encoded.
+
+    Raises RlpError if the list is malformed or has more than `most` items.
+    """
     start, end = _start_of_list(data), len(data)
     items: list[bytes] = []
     while start < end:
@@ -78,9 +82,10 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
             raise RlpError(f"more than {most} items")
         size = data[start] - 0x80
         stop = start + 1 + size
-        if size < 0:  # a single byte
+        if size < 0:  # The item is a single byte.
             stop = start + 1
-        elif size > 55 or size == 1 or stop > end:  # no short string
+        # The item is a list, or a string that needs full validation.
+        elif size > 55 or size == 1 or stop > end:
             _, _, stop = _bounds(data, start, end)
         items.append(data[start:stop])
         start = stop
@@ -88,12 +93,12 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
 
 
 def from_int(number: int) -> bytes:
-    """A non-negative integer as minimal big-endian bytes; 0 is empty."""
+    """Convert a non-negative integer to minimal big-endian bytes (empty for 0)."""
     return number.to_bytes((number.bit_length() + 7) // 8, "big")
 
 
 def to_int(raw: Decoded, max_bytes: int = 32) -> int:
-    """Minimal big-endian bytes to an integer. Raises RlpError."""
+    """Convert minimal big-endian bytes to an integer. Raises RlpError."""
     data = raw if type(raw) is bytes else to_bytes(raw)
     if len(data) > max_bytes or data[:1] == b"\0":
         raise RlpError("not a minimal integer of the expected size")
@@ -101,7 +106,7 @@ def to_int(raw: Decoded, max_bytes: int = 32) -> int:
 
 
 def to_bytes(raw: Decoded, length: int | None = None) -> bytes:
-    """A decoded item as bytes of the given length. Raises RlpError."""
+    """Return a decoded item if it is bytes of the given length, or raise RlpError."""
     if isinstance(raw, list):
         raise RlpError("expected bytes, got a list")
     if length is not None and len(raw) != length:
@@ -110,7 +115,7 @@ def to_bytes(raw: Decoded, length: int | None = None) -> bytes:
 
 
 def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
-    """A decoded item as a list of the given length. Raises RlpError."""
+    """Return a decoded item if it is a list of the given length, or raise RlpError."""
     if not isinstance(raw, list):
         raise RlpError("expected a list, got bytes")
     if length is not None and len(raw) != length:
@@ -119,8 +124,8 @@ def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
 
 
 def _prefix(length: int, offset: int) -> bytes:
-    """The prefix for payloads of 256 bytes or more."""
-    if length < 0x10000:  # transactions and receipts
+    """Return the length prefix for a payload of 256 bytes or more."""
+    if length < 0x10000:  # This is the fast path for typical transactions and receipts.
         return ((offset + 57) << 16 | length).to_bytes(3, "big")
     size = from_int(length)
     return _BYTES[offset + 55 + len(size)] + size
@@ -143,11 +148,11 @@ def _decode_at(data: bytes, at: int, limit: int, depth: int) -> tuple[Decoded, i
     while start < end:
         size = data[start] - 0x80
         stop = start + 1 + size
-        if size < 0 and depth < MAX_DEPTH:  # a single byte
+        if size < 0 and depth < MAX_DEPTH:  # The item is a single byte.
             items.append(data[start : start + 1])
             start += 1
         elif -1 < size < 56 and size != 1 and stop <= end and depth < MAX_DEPTH:
-            items.append(data[start + 1 : stop])  # a short string
+            items.append(data[start + 1 : stop])  # The item is a short string.
             start = stop
         else:
             item, start = _decode_at(data, start, end, depth + 1)
@@ -156,7 +161,7 @@ def _decode_at(data: bytes, at: int, limit: int, depth: int) -> tuple[Decoded, i
 
 
 def _bounds(data: bytes, at: int, limit: int) -> tuple[bool, int, int]:
-    """(is a list, start of the payload, end of the payload) of the item at `at`."""
+    """Return (is_list, payload start, payload end) for the item at offset `at`."""
     if at >= limit:
         raise RlpError("ends too early")
     first = data[at]

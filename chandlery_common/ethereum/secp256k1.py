@@ -1,11 +1,12 @@
-"""Recoverable ECDSA signatures on secp256k1, by libsecp256k1.
+"""Recoverable ECDSA signatures on secp256k1, using libsecp256k1.
 
     signature = sign(digest, secret)  # 65 bytes: r, s, recovery id
     assert recover(digest, signature) == public_key(secret)
 
-Signing is deterministic (RFC 6979), with s in the lower half. The C library's own
-interface is called directly, because it is more stable than its Python packages:
-btclib-secp256k1 provides it, or coincurve if installed (no wheels for Python 3.14).
+Signing is deterministic (RFC 6979) and produces low-s signatures. The C interface is
+called directly, because it is more stable than the Python packages that wrap it. The
+library comes from btclib-secp256k1 or, if that is missing, from coincurve (which has no
+wheels for Python 3.14).
 
 Source: secp256k1.h and secp256k1_recovery.h of bitcoin-core/secp256k1.
 """
@@ -14,8 +15,7 @@ from typing import Any
 
 
 def _load() -> tuple[Any, Any, Any]:
-    """The library's types, its functions, and a context that can be shared by
-    threads."""
+    """Return the library's cffi types, its functions and a thread-safe context."""
     try:
         import btclib_secp256k1
         from btclib_secp256k1.context import ctx
@@ -30,14 +30,19 @@ def _load() -> tuple[Any, Any, Any]:
 ffi, lib, _context = _load()
 ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 _FORMS = {33: 0x102, 65: 0x002}
-"""SECP256K1_EC_COMPRESSED and _UNCOMPRESSED, by the length of what they write."""
+"""Maps the length of a serialized public key to the library's flag for that format
+(SECP256K1_EC_COMPRESSED or SECP256K1_EC_UNCOMPRESSED).
+"""
 _POINT = ffi.typeof("secp256k1_pubkey *")
 _SIGNATURE = ffi.typeof("secp256k1_ecdsa_recoverable_signature *")
 _BYTES = ffi.typeof("unsigned char[]")
 
 
 def public_key(secret: bytes, compressed: bool = False) -> bytes:
-    """A key's point, 65 bytes or 33. Raises ValueError if 32 bytes are no key."""
+    """Return the public key of `secret`: 65 bytes, or 33 if compressed.
+
+    Raises ValueError if `secret` is not a valid private key.
+    """
     point = ffi.new(_POINT)
     _check_length(secret, 32, "a private key")
     if not lib.secp256k1_ec_pubkey_create(_context, point, secret):
@@ -46,7 +51,7 @@ def public_key(secret: bytes, compressed: bool = False) -> bytes:
 
 
 def sign(digest: bytes, secret: bytes) -> bytes:
-    """Sign 32 bytes. Raises ValueError for another length and for what is no key."""
+    """Sign a 32-byte digest. Raises ValueError for an invalid digest or key."""
     _check_length(digest, 32, "a digest")
     _check_length(secret, 32, "a private key")
     made = ffi.new(_SIGNATURE)
@@ -63,9 +68,9 @@ def sign(digest: bytes, secret: bytes) -> bytes:
 
 
 def recover(digest: bytes, signature: bytes) -> bytes:
-    """The signer's point, 65 bytes. Raises ValueError if the signature has none.
+    """Return the signer's 65-byte public key, or raise ValueError if there is none.
 
-    s may lie in either half, as in the precompile ECRECOVER.
+    Like the ECRECOVER precompile, this accepts both low-s and high-s signatures.
     """
     _check_length(digest, 32, "a digest")
     _check_length(signature, 65, "a signature")
@@ -88,6 +93,6 @@ def _written(point: object, length: int) -> bytes:
 
 
 def _check_length(value: bytes, length: int, name: str) -> None:
-    """The C library does not check lengths itself."""
+    """Raise ValueError for a wrong length, which the C library does not check."""
     if len(value) != length:
         raise ValueError(f"{name} has {length} bytes")

@@ -4,12 +4,14 @@
         child = processes.start(Command((program, argument), log=path))
         code = await child.exited
 
-A killed server leaves children behind (PostgreSQL's backends start their own sessions),
-and an unreaped process keeps its pid, which blocks restarts by lock files. So the
-supervisor is a child subreaper, reaps all descendants, and gets their CPU time from
-wait4. If it is killed itself, the kernel ends its children. It waits for any child, so
-no other code in the process may do so. On other systems than Linux, orphans belong to
-init, and children outlive a killed supervisor.
+A killed server can leave children behind: PostgreSQL's backends, for example, start
+their own sessions. An unreaped process keeps its pid, so a lock file that names the pid
+blocks a restart. The supervisor is therefore a child subreaper. It reaps all
+descendants and gets their CPU time from wait4. Because it waits for any child, no other
+code in the process may wait for one.
+
+On Linux, the kernel terminates the children if the supervisor is killed. On other
+systems they survive it, and init adopts orphans.
 
 Source: prctl(2) PR_SET_CHILD_SUBREAPER and PR_SET_PDEATHSIG, wait4(2).
 """
@@ -29,7 +31,8 @@ from pathlib import Path
 IS_LINUX = sys.platform == "linux"
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
-OUTPUT_LIMIT = 4000  # characters of a failed command that are shown
+# Errors show at most this many characters of a failed command's output.
+OUTPUT_LIMIT = 4000
 JOB_TIMEOUT_S = 60.0
 CGROUP_SETTING = "CHANDLERY_CGROUP"
 
@@ -37,13 +40,13 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class SupervisionError(Exception):
-    """One line that says what is wrong and what to do next."""
+    """A supervision error whose message says what is wrong and what to do next."""
 
     exit_code = 1
 
 
 class ControlError(SupervisionError):
-    """A supervisor refused, or does not answer."""
+    """A supervisor rejected a request or did not respond."""
 
 
 class StartError(SupervisionError):
@@ -52,35 +55,40 @@ class StartError(SupervisionError):
 
 @dataclass(frozen=True)
 class SystemAccount:
-    """How to run as another user: a command prefix, or user and group ids."""
+    """The OS user to run a process as, given by a command prefix or by ids."""
 
     prefix: tuple[str, ...] = ()
     user: int | None = None
     group: int | None = None
 
     def own(self, path: Path) -> None:
-        """Change the owner of a folder or file, so that the server can write it."""
+        """Make this account the owner of `path`, so that its server can write there."""
         if self.user is not None and self.group is not None:
             os.chown(path, self.user, self.group)
 
 
 @dataclass(frozen=True)
 class Command:
-    """What to execute: arguments, environment, user, CPU cores."""
+    """A program to run, with its arguments, environment, user and CPU affinity."""
 
     argv: tuple[str, ...]
-    env: Mapping[str, str] = field(default_factory=dict)  # added to ours
+    # These variables are added to the supervisor's environment.
+    env: Mapping[str, str] = field(default_factory=dict)
     cwd: Path | None = None
     account: SystemAccount = field(default_factory=SystemAccount)
-    cores: frozenset[int] | None = None  # None: all
-    log: Path | None = None  # stdout and stderr are appended there
-    cgroup: Path | None = None  # cgroup2 folder, entered before anything else
-    orphan_signal: signal.Signals = signal.SIGKILL  # when its supervisor was killed
+    cores: frozenset[int] | None = None  # None allows all cores.
+    log: Path | None = None  # stdout and stderr are appended to this file.
+    # The process joins this cgroup v2 directory before it executes the program.
+    cgroup: Path | None = None
+    # The process receives this signal if its supervisor dies.
+    orphan_signal: signal.Signals = signal.SIGKILL
 
 
 @dataclass
 class Child:
-    """One direct child; `exited` resolves to its wait status code as in subprocess."""
+    """A direct child process. `exited` resolves to its return code, which is negative
+    for a signal, as in `subprocess`.
+    """
 
     pid: int
     exited: asyncio.Future[int]
@@ -91,11 +99,13 @@ OnDeath = Callable[[int, resource.struct_rusage], None]
 
 
 class Processes:
-    """All children of this process. Only one per process; needs the main thread."""
+    """Starts and reaps all children of this process.
+
+    Create only one instance per process, and use it on the main thread.
+    """
 
     def __init__(self, on_death: OnDeath | None = None) -> None:
-        """`on_death(pid, usage)` is called for every reaped process, adopted ones
-        too."""
+        """Call `on_death(pid, usage)` for each reaped process, including orphans."""
         self._children: dict[int, Child] = {}
         self._on_death = on_death
 
@@ -109,11 +119,11 @@ class Processes:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
     def logs(self) -> set[Path]:
-        """Where the output of those goes that run now."""
+        """Return the log files of the running children."""
         return {child.log for child in self._children.values() if child.log}
 
     def start(self, command: Command) -> Child:
-        """Start and return at once; OSError if the program cannot be executed."""
+        """Start a command without waiting. Raises OSError if it cannot be run."""
         with open(command.log or os.devnull, "ab") as log:
             popen = subprocess.Popen(
                 [*command.account.prefix, *command.argv],
@@ -131,12 +141,14 @@ class Processes:
         exited = asyncio.get_running_loop().create_future()
         child = Child(popen.pid, exited, command.log)
         self._children[popen.pid] = child
-        # We reap it ourselves, so Popen must not wait for it again.
+        # `reap` waits for the child, so Popen must not wait for it too.
         popen.returncode = 0
         return child
 
     async def run(self, command: Command, timeout_s: float = JOB_TIMEOUT_S) -> str:
-        """Run to the end and return the output; StartError on failure."""
+        """Run a command to completion and return its output. Raises StartError if it
+        fails or times out.
+        """
         with tempfile.TemporaryDirectory(prefix="chandlery-job-") as folder:
             log = Path(folder) / "output"
             child = self.start(
@@ -161,7 +173,7 @@ class Processes:
         return output
 
     def reap(self) -> None:
-        """Collect all dead children, including adopted ones."""
+        """Reap all children that have exited, including adopted orphans."""
         while True:
             try:
                 pid, status, usage = os.wait4(-1, os.WNOHANG)
@@ -177,13 +189,16 @@ class Processes:
 
 
 def describe_exit(code: int) -> str:
-    """'signal 9' or 'code 3', as in the control socket's answers."""
+    """Format a return code as 'signal 9' or 'code 3', as the control socket does."""
     return f"signal {-code}" if code < 0 else f"code {code}"
 
 
 def component_cgroup(name: str) -> Path | None:
-    """The cgroup of a component's processes, CHANDLERY_CGROUP/NAME, for kernel-based
-    counters and filters; None if not requested."""
+    """Create and return a component's cgroup, $CHANDLERY_CGROUP/NAME, or return None if
+    the variable is unset.
+
+    The cgroup lets the kernel count and filter the component's activity.
+    """
     folder = os.environ.get(CGROUP_SETTING)
     if not folder:
         return None
@@ -198,7 +213,8 @@ def _before_exec(command: Command) -> Callable[[], None]:
     def prepare() -> None:
         if IS_LINUX:
             _LIBC.prctl(PR_SET_PDEATHSIG, command.orphan_signal, 0, 0, 0)
-        if os.getppid() != parent:  # the parent died before the death signal was set
+        # The parent died before the parent-death signal was set.
+        if os.getppid() != parent:
             os._exit(1)
         if command.cgroup is not None:
             (command.cgroup / "cgroup.procs").write_text("0")

@@ -1,11 +1,11 @@
-"""A component: servers that run and fail together.
+"""A component: a group of servers that run and fail together.
 
     component = Component("db1", "database", [server])
     component.attach(processes, meter)
     await component.start()
 
-A component is running only while all its servers are. If one dies, the others are
-killed, as if the machine had failed. The component counts as dead only when all its
+A component is running only while all its servers are. If one exits, the others are
+killed, as if the machine had failed. The component counts as dead only after all its
 processes are reaped and their shared memory is removed, so that a restart cannot
 conflict with leftovers.
 
@@ -44,14 +44,17 @@ from chandlery.common.processes.meter import (
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
-READY_POLL_S = 0.03  # at first; then less often, since each check costs the server time
+# The interval between readiness checks starts here and grows, because each check costs
+# the server CPU time.
+READY_POLL_S = 0.03
 MAX_READY_POLL_S = 0.25
 POLL_SLOWS_BY = 1.2
 GONE_POLL_S = 0.01
 PAUSE_POLL_S = 0.005
 PAUSE_POLLS = 400
 GONE_TIMEOUT_S = 20.0
-LOG_TAIL = 1500  # characters shown when a server does not come up
+# A start error shows this many characters from the end of the server's log.
+LOG_TAIL = 1500
 POSIX = "/dev/shm/PostgreSQL."
 SYSTEM_V = "/SYSV"
 IPC_RMID = 0
@@ -62,39 +65,40 @@ OnDead = Callable[["Component"], None]
 
 
 class ServerProcess(Protocol):
-    """One process, and its children, that the supervisor keeps running.
+    """A server process, with its children, that the supervisor keeps running.
 
-    On every start it calls `prepare`, `command`, `is_ready` until that is True, and
-    `after_ready`; `prepare` and `after_ready` may find all done already.
+    On every start, the supervisor calls `prepare`, runs `command`, polls `is_ready`
+    until it returns True, and calls `after_ready`. `prepare` and `after_ready` must be
+    idempotent.
     """
 
     @property
     def name(self) -> str:
-        """Short name within its component: postgres, web, haproxy."""
+        """The server's name within its component, such as postgres or haproxy."""
 
     @property
     def stop_signal(self) -> signal.Signals:
-        """The signal for an orderly shutdown."""
+        """The signal that shuts the server down gracefully."""
 
     @property
     def address(self) -> str:
-        """host:port where others reach it, for display."""
+        """The host:port at which clients reach the server, for display only."""
 
     async def prepare(self, run: RunJob) -> None:
         """Create the files that the process needs, if missing."""
 
     def command(self) -> Command:
-        """The command to execute now."""
+        """Return the command that starts the server."""
 
     async def is_ready(self) -> bool:
-        """True if it serves, not just runs."""
+        """Return True once the server can serve requests."""
 
     async def after_ready(self) -> None:
-        """Called after every start."""
+        """Finish any setup that needs a running server. Called after every start."""
 
 
 class Program:
-    """A command without preparation, ready as soon as it runs."""
+    """A server that needs no preparation and is ready as soon as it has started."""
 
     stop_signal = signal.SIGTERM
 
@@ -104,7 +108,7 @@ class Program:
         self._command = command
 
     async def prepare(self, run: RunJob) -> None:
-        """Nothing to do."""
+        """Do nothing, because the program needs no files."""
 
     def command(self) -> Command:
         return self._command
@@ -113,18 +117,20 @@ class Program:
         return True
 
     async def after_ready(self) -> None:
-        """Nothing to do."""
+        """Do nothing, because the program needs no setup."""
 
 
 @dataclass
 class Segments:
-    """Shared memory of PostgreSQL, by file and by System V id.
+    """PostgreSQL's shared memory segments: POSIX files and System V ids.
 
-    It survives kill -9 and is only removed by the next start in the same folder, which
-    may never come; and a real machine failure would lose it. So what processes have
-    mapped is noted before they are killed, and removed afterwards. Other programs'
-    memory is not touched. Source: proc_pid_maps(5) (a System V segment's inode is its
-    id), shmctl(2).
+    The segments survive kill -9, although a real machine failure would lose them.
+    PostgreSQL removes them only on its next start in the same directory, which may
+    never happen. The supervisor therefore records the segments that processes have
+    mapped before it kills them, and removes the segments afterwards. Other programs'
+    memory is not touched.
+
+    Source: proc_pid_maps(5) (a System V segment's inode is its id), shmctl(2).
     """
 
     files: set[Path] = field(default_factory=set)
@@ -138,7 +144,7 @@ class Segments:
 
     def _note_maps(self, text: str) -> None:
         for line in text.splitlines():
-            # address, permissions, offset, device, inode, name
+            # The columns are address, permissions, offset, device, inode and name.
             words = line.split(maxsplit=5)
             name = words[5].removesuffix(" (deleted)") if len(words) == 6 else ""
             if name.startswith(POSIX):
@@ -147,7 +153,7 @@ class Segments:
                 self.ids.add(int(words[4]))
 
     def remove(self) -> None:
-        """Remove all of them; missing ones are ignored."""
+        """Remove all recorded segments, ignoring any that no longer exist."""
         for file in self.files:
             with contextlib.suppress(OSError):
                 os.unlink(file)
@@ -158,7 +164,7 @@ class Segments:
 
 
 def _ignore(_: "Component") -> None:
-    """Until somebody cares."""
+    """Do nothing. This is the default `on_dead` callback."""
 
 
 class RunState(StrEnum):
@@ -170,7 +176,7 @@ class RunState(StrEnum):
 
 
 class Component:
-    """Starts, stops, kills, pauses its servers, and notices when they die."""
+    """Starts, stops, kills and pauses a group of servers, and detects their exit."""
 
     def __init__(self, name: str, role: str, servers: list[ServerProcess]) -> None:
         self.name = name
@@ -179,22 +185,23 @@ class Component:
         self.state = RunState.STOPPED
         self.restarts = 0
         self.exit: str | None = None
-        self.exit_code: int | None = None  # as of subprocess; None: it did not start
-        self.lived_s = 0.0  # how long it last ran before it died
-        self.failed_starts = 0  # since it last came up
+        # This is the return code as in `subprocess`, or None if the start failed.
+        self.exit_code: int | None = None
+        self.lived_s = 0.0  # This is the uptime before the most recent failure.
+        self.failed_starts = 0  # A successful start resets this count.
         self.on_dead: OnDead = _ignore
         self._children: dict[str, Child] = {}
         self._started_at = 0.0
         self._changing = asyncio.Lock()
 
     def attach(self, processes: Processes, meter: Meter) -> None:
-        """Connect it to its supervisor; call once, before anything else."""
+        """Connect the component to its supervisor. Call this once, before use."""
         self._processes = processes
         self._meter = meter
 
     @property
     def pid(self) -> int | None:
-        """The pid of its first server; None if it is not running."""
+        """The pid of the first server, or None if the component is not running."""
         for server in self.servers:
             child = self._children.get(server.name)
             if child is not None:
@@ -207,8 +214,9 @@ class Component:
         return time.monotonic() - self._started_at if running else 0.0
 
     async def start(self) -> None:
-        """Start all servers in order, each ready before the next; StartError on
-        failure."""
+        """Start the servers in order, waiting until each is ready before starting the
+        next. Raises StartError.
+        """
         async with self._changing:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 return
@@ -224,7 +232,7 @@ class Component:
                 if isinstance(error, SupervisionError):
                     raise
                 raise StartError(f"{self.name}: {error}") from error
-            # An earlier one may have died meanwhile.
+            # A server that started earlier may have exited in the meantime.
             if any(child.exited.done() for child in self._children.values()):
                 self.failed_starts += 1
                 await self._bury()
@@ -234,10 +242,10 @@ class Component:
             self._started_at = time.monotonic()
 
     async def stop(self, hand_over: bool = True) -> None:
-        """Stop in reverse order; SIGKILL after a timeout.
+        """Stop the servers in reverse order, and kill any that exceed the timeout.
 
-        `hand_over=False` means that no other component needs it any more, so that a
-        server with a `quit_signal` can skip draining or releasing a lease.
+        Pass `hand_over=False` if no other component needs this one any more. A server
+        with a `quit_signal` then skips draining connections or releasing its lease.
         """
         async with self._changing:
             was_paused = self.state is RunState.PAUSED
@@ -254,7 +262,7 @@ class Component:
             await self._kill_tree()
 
     async def kill(self) -> None:
-        """SIGKILL all processes of the component at once."""
+        """Send SIGKILL to all processes of the component."""
         async with self._changing:
             if self.state in {RunState.STOPPED, RunState.DEAD}:
                 return
@@ -262,8 +270,11 @@ class Component:
             self._become_dead(code=-signal.SIGKILL)
 
     def kill_process(self, program: str) -> int:
-        """SIGKILL only the topmost processes of this program, such as `postgres` below
-        its agent; returns their pid. ControlError if there is none."""
+        """Send SIGKILL to the topmost process of `program`, and return its pid.
+
+        This can kill `postgres` without killing the agent that manages it. Raises
+        ControlError if the component has no such process.
+        """
         pids = self._meter.tree(self.name)
         table = read_table()
         named = [pid for pid in pids if pid in table and program_of(pid) == program]
@@ -274,10 +285,10 @@ class Component:
         return tops[0]
 
     async def pause(self) -> None:
-        """SIGSTOP all processes, which keep their connections.
+        """Send SIGSTOP to all processes. Their connections stay open.
 
-        Returns when all have stopped, which may take a moment on a busy machine; a
-        process blocked on its disk may take longer and is not awaited.
+        Wait up to two seconds for the processes to stop, which can take a moment on a
+        busy machine. A process that is blocked on disk I/O may stop later.
         """
         if self.state is RunState.RUNNING:
             tree = self._meter.tree(self.name)
@@ -289,7 +300,7 @@ class Component:
                 await asyncio.sleep(PAUSE_POLL_S)
 
     def resume(self) -> None:
-        """SIGCONT all processes."""
+        """Send SIGCONT to all processes of a paused component."""
         if self.state is RunState.PAUSED:
             self._signal_tree(signal.SIGCONT)
             self.state = RunState.RUNNING
@@ -303,7 +314,8 @@ class Component:
         self._meter.adopt(self.name, child.pid)
         self._children[server.name] = child
         child.exited.add_done_callback(lambda _: self._on_exit(child))
-        # Some servers need longer, for recovery or an election.
+        # Some servers set a longer timeout to allow for crash recovery or a leader
+        # election.
         timeout_s = getattr(server, "start_timeout_s", START_TIMEOUT_S)
         deadline = time.monotonic() + timeout_s
         pause_s = READY_POLL_S
@@ -326,7 +338,7 @@ class Component:
         await server.after_ready()
 
     def _on_exit(self, child: Child) -> None:
-        """A server died: the component fails, unless it is being started or stopped."""
+        """Fail the component when a server exits, except during a start or stop."""
         if self._changing.locked() or self.state not in {
             RunState.RUNNING,
             RunState.PAUSED,
@@ -365,7 +377,7 @@ class Component:
                 await asyncio.shield(child.exited)
 
     async def _kill_tree(self) -> None:
-        """Kill until no process of the component is left, orphans included."""
+        """Kill the component's processes, including orphans, until none is left."""
         deadline = time.monotonic() + GONE_TIMEOUT_S
         memory = Segments()
         while pids := self._meter.tree(self.name):
@@ -375,7 +387,7 @@ class Component:
             if time.monotonic() > deadline:
                 raise StartError(f"{self.name}: processes survive SIGKILL")
             await asyncio.sleep(GONE_POLL_S)
-        # Only zombies are left; their counters are added when they are reaped.
+        # Only zombies are left. Reaping them adds their resource usage to the meter.
         self._processes.reap()
         self._children.clear()
         memory.remove()

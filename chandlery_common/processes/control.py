@@ -1,14 +1,16 @@
-"""The control socket of a supervisor: one JSON line asks, one JSON line answers.
+"""The supervisor's control socket, through which clients inspect components and inject
+faults by name, without knowing pids.
 
     rows = call_control(DIR / "control.sock", "list")["components"]
     await ask(path, "kill", component="node1", restart_after_s=5)
 
+Each request and each response is one line of JSON:
+
     {"id": 1, "op": "kill", "component": "node1"}
     {"id": 1, "ok": true, ...}  or  {"id": 1, "ok": false, "error": "what is wrong"}
 
-It is how processes are looked at and broken; nobody needs a pid. Only the socket's
-owner can open it. A line of a request has `MAX_LINE` bytes at most, one of an answer
-`MAX_ANSWER`, and `MAX_CLIENTS` are served at once.
+Only the socket's owner can connect. Requests are limited to `MAX_LINE` bytes, responses
+to `MAX_ANSWER` bytes, and concurrent connections to `MAX_CLIENTS`.
 """
 
 import asyncio
@@ -31,7 +33,7 @@ MAX_ANSWER = 4 * 1024 * 1024
 MAX_CLIENTS = 32
 MAX_SOCKET_PATH_BYTES = 100
 ANSWER_TIMEOUT_S = 30.0
-LAST_WORDS_S = 1.0  # for what is being said to clients when it closes
+LAST_WORDS_S = 1.0  # On shutdown, responses in progress get this long to finish.
 
 Handle = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -46,8 +48,9 @@ class ControlServer:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> asyncio.Server:
-        """Listen; the socket of a supervisor that is gone is replaced. ControlError
-        where another one still answers."""
+        """Start listening, replacing any stale socket file. Raises ControlError if
+        another supervisor is still listening on it.
+        """
         if len(os.fsencode(self._path)) > MAX_SOCKET_PATH_BYTES:
             raise ControlError(
                 f"{self._path} is too long for a Unix socket: use a directory with a "
@@ -62,7 +65,9 @@ class ControlServer:
         with ExitStack() as unserved:
             bound = unserved.enter_context(socket.socket(socket.AF_UNIX))
             bound.bind(os.fspath(self._path))
-            self._path.chmod(0o600)  # nobody can connect before it listens
+            # No client can connect before this, because the socket is not listening
+            # yet.
+            self._path.chmod(0o600)
             self._server = await asyncio.start_unix_server(
                 self._serve, sock=bound, limit=MAX_LINE
             )
@@ -70,9 +75,9 @@ class ControlServer:
         return self._server
 
     async def close(self) -> None:
-        """Stop listening and hang up."""
+        """Stop listening and close all client connections."""
         if self._server is None:
-            return  # the socket may be another supervisor's
+            return  # The socket file may belong to another supervisor.
         self._server.close()
         for writer in self._clients:
             writer.close()
@@ -92,13 +97,13 @@ class ControlServer:
                 writer.write(json.dumps(await self.answer(line)).encode() + b"\n")
                 await writer.drain()
         except (ValueError, ConnectionError):
-            pass  # too long a line, or a client that left: hang up
+            pass  # The request was too long or the client disconnected.
         finally:
             del self._clients[writer]
             writer.close()
 
     async def answer(self, line: bytes) -> dict[str, Any]:
-        """The reply to one line; every failure is a sentence in it."""
+        """Handle one request line. A failure is returned in the `error` field."""
         number: Any = None
         try:
             request = parse_json(line, "the request")
@@ -114,7 +119,7 @@ class ControlServer:
 def call_control(
     path: Path, op: str, timeout_s: float = ANSWER_TIMEOUT_S, **fields: Any
 ) -> dict[str, Any]:
-    """Make one request and wait for its answer. Raises ControlError."""
+    """Send one request and block until its response arrives. Raises ControlError."""
     try:
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(timeout_s)
@@ -128,9 +133,13 @@ def call_control(
 
 @dataclass(frozen=True, slots=True)
 class ComponentState:
-    """One component as the supervisor sees it now. Bytes and CPU count since start,
-    incarnations that died included. All its processes descend from `pids`: a database
-    that an agent started is no child of it."""
+    """A component's current state, as reported by its supervisor.
+
+    CPU time and I/O bytes are totals since the supervisor started, across restarts.
+    Every process of the component is in `pids` or descends from one that is. `pid`
+    alone is not enough, because a database started by an agent is not the agent's
+    child.
+    """
 
     name: str
     role: str
@@ -147,8 +156,11 @@ class ComponentState:
 
 
 class Control:
-    """The same for asyncio, over one connection: requests are made one at a time, each
-    with a deadline. One that broke is opened again by the next request."""
+    """An asyncio client for the control socket.
+
+    Requests share one connection and are sent one at a time, each with a timeout. If
+    the connection breaks, the next request reconnects.
+    """
 
     def __init__(self, path: Path | str, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         self.path = Path(path)
@@ -158,22 +170,28 @@ class Control:
         self._number = 0
 
     async def components(self, sampled: bool = True) -> list[ComponentState]:
-        """The state of every component. What they use is read anew if `sampled`, which
-        takes 10 ms of CPU; otherwise it may be two seconds old."""
+        """Return the state of every component.
+
+        With `sampled`, the supervisor measures resource usage now, which takes 10 ms of
+        CPU time. Otherwise the usage may be up to two seconds old.
+        """
         answer = await self.request("list", sampled=sampled)
         return [_state(item) for item in answer.get("components", [])]
 
     async def kill(self, component: str, restart_after_s: float | None = None) -> None:
-        """kill -9 of the whole process tree. None: restarted by the target's own
-        policy; a number: so many seconds later; -1: not until `restart`."""
+        """Send SIGKILL to the component's whole process tree.
+
+        `restart_after_s` is the delay before the restart. None applies the supervisor's
+        restart policy, and -1 keeps the component down until `restart` is called.
+        """
         await self.request("kill", component=component, restart_after_s=restart_after_s)
 
     async def pause(self, component: str) -> None:
-        """SIGSTOP of the component's process tree."""
+        """Send SIGSTOP to the component's process tree."""
         await self.request("pause", component=component)
 
     async def resume(self, component: str) -> None:
-        """SIGCONT of the component's process tree."""
+        """Send SIGCONT to the component's process tree."""
         await self.request("resume", component=component)
 
     async def restart(self, component: str) -> None:
@@ -185,7 +203,7 @@ class Control:
         await self.request("shutdown")
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:
-        """Make one request and return its answer; ControlError if it is refused."""
+        """Send one request and return the response. Raises ControlError."""
         async with self._lock:
             try:
                 async with asyncio.timeout(self._timeout_s):
@@ -194,15 +212,18 @@ class Control:
                 await self.close()
                 raise _unanswered(self.path, op, error) from None
             except asyncio.CancelledError:
-                await self.close()  # an answer may still come: not to the next request
+                # Disconnect, so that a late response is not matched to the next
+                # request.
+                await self.close()
                 raise
 
     async def close(self) -> None:
-        """Close the connection; the supervisor goes on."""
+        """Close the connection. The supervisor keeps running."""
         if self._streams is not None:
             writer, self._streams = self._streams[1], None
             writer.close()
-            with suppress(OSError):  # the other end is gone, which is what we ask for
+            # An error here only means that the connection is already closed.
+            with suppress(OSError):
                 await writer.wait_closed()
 
     async def _exchange(self, op: str, fields: dict[str, object]) -> dict[str, Any]:
@@ -220,7 +241,7 @@ class Control:
 async def ask(
     path: Path, op: str, timeout_s: float = 60.0, **fields: Any
 ) -> dict[str, Any]:
-    """One request over a connection of its own. Raises ControlError."""
+    """Send one request over a new connection. Raises ControlError."""
     control = Control(path, timeout_s)
     try:
         return await control.request(op, **fields)
@@ -229,12 +250,12 @@ async def ask(
 
 
 def socket_in(folder: Path) -> Path:
-    """The control socket of a network's or a rung's folder."""
+    """Return the control socket's path in a network's or topology's directory."""
     return (folder / "run" if (folder / "run").is_dir() else folder) / CONTROL_SOCKET
 
 
 def folder_of(path: Path) -> Path:
-    """The folder of a network or rung whose control socket this is."""
+    """Return the network or topology directory that a control socket belongs to."""
     return path.parent.parent if path.parent.name == "run" else path.parent
 
 
@@ -243,7 +264,10 @@ def _request(number: int, op: str, fields: dict[str, Any]) -> bytes:
 
 
 def _answered(line: bytes, number: int) -> dict[str, Any]:
-    """What an answer says; ConnectionError for none, ControlError for a refusal."""
+    """Parse the response to request `number`.
+
+    Raises ConnectionError if it is incomplete, and ControlError if it reports an error.
+    """
     if not line.endswith(b"\n"):
         raise ConnectionResetError("it hung up")
     try:
@@ -270,14 +294,14 @@ def _unanswered(path: Path, op: str, error: Exception) -> ControlError:
 
 
 def _command(path: Path, verb: str) -> str:
-    """What starts or stops the supervisor of a control socket."""
+    """Return the `up` or `down` command line for a control socket's supervisor."""
     folder = folder_of(path)
     if folder == path.parent:
         return f"chandlery network {verb} {quote(str(folder))}"
     rung = "RUNG"
     with suppress(Unreadable, LookupError, TypeError):
         found = read_json(folder / "rung.json")["rung"]
-        # Whatever else such a file holds is not repeated.
+        # Echo only a plain word, because the file could contain anything.
         rung = found if str(found).isalpha() else rung
     return f"chandlery central {verb} {rung} --dir {quote(str(folder))}"
 

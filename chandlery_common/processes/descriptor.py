@@ -1,5 +1,7 @@
-"""`descriptor.json`: by it clients, load generators and fault injectors find what a
-supervisor runs. Every supervisor writes it by `publish_target`."""
+"""Writes `descriptor.json`, which describes what a supervisor runs.
+
+Clients, load generators and fault injectors read this file to find the target.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -24,9 +26,12 @@ def publish_target(
     software: Mapping[str, str],
     **more: Any,
 ) -> None:
-    """Write the document into the target's folder. `urls` are (component, URL) of what
-    clients ask; `links` are (from, to, address) of connections that can be cut; a
-    component has a name and a role."""
+    """Write `descriptor.json` into the target's directory.
+
+    `urls` holds (component, URL) for each client endpoint. `links` holds (from, to,
+    address) for each connection that can be cut. Each of the `components` has a name
+    and a role.
+    """
     described = {
         "schema": SCHEMA,
         "world": world,

@@ -1,20 +1,24 @@
-"""What each component has cost the machine: CPU, memory, disk, dead processes included.
+"""Measures each component's CPU time, memory and disk I/O, including exited processes.
 
     meter = Meter()
     with Processes(meter.on_death): ...
     meter.sample()
     meter.usage("db1").cpu_seconds
 
-A server that is killed takes its counters with it, and PostgreSQL forks a process for
-every connection. Here a component's CPU seconds never fall and count every process
-that ever ran below it. Live processes are read from /proc (their reaped children are
-part of their own counters), elsewhere than on Linux by psutil; the dead hand over
-theirs through wait4. Disk bytes of a tree that died on its own are known up to the last
-sample; they are the bytes of the pages that a process made dirty or of what it wrote,
-whichever is less: where a file system keeps large folios, the kernel counts a whole
-one, a megabyte of a log's segment, for the page that was written.
-A process that lost its parent (Patroni starts PostgreSQL so) is known by a mark in its
-environment. Source: proc_pid_stat(5), proc_pid_io(5), wait4(2).
+The kernel's counters disappear with their process, and PostgreSQL forks a process for
+every connection. The meter's CPU time never decreases, and covers every process that
+the component ever ran. Live processes are read from /proc, or with psutil outside
+Linux, and their counters include their reaped children. Exited processes report their
+CPU time through wait4. Their disk I/O is known only up to the last sample.
+
+Bytes written are the smaller of two counters: the bytes of the pages that a process
+dirtied, and the bytes that it passed to write calls. On file systems with large folios,
+the first counter charges a whole folio (a megabyte of a log segment) for a single page.
+
+An orphaned process, such as PostgreSQL started by Patroni, is identified by a marker in
+its environment.
+
+Source: proc_pid_stat(5), proc_pid_io(5), wait4(2).
 """
 
 import os
@@ -31,16 +35,18 @@ IS_LINUX = sys.platform == "linux"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 SAMPLE_INTERVAL_S = 2.0
-# Environment variable that marks every process of a component: FOLDER:NAME.
+# This environment variable marks every process of a component. Its value is
+# FOLDER:NAME.
 MARK = "CHANDLERY_COMPONENT"
 
 
 @dataclass(frozen=True)
 class Usage:
-    """Totals since the supervisor started; `rss_bytes` is of this moment."""
+    """Resource totals since the supervisor started. `rss_bytes` is a current value."""
 
     cpu_seconds: float = 0.0
-    rss_bytes: int = 0  # private memory, and the largest shared part once
+    # This is all private memory, plus the largest shared part counted once.
+    rss_bytes: int = 0
     read_bytes: int = 0
     write_bytes: int = 0
 
@@ -55,18 +61,21 @@ class Usage:
 
 @dataclass(frozen=True)
 class Stat:
-    """The line of one live process that matters here."""
+    """The fields of /proc/PID/stat that the meter uses."""
 
     parent: int
-    cpu_seconds: float  # own and reaped children's
-    dead: bool = False  # see `_has_ended`; its counters wait for whoever reaps it
+    cpu_seconds: float  # This includes the CPU time of reaped children.
+    # True if the process has exited (see `_has_ended`) but is not yet reaped.
+    dead: bool = False
 
 
 class Meter:
-    """Attributes processes to components and adds up what they used."""
+    """Attributes processes to components and sums their resource usage."""
 
     def __init__(self, folder: str = "") -> None:
-        """`folder` tells the marks of this supervisor's components from others'."""
+        """Create a meter. `folder` distinguishes this supervisor's process markers from
+        those of other supervisors.
+        """
         self._folder = folder
         self._roots: dict[str, set[int]] = defaultdict(set)
         self._owner: dict[int, str] = {}
@@ -75,12 +84,12 @@ class Meter:
         self._dead: dict[str, Usage] = defaultdict(Usage)
 
     def adopt(self, name: str, pid: int) -> None:
-        """A new direct child belongs to the component `name`."""
+        """Assign a new direct child process to the component `name`."""
         self._roots[name].add(pid)
         self._owner[pid] = name
 
     def on_death(self, pid: int, usage: resource.struct_rusage) -> None:
-        """Take over the counters of a reaped process, whoever's it was."""
+        """Add a reaped process's counters to the totals of its component."""
         name = self._owner.pop(pid, None)
         last = self._live.pop(pid, Usage())
         self._shared.pop(pid, None)
@@ -92,7 +101,7 @@ class Meter:
         )
 
     def sample(self) -> dict[int, "Stat"]:
-        """Read /proc once; learn new descendants and the counters of all."""
+        """Read /proc once, to discover new descendants and update all counters."""
         table = read_table()
         below: dict[int, list[int]] = defaultdict(list)
         for pid, stat in table.items():
@@ -104,7 +113,7 @@ class Meter:
                 last = self._live.get(pid, Usage())
                 self._live[pid], self._shared[pid] = _usage(pid, table[pid], last)
         for pid in [pid for pid in self._live if pid not in table]:
-            # Reaped by a parent of its own, which now carries the counters.
+            # The process was reaped by its own parent, whose counters now include it.
             self._live.pop(pid)
             self._shared.pop(pid, None)
             if self._owner.get(pid) and pid not in self._all_roots():
@@ -112,7 +121,7 @@ class Meter:
         return table
 
     def tree(self, name: str) -> list[int]:
-        """Live processes of a component as of now, orphans included."""
+        """Take a new sample and return a component's live pids, including orphans."""
         table = self.sample()
         return [
             pid
@@ -121,23 +130,24 @@ class Meter:
         ]
 
     def seen(self, name: str) -> list[int]:
-        """Processes of a component as of the last sample, orphans included."""
+        """Return a component's pids from the last sample, including orphans."""
         return [pid for pid in self._live if self._owner.get(pid) == name]
 
     def usage(self, name: str) -> Usage:
-        """Totals of a component as of the last sample."""
+        """Return a component's resource totals as of the last sample."""
         mine = self.seen(name)
-        # Every backend of a database maps the same shared buffers.
+        # Count shared memory once, because all backends of a database map the same
+        # buffers.
         shared = max((self._shared.get(pid, 0) for pid in mine), default=0)
         live = (self._live[pid] for pid in mine)
         return sum(live, self._dead[name] + Usage(rss_bytes=shared))
 
     def mark(self, name: str) -> str:
-        """The value of `MARK` in the environment of a component's processes."""
+        """Return the value of the `MARK` variable for a component's processes."""
         return f"{self._folder}:{name}"
 
     def _claim_orphans(self, table: Mapping[int, Stat]) -> None:
-        """Children that the kernel gave us are their component's, not nobody's."""
+        """Assign orphans that were reparented to this process to their components."""
         for pid, stat in table.items():
             if stat.parent == os.getpid() and pid not in self._owner and not stat.dead:
                 folder, _, name = read_mark(pid).rpartition(":")
@@ -153,7 +163,7 @@ class Meter:
         known = [pid for pid, owner in self._owner.items() if owner == name]
         todo = [pid for pid in known if pid in table and not table[pid].dead]
         seen = set(known)
-        for pid in todo:  # grows while it is walked
+        for pid in todo:  # The list grows during the iteration (breadth-first search).
             fresh = [
                 child
                 for child in below.get(pid, ())
@@ -165,12 +175,14 @@ class Meter:
 
 
 def read_table() -> dict[int, Stat]:
-    """All processes of the machine, elsewhere than on Linux those below this one; one
-    that vanishes while read is left out."""
+    """Return the process table: all processes on Linux, and only this process's
+    descendants elsewhere. Processes that exit during the scan are left out.
+    """
     table: dict[int, Stat] = {}
     if not IS_LINUX:
         for process in psutil.Process().children(recursive=True):
-            with suppress(psutil.Error):  # the dead there are none that can be asked
+            # Outside Linux, an exited process cannot be queried.
+            with suppress(psutil.Error):
                 times = process.cpu_times()
                 table[process.pid] = Stat(process.ppid(), times.user + times.system)
         return table
@@ -183,24 +195,28 @@ def read_table() -> dict[int, Stat]:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a thread of the process is left."""
+    """Return True if any thread of the process is still running."""
     try:
         process = psutil.Process(pid)
         return not _has_ended(process.status() in _DEAD, process.num_threads())
     except psutil.NoSuchProcess:
         return False
-    except psutil.AccessDenied:  # outside Linux, to the threads of another user
+    # Outside Linux, the threads of another user's process cannot be counted.
+    except psutil.AccessDenied:
         return _status(pid) not in _DEAD
 
 
 def _has_ended(is_zombie: bool, threads: int) -> bool:
-    """Linux calls a process a zombie once its first thread has ended. Until the last
-    has, it keeps its ports, locks and children, and cannot be reaped."""
+    """Return True if all threads of a process have exited.
+
+    Linux reports a process as a zombie as soon as its main thread exits. Until the last
+    thread exits, it keeps its ports, locks and children, and cannot be reaped.
+    """
     return is_zombie and threads <= 1
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether the process has obeyed SIGSTOP, or is no more."""
+    """Return True if the process is stopped (as by SIGSTOP) or has exited."""
     return _status(pid) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP, *_DEAD}
 
 
@@ -215,7 +231,7 @@ def _status(pid: int) -> str:
 
 
 def program_of(pid: int) -> str:
-    """The name of the program a process executes, empty when it is gone."""
+    """Return the name of a process's executable, or "" if the process is gone."""
     try:
         return os.path.basename(os.readlink(f"/proc/{pid}/exe"))
     except OSError:
@@ -223,7 +239,7 @@ def program_of(pid: int) -> str:
 
 
 def read_mark(pid: int) -> str:
-    """The component mark of a process, empty without one."""
+    """Return the `MARK` variable of a process, or "" if it has none."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             entries = file.read().split(b"\0")
@@ -240,7 +256,8 @@ def _read_stat(pid: str) -> Stat | None:
             line = file.read()
     except OSError:
         return None
-    # The command may hold spaces and parentheses; what follows the last one is plain.
+    # The command name may contain spaces and parentheses, so parse the fields after the
+    # last closing parenthesis.
     fields = line[line.rindex(b")") + 2 :].split()
     ticks = sum(int(field) for field in fields[11:15])
     dead = _has_ended(fields[0] in (b"Z", b"X"), threads=int(fields[17]))
@@ -248,14 +265,15 @@ def _read_stat(pid: str) -> Stat | None:
 
 
 def _usage(pid: int, stat: Stat, last: Usage) -> tuple[Usage, int]:
-    """What a live process has used, and its shared memory, which counts once."""
+    """Return a live process's usage and, separately, its shared memory in bytes."""
     resident = shared = 0
     read, written = last.read_bytes, last.write_bytes
     if not IS_LINUX:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss
         return Usage(stat.cpu_seconds, resident), 0
-    # It vanished; it is dying, and only root may look; the kernel has no such counters.
+    # Reading fails if the process has exited, if it is exiting (only root may read it
+    # then), or if the kernel has no I/O counters.
     with suppress(OSError, KeyError):
         with open(f"/proc/{pid}/statm", "rb") as file:
             resident, shared = (int(n) * PAGE_BYTES for n in file.read().split()[1:3])

@@ -1,10 +1,10 @@
-"""Keeps components running: starts them, restarts what dies, obeys the control socket.
+"""A supervisor that starts components, restarts failed ones and serves a control socket.
 
     supervisor = ComponentSupervisor(Processes(meter.on_death), meter, AlwaysRestart())
     supervisor.adopt(Component("server", "web", [server]))
     stopped = await supervisor.supervise(DIR / "control.sock", on_ready)
 
-Worlds derive theirs, for what they start first and how their log reads.
+Each backend subclasses it to define its own start order and log messages.
 """
 
 import asyncio
@@ -50,26 +50,29 @@ REFUSALS = (2, 3, 4)
 
 
 class RestartPolicy(Protocol):
-    """Whether and when a component that died is started again, unless its death was
-    asked for through the control socket."""
+    """Decides whether and when a failed component is restarted.
+
+    A `kill` request on the control socket overrides the policy if it specifies a delay.
+    """
 
     def delay_s(self, component: Component) -> float | None:
-        """Seconds until the restart; None: stay down."""
+        """Return the delay before the restart, or None to leave the component down."""
 
 
 class AlwaysRestart:
-    """Restart after a second, with increasing delays while it fails to start."""
+    """Restarts after one second, with exponential backoff while starts fail."""
 
     def delay_s(self, component: Component) -> float | None:
         return min(RESTART_AFTER_S * 2.0**component.failed_starts, MAX_BACKOFF_S)
 
 
 class RestartCrashed:
-    """Restart after a second if it crashed.
+    """Restarts a crashed component after one second.
 
-    Processes killed by SIGKILL stay down, as that was intended, unless `killed_too`. So
-    do those that refused to run (exit 2, usage, 3, safety, or 4, storage), because the
-    cause remains, and those that crash repeatedly.
+    A component that exited with code 0 or was killed by SIGKILL stays down unless
+    `killed_too` is set, because its exit was intended. A component also stays down if
+    it crashes repeatedly, or if it exited with code 2 (usage), 3 (safety) or 4
+    (storage), because a restart would not remove the cause.
     """
 
     def __init__(self, killed_too: bool = False) -> None:
@@ -89,13 +92,15 @@ class RestartCrashed:
 
 
 def to_stderr(line: str) -> None:
-    """A line of the supervisor's own log."""
+    """Write a timestamped line of the supervisor's log to stderr."""
     stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     print(f"{stamp} {line}", file=sys.stderr, flush=True)
 
 
 class ComponentSupervisor:
-    """The parent of components. One per process: see `Processes`."""
+    """The parent process of components. Create only one per process, because
+    `Processes` reaps all children.
+    """
 
     operations: tuple[str, ...] = (
         "list",
@@ -126,21 +131,22 @@ class ComponentSupervisor:
         self._stopping: asyncio.Task[list[str]] | None = None
 
     def adopt(self, component: Component) -> None:
-        """Take a component into care; it is not started by this."""
+        """Register a component without starting it."""
         component.attach(self._processes, self._meter)
         component.on_dead = self._on_dead
         self.components[component.name] = component
 
     async def discard(self, name: str) -> None:
-        """Stop a component that nobody is sent to any more, and forget it."""
+        """Stop and unregister a component that no longer receives traffic."""
         component = self.components[name]
         self._forget_restart(name)
         await component.stop(hand_over=False)
         del self.components[name]
 
     async def supervise(self, socket: Path, on_ready: Callable[[], None]) -> list[str]:
-        """Start all, call `on_ready`, and stop all when the control socket, SIGINT or
-        SIGTERM says so; returns the names of what was stopped."""
+        """Start all components, call `on_ready`, and run until a `shutdown` request,
+        SIGINT or SIGTERM. Return the names of the components that were stopped.
+        """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._told_to_stop.set)
@@ -161,8 +167,9 @@ class ComponentSupervisor:
         return stopped
 
     async def _until_started(self) -> bool:
-        """True when all is up, False when told to stop before; errors of starting
-        rise."""
+        """Start all components. Return True once they are up, or False if a stop was
+        requested first. Start errors propagate.
+        """
         told = asyncio.ensure_future(self._told_to_stop.wait())
         self._starting = asyncio.ensure_future(self.start())
         await asyncio.wait((told, self._starting), return_when=asyncio.FIRST_COMPLETED)
@@ -173,11 +180,11 @@ class ComponentSupervisor:
         return True
 
     async def start(self) -> None:
-        """Start all components at once."""
+        """Start all components concurrently."""
         await self.start_together(self.components.values())
 
     async def start_together(self, components: Iterable[Component]) -> None:
-        """Return when all have come up or failed; the first error rises then."""
+        """Start components concurrently, wait for all, and raise the first error."""
         starts = [self._start_one(component) for component in components]
         for result in await asyncio.gather(*starts, return_exceptions=True):
             if isinstance(result, BaseException):
@@ -189,7 +196,9 @@ class ComponentSupervisor:
         self.say(self.told_of_start(component, time.monotonic() - began))
 
     def stop(self) -> "asyncio.Future[list[str]]":
-        """Stop everything, once; wait for it to learn the names of what was stopped."""
+        """Begin stopping all components, unless a stop is already in progress. The
+        returned future resolves to their names.
+        """
         self._told_to_stop.set()
         if self._stopping is None:
             self._stopping = asyncio.ensure_future(self._stop_all())
@@ -209,29 +218,32 @@ class ComponentSupervisor:
         return done
 
     def stop_order(self) -> list[list[Component]]:
-        """Who is stopped together, one group after the other."""
+        """Return groups of components to stop in order, each group concurrently."""
         return [[c for c in self.components.values() if c.pid is not None]]
 
     async def stop_one(self, component: Component) -> None:
-        """Stop a component for good."""
+        """Stop a component as part of the final shutdown."""
         await component.stop(hand_over=False)
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
-        """One request of the control socket."""
+        """Handle one request from the control socket."""
         if op not in self.operations:
             known = ", ".join(self.operations)
             raise ControlError(f"unknown op '{op[:40]}'; there are {known}")
         if op == "list":
-            if request.get("sampled", True):  # else usage as of a moment ago: cheap
+            # Without a new sample, the response is cheaper and its usage is slightly
+            # stale.
+            if request.get("sampled", True):
                 self._meter.sample()
             return {"components": [self.describe(c) for c in self.components.values()]}
         if op == "shutdown":
-            # Who asks may wait for the supervisor's own end.
+            # The pid lets the client wait for the supervisor itself to exit.
             return {"stopped": await self.stop(), "pid": os.getpid()}
         component = self.named(request)
         match op:
             case "kill" if request.get("process") is not None:
-                # Its component, or the agent above it, is to notice and to act.
+                # Kill only this process, and let its component or its managing agent
+                # react.
                 return {"killed": component.kill_process(str(request["process"]))}
             case "kill":
                 await self._kill(component, request.get("restart_after_s"))
@@ -244,7 +256,7 @@ class ComponentSupervisor:
         return {"component": component.name, "state": component.state}
 
     def named(self, request: dict[str, Any]) -> Component:
-        """The component that a request is about. Raises ControlError."""
+        """Return the component that a request names. Raises ControlError."""
         name = str(request.get("component"))
         if name not in self.components:
             known = ", ".join(self.components)
@@ -252,7 +264,7 @@ class ComponentSupervisor:
         return self.components[name]
 
     def describe(self, component: Component) -> dict[str, Any]:
-        """A component as the control socket lists it."""
+        """Return a component's entry in the response to a `list` request."""
         usage = self._meter.usage(component.name)
         return {
             "name": component.name,
@@ -270,14 +282,15 @@ class ComponentSupervisor:
         }
 
     def told_of_start(self, component: Component, took_s: float) -> str:
-        """The line of the log when a component has come up."""
+        """Return the log line for a component that has started."""
         if component.restarts:
             return f"{component.name} is running again"
         return f"{component.name} is up after {took_s:.1f} s"
 
     def told_of_death(self, component: Component, after_s: float | None) -> str:
-        """The line of the log when a component has died, and is started again `after_s`
-        (None: stays down)."""
+        """Return the log line for a failed component. `after_s` is the delay before its
+        restart, or None if it stays down.
+        """
         return f"{component.name} is dead ({component.exit})"
 
     async def _kill(self, component: Component, after_s: object) -> None:
@@ -318,7 +331,7 @@ class ComponentSupervisor:
         try:
             await self._start_one(component)
         except (SupervisionError, OSError) as error:
-            # It is dead again, and the next attempt is planned.
+            # The failed start has already scheduled the next attempt.
             self.say(f"{component.name} did not come back: {error}")
 
     def _forget_restart(self, name: str) -> None:
@@ -327,8 +340,10 @@ class ComponentSupervisor:
             task.cancel()
 
     async def _sample(self) -> None:
-        """What dies on its own takes its counters of the disk along. Logs are kept
-        within their limit."""
+        """Periodically sample resource usage and enforce the log size limit.
+
+        Sampling is needed because a process's disk counters are lost when it crashes.
+        """
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             self._meter.sample()
@@ -337,10 +352,11 @@ class ComponentSupervisor:
 
 
 def sweep(folder: Path) -> int:
-    """SIGKILL what a killed supervisor left behind in `folder`; returns how many.
+    """Kill the processes that a killed supervisor of `folder` left behind, and return
+    their number.
 
     Direct children die with their parent, but PostgreSQL under Patroni is a grandchild
-    and may survive. Only the holder of the rung's lock may call this.
+    and may survive. The caller must hold the topology's lock.
     """
     deadline = time.monotonic() + GONE_TIMEOUT_S
     first = left = leftovers(folder)
@@ -351,13 +367,13 @@ def sweep(folder: Path) -> int:
         if time.monotonic() > deadline:
             raise StartError(f"processes {left} of {folder} survive SIGKILL")
         time.sleep(GONE_POLL_S)
-        # One that is dying shows no mark any more, and may still hold its ports.
+        # An exiting process no longer shows its marker, but may still hold its ports.
         left = sorted({*leftovers(folder), *filter(is_alive, left)})
     return len(first)
 
 
 def leftovers(folder: Path) -> list[int]:
-    """Living processes with this folder's mark, and their descendants."""
+    """Return the live processes that carry this folder's marker, and their children."""
     table = read_table()
     marked = {
         pid
