@@ -88,7 +88,7 @@ def whole_number(text: str) -> int:
     """Parse a decimal integer. Raises ArgumentTypeError for any other text."""
     if not _WHOLE.fullmatch(text):
         raise argparse.ArgumentTypeError(
-            "invalid int value; a whole number is written in digits alone, such as 1000"
+            "invalid int value; write a whole number with digits only, such as 1000"
         )
     return int(text)
 
@@ -97,7 +97,7 @@ def decimal_number(text: str) -> float:
     """Parse a finite decimal number. Raises ArgumentTypeError for any other text."""
     if not _DECIMAL.fullmatch(text) or not math.isfinite(float(text)):
         raise argparse.ArgumentTypeError(
-            "invalid float value; a number is written without its unit, such as 2.5"
+            "invalid float value; write a number without its unit, such as 2.5"
         )
     return float(text)
 

@@ -79,8 +79,8 @@ def decode_text(data: bytes, name: str) -> str:
         ) from None
     if "\0" in text:
         raise Unreadable(
-            f"{name} is no text, or UTF-16 without a byte-order mark: "
-            "save it with the encoding UTF-8"
+            f"{name} is not text, or is UTF-16 without a byte-order mark: save it "
+            "with the encoding UTF-8"
         )
     return text.replace("\r\n", "\n")
 
@@ -96,8 +96,8 @@ def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> byte
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             if private and mode & (stat.S_IRWXG | stat.S_IRWXO):
                 raise Exposed(
-                    f"{path} can be read by others (mode {mode:04o}): run "
-                    f"`chmod 600 {path}` and think about who has seen it"
+                    f"{path} can be read by others (mode {mode:04o}): run `chmod 600 "
+                    f"{path}`, and replace the secret if it may have leaked"
                 )
             data = file.read(most + 1)
     except OSError as error:
@@ -217,7 +217,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
         # Echo only plain words, because anything else may be a key or a password.
         named = f" ('{twice}')" if _WORD.fullmatch(twice) else ""
-        raise ValueError(f"a name stands twice in one object{named}")
+        raise ValueError(f"a key appears twice in one object{named}")
     return fields
 
 

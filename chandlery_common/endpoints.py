@@ -50,8 +50,12 @@ def endpoint_url(text: str) -> str:
         return f"{scheme.lower()}://{place}"
     near = place if mark else text
     like = near if _PLAIN.fullmatch(near) and _is_place(near) else "HOST:PORT"
-    hint = "; what stands before the @ must be percent-encoded" if "@" in text else ""
-    raise Unreadable(f"that is no endpoint: name one like http://{like}{hint}")
+    hint = (
+        "; the user and password before the @ must be percent-encoded"
+        if "@" in text
+        else ""
+    )
+    raise Unreadable(f"invalid endpoint: use a URL like http://{like}{hint}")
 
 
 def place_of(host: str, port: int) -> str:

@@ -179,7 +179,7 @@ class _Moved(InspectLoader):
 
     def _loader(self) -> InspectLoader:
         if self._today is None or not isinstance(self._today.loader, InspectLoader):
-            raise ImportError(f"{self._old} is no program")
+            raise ImportError(f"{self._old} is not a runnable module")
         return self._today.loader
 
 

@@ -86,7 +86,7 @@ def call(
         with error:
             data = error.read(most_bytes + 1)
         if error.code == HTTPStatus.UNAUTHORIZED:
-            wanted = f"{shown} wants its token: set {TOKEN_VARIABLE}"
+            wanted = f"{shown} requires a token: set {TOKEN_VARIABLE}"
             raise NoAnswer(wanted, Exit.USAGE, status=error.code) from None
         # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
         if b'"error"' not in data:

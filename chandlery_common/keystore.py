@@ -52,14 +52,18 @@ def private_key(text: object, name: str) -> bytes:
     """Parse a hex private key. `name` identifies it in errors. Raises Unreadable."""
     found = _KEY.fullmatch(text.strip()) if isinstance(text, str) else None
     if found is None:
-        raise Unreadable(f"{name} is no private key: 64 hexadecimal digits are needed")
+        raise Unreadable(
+            f"{name} is not a private key: 64 hexadecimal digits are needed"
+        )
     return checked_key(bytes.fromhex(found[1]), name)
 
 
 def checked_key(secret: bytes, name: str) -> bytes:
     """Return `secret` if it is a valid secp256k1 private key, or raise Unreadable."""
     if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < _ORDER:
-        raise Unreadable(f"{name} is no private key: no account has this number")
+        raise Unreadable(
+            f"{name} is not a private key: the value is outside the valid range"
+        )
     return secret
 
 
@@ -198,7 +202,7 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
     if kdf == "scrypt":
         n, r, p = (_whole(parameters, name) for name in ("n", "r", "p"))
         if n < 2 or n & (n - 1):
-            raise KeystoreError(f"scrypt n={n} is no power of two")
+            raise KeystoreError(f"scrypt n={n} is not a power of two")
         if 128 * n * r > MAX_SCRYPT_MEMORY_BYTES:
             raise KeystoreError(f"scrypt n={n}, r={r} takes more than 1 GiB")
         if max(n, MIN_SCRYPT_N) * r * p > MAX_SCRYPT_WORK:
@@ -223,7 +227,7 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
 def _lower_case(table: object) -> dict[str, Any]:
     """Lower-case all keys, as other tools do, because old wallets wrote `Crypto`."""
     if not isinstance(table, dict):
-        raise KeystoreError("it is no v3 keystore, which is one JSON object")
+        raise KeystoreError("it is not a v3 keystore, which is one JSON object")
     return {
         str(name).lower(): _lower_case(value) if isinstance(value, dict) else value
         for name, value in table.items()
@@ -233,7 +237,7 @@ def _lower_case(table: object) -> dict[str, Any]:
 def _table(fields: dict[str, Any], name: str) -> dict[str, Any]:
     found = fields.get(name)
     if not isinstance(found, dict) or not found:
-        raise KeystoreError(f"a v3 keystore has '{name}', an object")
+        raise KeystoreError(f"a v3 keystore needs '{name}', an object")
     return found
 
 
@@ -241,7 +245,9 @@ def _hex(fields: dict[str, Any], name: str) -> bytes:
     try:
         return bytes.fromhex(fields[name].removeprefix("0x").removeprefix("0X"))
     except (KeyError, AttributeError, ValueError):
-        raise KeystoreError(f"a v3 keystore has '{name}', hexadecimal digits") from None
+        raise KeystoreError(
+            f"a v3 keystore needs '{name}', hexadecimal digits"
+        ) from None
 
 
 def _whole(fields: dict[str, Any], name: str) -> int:
@@ -251,7 +257,7 @@ def _whole(fields: dict[str, Any], name: str) -> int:
     except (KeyError, TypeError, ValueError, OverflowError):
         found = 0
     if found < 1:
-        raise KeystoreError(f"a v3 keystore has '{name}', a whole number above 0")
+        raise KeystoreError(f"a v3 keystore needs '{name}', a whole number above 0")
     return found
 
 

@@ -160,7 +160,9 @@ def one_script(static: Traversable, first: str) -> str:
     add(first)
     script = "const modules = {};\n" + "\n".join(parts.values())
     if "</script" in script or "<!--" in script:
-        raise ValueError("a script would end the page's")
+        raise ValueError(
+            "a script that contains `</script` or `<!--` cannot be inlined"
+        )
     return script
 
 
@@ -188,7 +190,7 @@ def _as_function(name: str, source: str) -> str:
     source = LISTED.sub("", EXPORTED.sub("", source))
     source = source.replace(DEFAULT, "const whole = ")
     if left := LEFT.search(source):
-        raise ValueError(f"{name}: one file cannot hold `{left[0]}`")
+        raise ValueError(f"{name}: the bundler does not support `{left[0]}`")
     end = f"return {{ {', '.join(names)} }};"
     return f"modules[{json.dumps(name)}] = (() => {{\n{source}\n{end}\n}})();"
 

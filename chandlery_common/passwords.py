@@ -32,7 +32,7 @@ def spellings(text: str) -> list[bytes]:
     try:
         found = [form.encode(errors=_AS_IT_WAS) for form in forms]
     except UnicodeEncodeError:
-        raise Unreadable("the password is no text") from None
+        raise Unreadable("the password is not valid Unicode text") from None
     with suppress(UnicodeEncodeError):
         found.append(forms[1].encode("latin-1"))
     return list(dict.fromkeys(found))

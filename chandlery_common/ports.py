@@ -89,7 +89,7 @@ def remedy(error: OSError, if_taken: str) -> str:
     if (error.errno or 0) < 0 or error.errno == errno.EADDRNOTAVAIL:
         return "the host has to be an address of this machine, or 0.0.0.0 for all"
     if error.errno in (errno.EACCES, errno.EPERM):
-        return "ports below 1024 need special rights: choose a higher one"
+        return "ports below 1024 need special privileges: choose a higher one"
     return if_taken
 
 

@@ -111,7 +111,7 @@ class Connections:
     @property
     def port(self) -> int:
         """The port on which the server listens."""
-        assert self._server is not None, "start() comes first"
+        assert self._server is not None, "call start() first"
         return int(self._server.sockets[0].getsockname()[1])
 
     async def start(self, listener: socket.socket | None = None) -> None:

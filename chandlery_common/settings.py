@@ -114,7 +114,7 @@ class Fields:
         """Read a string, which must not be empty unless the default is empty."""
         value = self.take(name, default)
         if not isinstance(value, str) or not (value or default == ""):
-            raise self._wrong(name, "a non-empty text", value)
+            raise self._wrong(name, "a non-empty string", value)
         return value
 
     def choice(self, name: str, allowed: tuple[str, ...], default: object = ...) -> str:
@@ -161,7 +161,7 @@ class Fields:
             value = list(value)
         ok = isinstance(value, list) and all(isinstance(v, str) and v for v in value)
         if not ok or (not value and default is ...):
-            raise self._wrong(name, "a list of texts", value)
+            raise self._wrong(name, "a list of strings", value)
         return tuple(value)
 
     def inner(self, name: str) -> Self:
@@ -268,7 +268,7 @@ def shown(value: object) -> str:
         case str() if _HARMLESS.fullmatch(value):
             return repr(value)
         case str():
-            return "what stands there"
+            return "the given text"
         case list() | tuple():
             return "a list"
         case dict():
@@ -277,6 +277,6 @@ def shown(value: object) -> str:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """Return "; did you mean ...?" with the closest known name, or "" if none is close."""
+    """Return a suggestion of the closest known name, or "" if none is close."""
     told = did_you_mean(name, known)
     return "" if told.startswith("known") else f"; {told}"

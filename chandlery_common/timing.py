@@ -30,7 +30,7 @@ def wait_until(
         if answer:
             return answer
         if time.monotonic() > deadline:
-            raise TimeoutError(f"not within {within_s:g} s: {what}")
+            raise TimeoutError(f"timed out after {within_s:g} s waiting for: {what}")
         # Polling is needed because other processes send no notification.
         time.sleep(poll_s)
 
@@ -57,7 +57,7 @@ class TokenBucket:
         self._at_s = time.monotonic() if clock is None else clock()
 
     def take(self, amount: float = 1) -> bool:
-        """Take `amount` tokens and return True, or return False if there are too few."""
+        """Take `amount` tokens if they are available, and return whether they were."""
         self.spend(0)
         if self._left < amount:
             return False

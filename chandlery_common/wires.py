@@ -113,7 +113,7 @@ class Wires:
     async def open(cls) -> "Wires":
         """Create the namespace. Raises OSError if the system or user cannot."""
         if sys.platform != "linux":
-            raise OSError("network namespaces are Linux's")
+            raise OSError("network namespaces require Linux")
         keeper = _Keeper()
         try:
             device, listener = await asyncio.to_thread(keeper.receive)
@@ -227,7 +227,9 @@ class _Keeper:
     def receive(self) -> list[int]:
         said, files, _, _ = socket.recv_fds(self._line, 1024, STOCK)
         if not files:
-            raise OSError(said.decode().strip() or "no socket of the namespace came")
+            raise OSError(
+                said.decode().strip() or "the namespace helper process sent no socket"
+            )
         for file in files:
             os.set_inheritable(file, False)
         return files

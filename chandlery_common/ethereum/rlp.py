@@ -174,7 +174,7 @@ def _bounds(data: bytes, at: int, limit: int) -> tuple[bool, int, int]:
         width = size - 55
         start += width
         if start > limit or data[at + 1] == 0:
-            raise RlpError("length of a length is wrong")
+            raise RlpError("invalid length prefix")
         size = int.from_bytes(data[at + 1 : start], "big")
         if size < 56:
             raise RlpError("long form of a short item")

@@ -46,7 +46,9 @@ def public_key(secret: bytes, compressed: bool = False) -> bytes:
     point = ffi.new(_POINT)
     _check_length(secret, 32, "a private key")
     if not lib.secp256k1_ec_pubkey_create(_context, point, secret):
-        raise ValueError("a private key is greater than 0 and less than the order")
+        raise ValueError(
+            "a private key must be greater than 0 and less than the curve order"
+        )
     return _written(point, 33 if compressed else 65)
 
 
@@ -58,7 +60,9 @@ def sign(digest: bytes, secret: bytes) -> bytes:
     if not lib.secp256k1_ecdsa_sign_recoverable(
         _context, made, digest, secret, ffi.NULL, ffi.NULL
     ):
-        raise ValueError("a private key is greater than 0 and less than the order")
+        raise ValueError(
+            "a private key must be greater than 0 and less than the curve order"
+        )
     signature, recovery_id = ffi.new(_BYTES, 65), ffi.new("int *")
     lib.secp256k1_ecdsa_recoverable_signature_serialize_compact(
         _context, signature, recovery_id, made
@@ -82,7 +86,7 @@ def recover(digest: bytes, signature: bytes) -> bytes:
         )
         or not lib.secp256k1_ecdsa_recover(_context, point, parsed, digest)
     ):
-        raise ValueError("the signature recovers no key")
+        raise ValueError("no public key can be recovered from the signature")
     return _written(point, 65)
 
 
@@ -95,4 +99,4 @@ def _written(point: object, length: int) -> bytes:
 def _check_length(value: bytes, length: int, name: str) -> None:
     """Raise ValueError for a wrong length, which the C library does not check."""
     if len(value) != length:
-        raise ValueError(f"{name} has {length} bytes")
+        raise ValueError(f"{name} must be {length} bytes long")

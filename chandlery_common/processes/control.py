@@ -108,7 +108,7 @@ class ControlServer:
         try:
             request = parse_json(line, "the request")
             if not isinstance(request, dict):
-                raise ControlError("a request is a JSON object with `id` and `op`")
+                raise ControlError("a request must be a JSON object with `id` and `op`")
             number = request.get("id")
             done = await self._handle(str(request.get("op")), request)
             return {"id": number, "ok": True, **done}
@@ -269,13 +269,13 @@ def _answered(line: bytes, number: int) -> dict[str, Any]:
     Raises ConnectionError if it is incomplete, and ControlError if it reports an error.
     """
     if not line.endswith(b"\n"):
-        raise ConnectionResetError("it hung up")
+        raise ConnectionResetError("it closed the connection")
     try:
         answer = parse_json(line, "the supervisor's answer")
     except Unreadable as error:
         raise ControlError(str(error)) from None
     if not isinstance(answer, dict) or answer.get("id") != number:
-        raise ControlError("the supervisor answered something else than was asked")
+        raise ControlError("the supervisor's response does not match the request")
     if not answer.get("ok"):
         raise ControlError(str(answer.get("error", "the supervisor gives no reason")))
     return answer

@@ -1,4 +1,4 @@
-"""A supervisor that starts components, restarts failed ones and serves a control socket.
+"""A supervisor that starts components, restarts them and serves a control socket.
 
     supervisor = ComponentSupervisor(Processes(meter.on_death), meter, AlwaysRestart())
     supervisor.adopt(Component("server", "web", [server]))
@@ -295,7 +295,9 @@ class ComponentSupervisor:
 
     async def _kill(self, component: Component, after_s: object) -> None:
         if after_s is not None and not isinstance(after_s, int | float):
-            raise ControlError("restart_after_s is a number of seconds, -1, or null")
+            raise ControlError(
+                "restart_after_s must be a number of seconds, -1, or null"
+            )
         if after_s is not None:
             self._wanted_after_s[component.name] = float(after_s)
         self._forget_restart(component.name)
@@ -332,7 +334,7 @@ class ComponentSupervisor:
             await self._start_one(component)
         except (SupervisionError, OSError) as error:
             # The failed start has already scheduled the next attempt.
-            self.say(f"{component.name} did not come back: {error}")
+            self.say(f"{component.name} failed to restart: {error}")
 
     def _forget_restart(self, name: str) -> None:
         task = self._restarts.pop(name, None)

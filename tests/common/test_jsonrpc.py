@@ -41,7 +41,7 @@ def test_the_token_comes_from_the_caller_or_the_environment(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(TOKEN_VARIABLE, raising=False)
-    with pytest.raises(NoAnswer, match=f"wants its token: set {TOKEN_VARIABLE}"):
+    with pytest.raises(NoAnswer, match=f"requires a token: set {TOKEN_VARIABLE}"):
         call(url, "eth_chainId")
     assert call(url, "eth_chainId", token=TOKEN) == "0x1"
     monkeypatch.setenv(TOKEN_VARIABLE, TOKEN)

@@ -145,7 +145,7 @@ def test_an_encrypted_number_that_is_no_key_is_refused(
 ) -> None:
     monkeypatch.setenv("CHANDLERY_PASSWORD", "plain")
     text = json.dumps(encrypt(secret, ADDRESS, "plain", LOW_COST))
-    with pytest.raises((KeyFileError, ShopError), match="is no private key"):
+    with pytest.raises((KeyFileError, ShopError), match="is not a private key"):
         load(written(tmp_path, text.encode()))
 
 
@@ -156,7 +156,7 @@ def test_an_encrypted_number_that_is_no_key_is_refused(
         ({"n": 1 << 20, "r": 1 << 20}, "more than 1 GiB"),
         ({"p": 10**9}, "minutes to hours"),
         ({"n": 1 << 20, "p": 64}, "minutes to hours"),
-        ({"n": 3}, "no power of two"),
+        ({"n": 3}, "not a power of two"),
         ({"n": 0}, "'n', a whole number above 0"),
         ({"r": -8}, "'r', a whole number above 0"),
         ({"p": None}, "'p', a whole number above 0"),

@@ -73,8 +73,8 @@ def test_a_page_comes_with_its_modules_in_one_request(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ('export * from "./parts/one.js";', "cannot hold"),
-        ('console.log("</script>");', "would end the page's"),
+        ('export * from "./parts/one.js";', "does not support"),
+        ('console.log("</script>");', "cannot be inlined"),
     ],
 )
 def test_a_script_that_would_not_work_within_a_page_is_refused(

@@ -14,7 +14,7 @@ def test_the_first_true_answer_ends_the_waiting() -> None:
 
 
 def test_what_never_comes_is_named() -> None:
-    with pytest.raises(TimeoutError, match=r"not within 0 s: a block"):
+    with pytest.raises(TimeoutError, match=r"after 0 s waiting for: a block"):
         wait_until(lambda: None, "a block", 0)
 
 

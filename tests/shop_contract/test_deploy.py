@@ -162,7 +162,7 @@ def test_a_key_that_others_may_read_is_refused_for_safety(key: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--rpc", "127.0.0.1:8545"), "is no endpoint"),
+        (("--rpc", "127.0.0.1:8545"), "invalid endpoint"),
         ((), "--rpc URL"),
         (("--rpc", f"http://{CLOSED_PORT}"), "is the network up"),
         (("--rpc", f"http://{CLOSED_PORT}", "--moulder", "0x12"), "is no address"),

@@ -15,7 +15,7 @@ def test_a_secret_in_an_address_is_not_repeated() -> None:
     with pytest.raises(ShopError, match="does not answer") as refused:
         rpc.call("eth_chainId")
     assert str(refused.value).startswith(f"http://***@{CLOSED_PORT}/*** does not")
-    with pytest.raises(ShopError, match="is no endpoint"):
+    with pytest.raises(ShopError, match="invalid endpoint"):
         JsonRpc("localhost")
 
 

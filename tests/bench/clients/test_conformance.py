@@ -185,7 +185,7 @@ async def refuses_what_is_of_no_one_chain(url: str, both: str, logs: Path) -> No
     nobody = f"chain={url},http://{CLOSED_PORT}"
     with pytest.raises(TargetError, match=f"{CLOSED_PORT} .*Ethereum node"):
         await make_launcher(parse_target(nobody), logs).start()
-    with pytest.raises(BenchError, match="name one like http"):
+    with pytest.raises(BenchError, match="use a URL like http"):
         parse_target(f"chain={url},somewhere")
 
 

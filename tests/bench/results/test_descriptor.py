@@ -69,7 +69,7 @@ def test_a_central_descriptor_needs_no_chain() -> None:
         (changed(control="relative.sock"), "absolute path"),
         (changed(control="/" + "x" * 100), "shorter path"),
         (changed(colour="red"), "unknown field 'colour'"),
-        (changed(durability=""), "durability: a non-empty text"),
+        (changed(durability=""), "durability: a non-empty string"),
         (changed(components=CHAIN["components"][:1]), "'node2' is not in components"),
         (changed(components=CHAIN["components"] * 2), "the same name"),
         (

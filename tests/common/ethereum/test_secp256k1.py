@@ -37,15 +37,15 @@ def test_what_has_another_length_is_refused_before_the_library_reads_it(
     length: int,
 ) -> None:
     signature = sign(DIGEST, SECRET)
-    with pytest.raises(ValueError, match="a private key has 32 bytes"):
+    with pytest.raises(ValueError, match="a private key must be 32 bytes"):
         public_key(bytes(length))
-    with pytest.raises(ValueError, match="a private key has 32 bytes"):
+    with pytest.raises(ValueError, match="a private key must be 32 bytes"):
         sign(DIGEST, bytes(length))
-    with pytest.raises(ValueError, match="a digest has 32 bytes"):
+    with pytest.raises(ValueError, match="a digest must be 32 bytes"):
         sign(bytes(length), SECRET)
-    with pytest.raises(ValueError, match="a digest has 32 bytes"):
+    with pytest.raises(ValueError, match="a digest must be 32 bytes"):
         recover(bytes(length), signature)
-    with pytest.raises(ValueError, match="a signature has 65 bytes"):
+    with pytest.raises(ValueError, match="a signature must be 65 bytes"):
         recover(DIGEST, signature[:length])
 
 
@@ -60,5 +60,5 @@ def test_numbers_that_are_no_key_are_refused(number: int) -> None:
 @pytest.mark.parametrize("recovery_id", [4, 27, 255])
 def test_a_recovery_id_above_three_is_refused(recovery_id: int) -> None:
     signature = sign(DIGEST, SECRET)[:64] + bytes((recovery_id,))
-    with pytest.raises(ValueError, match="recovers no key"):
+    with pytest.raises(ValueError, match="no public key"):
         recover(DIGEST, signature)

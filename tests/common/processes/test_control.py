@@ -36,7 +36,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Path]:
         (b"[" * 30_000 + b"]" * 30_000, "the request is"),
         (b'{"op": "kill", "op": "list"}', "twice"),
         (b'{"op": ', "not valid JSON"),
-        (b"[]", "a request is a JSON object"),
+        (b"[]", "must be a JSON object"),
     ],
     ids=["nested", "twice", "cut", "list"],
 )

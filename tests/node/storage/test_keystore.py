@@ -49,7 +49,7 @@ def test_what_is_encrypted_is_decrypted() -> None:
         (("crypto", "kdf"), "md5", "unknown key derivation"),
         (("crypto", "kdfparams", "n"), 1 << 30, "more than 1 GiB"),
         (("crypto", "kdfparams", "dklen"), 16, "too short"),
-        (("crypto",), {}, "a v3 keystore has"),
+        (("crypto",), {}, "a v3 keystore needs"),
     ],
 )
 def test_a_wrong_keystore_is_refused_with_its_fault(
