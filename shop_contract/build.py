@@ -1,7 +1,7 @@
 """Compiles the contract into its artifact: `python -m chandlery.shop_contract.build`.
 
-Only this module needs the Vyper compiler (the extra `dev`). `--check` compares
-instead of writing, and exits with 1 on a difference.
+Only this module needs the Vyper compiler (the extra `dev`). With `--check`, it writes
+nothing and exits with code 1 if the artifact is out of date.
 """
 
 import argparse
@@ -15,14 +15,17 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 SOURCE = HERE / "contract" / "Shop.vy"
 ARTIFACT = HERE / "artifact" / "Shop.json"
-EVM_VERSION = "prague"  # as the pragma in the source says
-OLDER_EVM_VERSION = "london"  # its opcodes that the contract needs, Berlin has too
+EVM_VERSION = "prague"  # This must match the pragma in the contract's source.
+# The London build also runs on Berlin, which has all the opcodes that it uses.
+OLDER_EVM_VERSION = "london"
 
 
 @cache
 def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
-    """The artifact document of a contract's source text; in half of the time if it need
-    not be deployed on older EVMs."""
+    """Compile the contract's source text and return the artifact document.
+
+    `for_older=False` skips the build for older EVMs, which halves the compile time.
+    """
     import vyper
     from vyper.compiler import compile_code
 
@@ -47,7 +50,7 @@ def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
 
 
 def main(words: list[str] | None = None) -> int:
-    """Write or check the artifact; returns the exit code."""
+    """Write or check the artifact, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m chandlery.shop_contract.build")
     parser.add_argument("--check", action="store_true", help="compare, do not write")
     arguments = parser.parse_args(words)

@@ -1,7 +1,9 @@
-"""Deploys a shop through any JSON-RPC endpoint: contract, catalogue, stock, staff.
+"""Deploys the shop contract through any JSON-RPC endpoint, and sets up its catalogue,
+stock and staff.
 
-Transactions are signed locally, so that the endpoint sees no key. They are sent without
-waiting for each receipt, in order of nonce, and every receipt is checked.
+Transactions are signed locally, so the endpoint never sees a key. The setup
+transactions are sent in nonce order without waiting for receipts, and all receipts are
+checked afterwards.
 """
 
 import json
@@ -23,10 +25,10 @@ from chandlery.shop_contract.rules.reasons import MAX_CHANGES
 
 DEPLOY_GAS = 5_000_000
 CALL_GAS = 200_000
-CHANGE_GAS = 35_000  # each price or stock of a batch
+CHANGE_GAS = 35_000  # This gas is added for each price or stock change in a batch.
 POLL_S = 0.1
 NEWER_OPCODES = "0x5f5f5f5e5f5ff3"
-"""Creates nothing, by PUSH0 and MCOPY, which came with Shanghai and Cancun."""
+"""Init code that probes for PUSH0 (Shanghai) and MCOPY (Cancun) and creates nothing."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +43,7 @@ class Opening:
 
 @dataclass(frozen=True)
 class Deployment:
-    """A deployed shop; `block` is that of the contract's creation."""
+    """A deployed shop. `block` is the block in which the contract was created."""
 
     address: str
     owner: str
@@ -55,7 +57,7 @@ Report = Callable[[str], None]
 
 
 def opening_calls(opening: Opening) -> Iterator[tuple[bytes, int]]:
-    """The calls that set up a newly deployed shop, each with its gas limit."""
+    """Yield (call data, gas limit) for each call that sets up a new shop."""
     catalogue = opening.catalogue
     for position, kind in enumerate(OptionKind):
         for name in catalogue.names(kind):
@@ -86,7 +88,7 @@ def deploy_shop(
     report: Report,
     timeout_s: float = 60.0,
 ) -> Deployment:
-    """Deploy and set up a shop. Raises ShopError, saying how far it came."""
+    """Deploy and set up a shop. Raises ShopError, which says which step failed."""
     sender = Sender(rpc, owner, timeout_s)
     report(f"deploying the contract as {owner.address} on chain {sender.chain_id}")
     try:
@@ -121,7 +123,7 @@ def deploy_shop(
 
 
 def creation_code(rpc: JsonRpc) -> bytes:
-    """The contract's creation code, in opcodes that the chain supports."""
+    """Return the build of the contract's creation code that the chain supports."""
     artifact = load_artifact()
     try:
         rpc.call("eth_call", {"data": NEWER_OPCODES}, "latest")
@@ -131,7 +133,7 @@ def creation_code(rpc: JsonRpc) -> bytes:
 
 
 class Sender:
-    """Signs and sends one account's transactions, counting nonces itself."""
+    """Signs and sends one account's transactions, tracking the nonce locally."""
 
     def __init__(self, rpc: JsonRpc, account: LocalAccount, timeout_s: float) -> None:
         self._rpc = rpc
@@ -142,16 +144,17 @@ class Sender:
             rpc, "eth_getTransactionCount", account.address, "pending"
         )
         block = rpc.call("eth_getBlockByNumber", "latest", False)
-        if "baseFeePerGas" not in block:  # from before London
+        if "baseFeePerGas" not in block:  # The chain predates EIP-1559 (London).
             self._fees = {"gasPrice": quantity(rpc, "eth_gasPrice")}
             return
         tip = quantity(rpc, "eth_maxPriorityFeePerGas")
-        # Base fees rise by an eighth a block at most: room for several full blocks.
+        # The base fee rises by at most an eighth per block, so doubling it covers
+        # several full blocks.
         most = 2 * int(block["baseFeePerGas"], 16) + tip
         self._fees = {"maxFeePerGas": most, "maxPriorityFeePerGas": tip}
 
     def send(self, to: bytes, data: bytes, gas: int, value: int = 0) -> str:
-        """Send one transaction (an empty `to` creates a contract); its hash."""
+        """Send a transaction and return its hash. An empty `to` creates a contract."""
         fields: dict[str, Any] = {
             "chainId": self.chain_id,
             "nonce": self._nonce,
@@ -169,7 +172,7 @@ class Sender:
         return sent
 
     def receipt(self, transaction_hash: str) -> dict[str, Any]:
-        """Wait for a transaction to be in a block and to have succeeded."""
+        """Wait for a transaction's receipt. Raises ShopError on failure or timeout."""
         deadline = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline:
             found = self._rpc.call("eth_getTransactionReceipt", transaction_hash)
@@ -191,8 +194,9 @@ class Sender:
 
 
 def _surroundings(network: Path) -> dict[str, Any]:
-    """What the page's proofs begin with, and whom it asks beside the node that served
-    it."""
+    """Return the genesis hash from which the storefront verifies proofs, and the nodes
+    that it can query in addition to the one that served it.
+    """
     try:
         descriptor = read_json(network / "descriptor.json")
         addresses = {
@@ -216,8 +220,11 @@ def _surroundings(network: Path) -> dict[str, Any]:
 def leave_notes(
     network: Path, deployment: Deployment, facts: Mapping[str, Any] | None = None
 ) -> None:
-    """Write the shop's address to every node directory of a local network, for its web
-    page; `facts`: see `PAGE_FACTS`."""
+    """Write `shop.json`, which tells the storefront the shop's address, to a local
+    network's directory and to each node directory.
+
+    `facts` holds extra details for the storefront, as in `PAGE_FACTS`.
+    """
     note: dict[str, Any] = {
         "address": deployment.address.lower(),
         "block": deployment.block,
@@ -231,8 +238,11 @@ def leave_notes(
 
 
 def link_of(network: Path) -> str:
-    """The address of the shop's page to give to others: it names the chain and
-    the contract, so that nobody can show another one there."""
+    """Return a shareable storefront URL.
+
+    The URL pins the genesis hash and the contract address, so that a node cannot
+    substitute another chain or shop.
+    """
     note = read_json(network / "shop.json")
     query = {"genesis": note.get("genesis"), "shop": note["address"]}
     known = {name: value for name, value in query.items() if value}

@@ -1,5 +1,6 @@
-"""JSON-RPC for the shop's commands: every failure is a ShopError that names the
-endpoint."""
+"""The JSON-RPC client of the shop's commands. Every failure is raised as a ShopError
+that names the endpoint.
+"""
 
 import re
 from typing import Any
@@ -13,7 +14,7 @@ _QUANTITY = re.compile(r"0x[0-9a-fA-F]{1,64}")
 
 
 class ShopError(Exception):
-    """What is wrong and what to do next; printed as one line."""
+    """A user-facing error, printed as one line that says what to do next."""
 
     def __init__(self, message: str, exit_code: int = 1) -> None:
         super().__init__(message)
@@ -25,7 +26,7 @@ REFUSED_FOR_SAFETY = 3
 
 
 class RpcRefusal(ShopError):
-    """The endpoint answered with an error; `data` is its hex data, as of a revert."""
+    """A JSON-RPC error response. `data` is its hex data, such as revert data."""
 
     def __init__(self, message: str, data: object) -> None:
         super().__init__(message)
@@ -33,7 +34,7 @@ class RpcRefusal(ShopError):
 
 
 class JsonRpc:
-    """One endpoint; `timeout_s` bounds each question."""
+    """A client for one endpoint. `timeout_s` applies to each request."""
 
     def __init__(self, url: str, timeout_s: float = 10.0) -> None:
         try:
@@ -44,7 +45,11 @@ class JsonRpc:
         self._timeout_s = timeout_s
 
     def call(self, method: str, *parameters: object) -> Any:
-        """The result of one method. Raises RpcRefusal, or ShopError: unreachable."""
+        """Call a method and return its result.
+
+        Raises RpcRefusal for an error response, and ShopError if the endpoint is
+        unreachable.
+        """
         try:
             return call(self.url, method, *parameters, timeout_s=self._timeout_s)
         except RpcAnswerError as error:
@@ -64,7 +69,7 @@ class JsonRpc:
 
 
 def quantity(rpc: JsonRpc, method: str, *parameters: object) -> int:
-    """The number that one method answers with. Raises ShopError for none."""
+    """Call a method that returns a hex quantity. Raises ShopError for other results."""
     answer = rpc.call(method, *parameters)
     if not isinstance(answer, str) or not _QUANTITY.fullmatch(answer):
         raise ShopError(

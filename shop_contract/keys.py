@@ -1,25 +1,27 @@
-"""Loads keys for the shop's commands from files, never from arguments, and encrypts
-delivery addresses so that only the shop can read them.
+"""Loads keys for the shop's commands, and encrypts delivery addresses for the shop.
 
-A key file is a Web3 Secret Storage file (password from CHANDLERY_PASSWORD or a prompt)
-or 32 bytes in hex. Files that others can read are refused. A local network's
-`accounts.json` contains unencrypted keys of demo accounts; other tools' account lists
-are supported too. The delivery key is a P-256 key in a PEM file.
+Keys are read from files, never from arguments, and files that other users can read are
+rejected. A key file is a Web3 Secret Storage file (with the password from
+CHANDLERY_PASSWORD or a prompt) or 32 bytes in hex. A local network's `accounts.json`
+contains the unencrypted keys of demo accounts, and other tools' account lists are
+supported too. The delivery key is a P-256 key in a PEM file.
 
-An envelope is the argument of `place`, `redirect` and `set_profile`: public bytes that
-only the holder of the shop's delivery key can decrypt. There are two kinds:
+An envelope is an encrypted delivery address, passed to `place`, `redirect` and
+`set_profile`. It is public, but only the holder of the shop's delivery key can decrypt
+it. There are two kinds, with field sizes in bytes:
 
     01 | ephemeral P-256 public key, 65 | AES-256-GCM ciphertext and tag
-    02 | SHA-256 of a sealed envelope, 32 | URL it is kept at
+    02 | SHA-256 of a sealed envelope, 32 | URL at which that envelope is stored
 
-The key is HKDF-SHA256 of the ECDH secret (salt: both public keys, info: the label
-below), used once, so the nonce is zeros. The text is padded to a multiple of 64 bytes:
-length tells little. The context (shop and buyer) is authenticated: an envelope copied
-into somebody else's order does not open. WebCrypto in a browser can do all of it.
+The AES key is HKDF-SHA256 of the ECDH secret, with both public keys as the salt and
+`_LABEL` as the info. Each key is used once, so the nonce is all zeros. The text is
+padded to a multiple of 64 bytes to hide its exact length. The shop and the buyer are
+authenticated as associated data, so an envelope copied into another buyer's order fails
+to decrypt. A browser can do all of this with WebCrypto.
 
-Erasure: what is on a chain stays there. Erasing means destroying the delivery key of a
-period, after which its envelopes are noise; or using pointers (kind 02) and deleting
-the envelope where it is kept. The second erases one customer, the first everybody.
+Data on a chain cannot be deleted, so there are two ways to erase addresses. Destroying
+a delivery key makes every envelope encrypted for it unreadable. To erase one customer's
+address, use a pointer (kind 02) and delete the envelope that it points to.
 """
 
 import hashlib
@@ -43,7 +45,7 @@ from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES
 
 
 def load_account(path: Path) -> LocalAccount:
-    """The account of a key file. Raises ShopError."""
+    """Load the account in a key file. Raises ShopError."""
 
     def password() -> Sequence[bytes]:
         given = from_environment()
@@ -58,7 +60,7 @@ def load_account(path: Path) -> LocalAccount:
 
 
 def load_demo_accounts(path: Path) -> list[LocalAccount]:
-    """The accounts in a local network's accounts.json. May raise ShopError."""
+    """Load the accounts in a local network's accounts.json. Raises ShopError."""
     try:
         keys = private_keys(parse_json(_private_text(path), str(path)), str(path))
     except Unreadable as error:
@@ -67,8 +69,11 @@ def load_demo_accounts(path: Path) -> list[LocalAccount]:
 
 
 def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """The key that decrypts delivery addresses; a missing file is created, readable
-    only by its owner. Raises ShopError. Without this key the addresses are lost."""
+    """Load the key that decrypts delivery addresses. Raises ShopError.
+
+    If the file is missing, a new key is saved there, readable only by its owner. The
+    addresses cannot be recovered without this key.
+    """
     try:
         return delivery_key(path)
     except OSError as error:
@@ -80,7 +85,7 @@ def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def _private_text(path: Path) -> str:
-    """The text of a file that only its owner may read. Raises Unreadable, ShopError."""
+    """Read a file that only its owner may access. Raises Unreadable or ShopError."""
     _must_exist(path)
     return decode_text(read_bytes(path, private=True), str(path))
 
@@ -105,7 +110,7 @@ MAX_TEXT_BYTES = _ROOM // _PAD_TO * _PAD_TO - 2
 
 
 class DeliveryError(ValueError):
-    """An envelope cannot be created or opened; the text says why."""
+    """An envelope cannot be created or decrypted."""
 
 
 class Pointer(NamedTuple):
@@ -116,9 +121,10 @@ class Pointer(NamedTuple):
 
 
 def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
-    """An envelope with an address for the shop whose public key (65 bytes) this is.
+    """Encrypt an address for the shop whose 65-byte public key is `shop_key`.
 
-    `context` binds it to shop and buyer: both addresses, 40 bytes, on the chain.
+    `context` binds the envelope to a shop and a buyer. On the chain, it is their two
+    addresses (40 bytes).
     """
     data = text.encode()
     if not 1 <= len(data) <= MAX_TEXT_BYTES:
@@ -132,8 +138,10 @@ def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
 
 
 def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> str:
-    """The address in an encrypted envelope. Raises DeliveryError if key or context are
-    wrong, or the envelope is invalid."""
+    """Decrypt an envelope and return the address.
+
+    Raises DeliveryError if the envelope is invalid, or the key or context is wrong.
+    """
     point = envelope[1 : 1 + _POINT_BYTES]
     if envelope[:1] != _SEALED or len(point) != _POINT_BYTES:
         raise DeliveryError("this is no sealed envelope")
@@ -147,7 +155,7 @@ def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> 
 
 
 def point_to(url: str, envelope: bytes) -> bytes:
-    """An envelope of the second kind, for an encrypted one stored off the chain."""
+    """Build a pointer envelope (kind 02) for an envelope stored off-chain at `url`."""
     pointer = _POINTER + hashlib.sha256(envelope).digest() + url.encode()
     if len(pointer) > MAX_DELIVERY_BYTES:
         raise DeliveryError(
@@ -157,7 +165,10 @@ def point_to(url: str, envelope: bytes) -> bytes:
 
 
 def read_pointer(envelope: bytes) -> Pointer:
-    """Where to fetch the sealed envelope; compare its SHA-256 before opening it."""
+    """Parse a pointer envelope.
+
+    The caller must check the fetched envelope against the digest before decrypting it.
+    """
     if envelope[:1] != _POINTER or len(envelope) < 34:
         raise DeliveryError("this is no pointer")
     return Pointer(envelope[33:].decode(), envelope[1:33])

@@ -1,9 +1,10 @@
-"""Conformance tests for every implementation of the shop: shared vectors and their
+"""Conformance tests for every implementation of the shop: shared test vectors and their
 runner.
 
-An implementation provides a `ShopAdapter`; `run_vector` then returns how its answers
-differ from the expected ones. The contract uses `ContractAdapter` with any way of
-executing transactions; `NodeBackend` uses JSON-RPC.
+An implementation provides a `ShopAdapter`, and `run_vector` reports where its results
+differ from the expected ones. The contract is tested through `ContractAdapter`, which
+works with any backend that executes transactions. `NodeBackend` is the JSON-RPC
+backend.
 """
 
 from chandlery.shop_contract.conformance.adapter import (

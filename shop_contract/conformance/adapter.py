@@ -1,13 +1,14 @@
-"""What a shop implements for the conformance tests, and how the contract does.
+"""The interface that a shop implements for the conformance tests, with adapters for the
+reference model and the contract.
 
-Operations return the result, or `Rejected` with the shop's reason. Anything else (a
-crash, a timeout, an answer without reason) is an exception and fails the vector.
-Accounts are the vectors' names: "owner", "moulder", "courier", "alice", ...; the
-adapter maps them to keys or sessions, and to the roles of the same names.
+An operation returns its result, or `Rejected` with the shop's reason. Anything else (a
+crash, a timeout, a rejection without a reason) raises an exception and fails the
+vector. Vectors refer to accounts by name: "owner", "moulder", "courier", "alice" and so
+on. The adapter maps each name to a key or session, and to the role of the same name.
 
-The contract's adapter translates operations into calls, and revert messages into
-reasons. Its `ContractBackend` executes them: in an EVM within a test, or on any chain
-with JSON-RPC (`NodeBackend`).
+`ContractAdapter` translates operations into contract calls, and revert messages into
+reasons. Its `ContractBackend` executes the calls, either in an in-process EVM or on any
+chain with JSON-RPC (`NodeBackend`).
 """
 
 from collections.abc import Sequence
@@ -31,24 +32,23 @@ from chandlery.shop_contract.rules.model import ModelShop
 from chandlery.shop_contract.rules.orders import Action, OrderRequest, Party, Status
 from chandlery.shop_contract.rules.reasons import Reason, Rejected
 
-Handle = int | str  # an order's id, in the words of its world
+Handle = int | str  # An order's id, in the format that its backend uses.
 
 
 class Ability(StrEnum):
-    """Optional features of a shop. Vectors that need a missing one are reported as
-    skipped."""
+    """Optional features of a shop. A vector that needs a missing feature is skipped."""
 
-    BATCH = "batch"  # several orders, all or none
-    TWO_STEPS = "two_steps"  # placing and paying apart
-    FROZEN_TIME = "frozen_time"  # the clock moves only by `wait`
-    LEDGER = "ledger"  # credits and withdrawals
-    OWNERSHIP = "ownership"  # the shop can change hands
-    DEEP_POCKETS = "deep_pockets"  # customers can pay 2^98 of the smallest unit
+    BATCH = "batch"  # Several orders can be placed atomically.
+    TWO_STEPS = "two_steps"  # An order can be placed first and paid later.
+    FROZEN_TIME = "frozen_time"  # The clock advances only when `wait` is called.
+    LEDGER = "ledger"  # The shop keeps balances that accounts can withdraw.
+    OWNERSHIP = "ownership"  # Ownership of the shop can be transferred.
+    DEEP_POCKETS = "deep_pockets"  # Customers can pay amounts of 2^98 base units.
 
 
 @dataclass(frozen=True, slots=True)
 class OrderView:
-    """An order as reported by the shop. `deadline_s` is 0 once it is final."""
+    """An order as reported by the shop. `deadline_s` is 0 once the order is final."""
 
     status: Status
     buyer: str
@@ -60,12 +60,12 @@ class OrderView:
 
 
 class Buying(Protocol):
-    """Operations of customers."""
+    """The operations that customers perform."""
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
     ) -> Handle | Rejected:
-        """Place and pay in one operation; a rejection changes nothing."""
+        """Place and pay for an order atomically. A rejection changes nothing."""
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
@@ -82,14 +82,14 @@ class Buying(Protocol):
     def set_profile(self, account: str, delivery: bytes) -> Rejected | None: ...
 
     def withdraw(self, account: str) -> int | Rejected:
-        """The amount paid out."""
+        """Withdraw the account's balance and return the amount paid out."""
 
     def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
-        """Any action that needs no more than an order, by any party."""
+        """Perform an action whose only argument is the order."""
 
 
 class Keeping(Protocol):
-    """Operations of the owner."""
+    """The operations that the shop's owner performs."""
 
     def add_option(
         self, account: str, kind: OptionKind, name: str
@@ -115,12 +115,12 @@ class Keeping(Protocol):
 
 
 class Watching(Protocol):
-    """Public queries."""
+    """The read-only queries that anyone can make."""
 
     def order(self, order: Handle) -> OrderView: ...
 
     def sku(self, design: Design) -> Sku | None:
-        """None: there is no such option."""
+        """Return the design's SKU, or None if one of its options does not exist."""
 
     def catalogue_version(self) -> int: ...
 
@@ -129,7 +129,7 @@ class Watching(Protocol):
     def escrowed(self) -> int: ...
 
     def unknown_order(self) -> Handle:
-        """A handle without an order."""
+        """Return a handle that belongs to no order."""
 
     def now_s(self) -> int: ...
 
@@ -138,13 +138,13 @@ class Watching(Protocol):
 
 
 class ShopAdapter(Buying, Keeping, Watching, Protocol):
-    """A shop, empty at first, whose owner is the account "owner"."""
+    """A shop under test. It starts empty and belongs to the account "owner"."""
 
     abilities: frozenset[Ability]
 
 
 class ModelAdapter:
-    """The in-memory reference model as a shop that can be tested."""
+    """A `ShopAdapter` for the in-memory reference model."""
 
     abilities = frozenset(Ability)
 
@@ -213,7 +213,7 @@ class ModelAdapter:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """An executed transaction: its return data, or its revert data."""
+    """The outcome of a transaction, with its return data or revert data."""
 
     success: bool
     output: bytes
@@ -227,16 +227,19 @@ class ContractBackend(Protocol):
     def call(self, data: bytes) -> Sent: ...
 
     def address(self, account: str) -> bytes:
-        """The 20 bytes of a named account that has money to spend."""
+        """Return the 20-byte address of a named, funded account."""
 
     def now_s(self) -> int:
-        """The time that the next transaction will see."""
+        """Return the timestamp that the next transaction will see."""
 
     def wait(self, seconds: int) -> None: ...
 
 
 class ContractAdapter:
-    """A ShopAdapter over a backend whose clock may run (then without FROZEN_TIME)."""
+    """A `ShopAdapter` for the contract.
+
+    Leave FROZEN_TIME out of `abilities` if the backend's clock runs in real time.
+    """
 
     ABILITIES = frozenset(Ability) - {Ability.TWO_STEPS}
 
@@ -366,7 +369,7 @@ class ContractAdapter:
         return decode_result(function, answer.output)
 
     def view(self, function: str, *arguments: object) -> Any:
-        """What a view of the contract returns; raises RuntimeError if it reverts."""
+        """Call a view function and decode its result. Raises RuntimeError on a revert."""
         answer = self._backend.call(encode_call(function, *arguments))
         if not answer.success:
             raise RuntimeError(f"the view {function}{arguments} reverted")
@@ -374,7 +377,7 @@ class ContractAdapter:
 
 
 def request_tuple(request: OrderRequest) -> tuple[object, ...]:
-    """An order request as the contract's `place` takes it."""
+    """Convert an order request to the arguments of the contract's `place`."""
     design = request.design
     return (
         design.shape,
@@ -388,7 +391,7 @@ def request_tuple(request: OrderRequest) -> tuple[object, ...]:
 
 
 def change_tuples(changes: Sequence[tuple[Design, int]]) -> list[tuple[int, ...]]:
-    """Prices or stock changes as `set_prices` and `adjust_stock` take them."""
+    """Convert changes to the argument of `set_prices` or `adjust_stock`."""
     return [(d.shape, d.size, d.scent, value) for d, value in changes]
 
 
@@ -404,14 +407,15 @@ ABILITIES = ContractAdapter.ABILITIES - {Ability.FROZEN_TIME, Ability.DEEP_POCKE
 
 
 class NodeBackend:
-    """A freshly deployed shop on a chain with JSON-RPC. Its named accounts are the
-    given ones, in the order in which a vector first mentions them; the first is
-    "owner".
+    """A backend that deploys a new shop on a chain through JSON-RPC.
 
-    Each transaction is first simulated, which returns the result or revert message,
-    then sent and awaited. So a backend serves one user at a time, and a vector takes
-    about as many blocks as it has steps. The chain's clock cannot be stopped and
-    customers' money is limited: see `ABILITIES`.
+    The given accounts are assigned to names in the order in which a vector first
+    mentions the names. The first account is "owner".
+
+    Each transaction is first simulated to get its result or revert message, and then
+    sent and awaited. The backend therefore supports only one caller at a time, and a
+    vector takes about one block per step. `ABILITIES` leaves out two features, because
+    the chain's clock cannot be stopped and the accounts' funds are limited.
     """
 
     def __init__(

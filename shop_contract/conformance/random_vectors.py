@@ -1,8 +1,8 @@
-"""Generates random test vectors, with the expected answers from the reference model.
+"""Generates random test vectors, taking the expected results from the reference model.
 
-Each step is drawn from a seed, applied to the in-memory model, and recorded with the
-model's answer and the visible state. The result is an ordinary vector for the contract
-and the web API; its name contains the seed.
+Each step is drawn from a seeded generator, applied to the in-memory model, and recorded
+with the model's result and observable state. The output is an ordinary vector that can
+be run against the contract and the web API. Its name contains the seed.
 """
 
 import random
@@ -28,12 +28,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PEOPLE = ("alice", "bob", "carol")
-CUSTOMERS = (*PEOPLE * 4, "owner", "moulder")  # staff may buy too
+CUSTOMERS = (*PEOPLE * 4, "owner", "moulder")  # Staff accounts can buy too.
 EVERYBODY = ("owner", "moulder", "courier", *PEOPLE)
 SOLD = ("0/0/0", "0/1/1", "1/0/0")
 ODD = ("1/1/1", "2/0/0", "0/0/2", "0/300/0", "65536/0/0")
 QUANTITIES = (*("1", "2", "3") * 8, "7", "0", "1000", "1001", str(2**256 - 1))
-NEARLY = (*(0,) * 8, 1, -1)  # offsets to the right value
+# These offsets are added to a correct amount, so that a few amounts are off by one.
+NEARLY = (*(0,) * 8, 1, -1)
 LENGTHS = (*(64,) * 12, 0, 0, 1, 512, 513)
 FORWARD = (Action.MOULD, Action.SHIP, Action.DELIVER, Action.RELEASE)
 STEPS = tuple(a for a in Action if a not in {Action.PAY, Action.REDIRECT})
@@ -42,8 +43,11 @@ Step = dict[str, Any]
 
 
 def made_vector(seed: int, length: int, two_steps: bool = False) -> Vector:
-    """A vector of `length` steps. With `two_steps`, orders are also placed unpaid,
-    which the contract does not support."""
+    """Generate a vector of `length` steps.
+
+    With `two_steps`, some orders are placed unpaid, which the contract does not
+    support.
+    """
     maker = _Maker(random.Random(seed), two_steps)
     steps = [maker.next() for _ in range(length)]
     needs = set(Ability) if two_steps else set(Ability) - {Ability.TWO_STEPS}
@@ -58,7 +62,7 @@ class _Maker:
         self._model = ModelAdapter()
         take_opening(self._model)
         self._run = Run(self._model)
-        self._names: list[str] = []  # of references that stand for an order
+        self._names: list[str] = []  # These are the references of the placed orders.
         self._drawn = 0
         draws: list[tuple[int, Callable[[], Step]]] = [
             (9, self._place),
@@ -78,7 +82,7 @@ class _Maker:
         self._draws = [draw for weight, draw in draws for _ in range(weight)]
 
     def next(self) -> Step:
-        """The next step, with the expected answer and visible state."""
+        """Generate the next step, with its expected result and observable state."""
         step = self._dice.choice(self._draws)()
         answer = self._run.perform(step)
         if isinstance(answer, Rejected):
@@ -116,13 +120,14 @@ class _Maker:
     def _order(self, name: str) -> Any:
         return self._model.order(self._run.handle(name))
 
-    # Customers
+    # Steps of customers.
 
     def _wish(self) -> Step:
         kind = self._dice.choice(SOLD[:2] * 30 + SOLD + ODD)
         sku = self._model.sku(design_of(kind))
         price = sku.price if sku is not None else 0
-        self._drawn += self._dice.random() < 0.9  # else a reference is used again
+        # One order in ten reuses the previous reference.
+        self._drawn += self._dice.random() < 0.9
         name = f"r{self._drawn}"
         wish = {
             "reference": name if self._dice.random() < 0.98 else "0x" + "00" * 32,
@@ -149,7 +154,9 @@ class _Maker:
     def _batch(self) -> Step:
         size = self._dice.choice((0, 1, 2, 2, 2, 3, 3, 16, 17))
         wishes = [self._wish() for _ in range(size)]
-        if size > 3:  # or hardly any would be taken whole
+        # Use valid orders in large batches, or almost every large batch would be
+        # rejected.
+        if size > 3:
             plain = {"design": "0/1/1", "quantity": "1", "maximum_price": "9" * 30}
             wishes = [{**wish, **plain, "delivery": "bytes:9"} for wish in wishes]
         by = self._dice.choice(CUSTOMERS)
@@ -190,15 +197,14 @@ class _Maker:
     def _withdraw(self) -> Step:
         return {"op": "withdraw", "by": self._dice.choice(EVERYBODY)}
 
-    # Orders
+    # Steps that change an order's status.
 
     def _any_order(self) -> str:
         known = self._names and self._dice.random() < 0.95
         return self._dice.choice(self._names) if known else "unknown"
 
     def _likely(self) -> Step:
-        """A step that is probably valid for some order, by an account that may take
-        it."""
+        """Generate an action that is valid for a random open order, if there is one."""
         waiting = [n for n in self._names if self._order(n).status not in FINAL]
         if not waiting:
             return self._unlikely()
@@ -210,8 +216,10 @@ class _Maker:
         return {"op": action.value, "by": by, "order": name}
 
     def _moves(self, name: str, action: Action) -> list[tuple[Action, str]]:
-        """Possible actions on the order now, with accounts that may take them; forward
-        steps count three times."""
+        """Return (action, account) for each account that may perform `action` on the
+        order now. Actions that advance the order are listed three times, to favour
+        them.
+        """
         order = self._model.shop.order(int(self._run.handle(name)))
         now_s = self._model.now_s()
         able = [
@@ -229,7 +237,9 @@ class _Maker:
         return {"op": action.value, "by": by, "order": self._any_order()}
 
     def _wait(self) -> Step:
-        """To the second of some deadline, or just past it, or past the claim window."""
+        """Generate a wait that ends exactly at, or one second after, an order's
+        deadline or the end of its claim window.
+        """
         now_s = self._model.now_s()
         waiting = [o for o in map(self._order, self._names) if o.deadline_s]
         shipped = [o for o in waiting if o.status is Status.SHIPPED]
@@ -241,7 +251,7 @@ class _Maker:
         ahead = [end + extra - now_s for end in ends if end + extra > now_s]
         return {"op": "wait", "seconds": self._dice.choice(ahead) if ahead else 60}
 
-    # The owner
+    # Steps of the owner.
 
     def _keeper(self) -> str:
         owner = self._model.shop.owner

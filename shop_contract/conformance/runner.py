@@ -2,7 +2,7 @@
 
     differences = run_vector(vector, shop)  # for vector in load_vectors()
 
-vectors/README.md describes their form.
+vectors/README.md describes the file format.
 """
 
 import hashlib
@@ -20,7 +20,8 @@ from chandlery.shop_contract.rules.reasons import Rejected
 
 FORM = 1
 ORDER = "reference design quantity maximum_price delivery"
-# Allowed fields of a step by operation, besides those allowed in every step.
+# Every step may have the fields in OF_ALL_STEPS. STEP_FIELDS lists the additional
+# fields of each operation.
 OF_ALL_STEPS = "op by expect then amount_out"
 STEP_FIELDS = {
     **dict.fromkeys((action.value for action in Action), "order"),
@@ -44,7 +45,7 @@ STEP_FIELDS = {
 
 @dataclass(frozen=True)
 class Vector:
-    """A sequence of steps, each with the expected answer, on a freshly opened shop."""
+    """A sequence of steps with expected results, to run on a newly opened shop."""
 
     name: str
     needs: frozenset[Ability]
@@ -55,8 +56,7 @@ class Vector:
 
 
 def load_vectors() -> list[Vector]:
-    """All vectors, in the order of their files. Raises ValueError for another
-    format."""
+    """Load all vectors, ordered by file name. Raises ValueError for an invalid file."""
     found: list[Vector] = []
     folder = files("chandlery.shop_contract") / "vectors"
     for entry in sorted(folder.iterdir(), key=lambda entry: entry.name):
@@ -67,8 +67,10 @@ def load_vectors() -> list[Vector]:
 
 
 def parse_vectors(document: Mapping[str, Any], source: str) -> list[Vector]:
-    """The vectors of one document; `source` is part of their names. Raises ValueError
-    for unknown fields, which would test nothing."""
+    """Parse the vectors of one document. `source` becomes part of their names.
+
+    Raises ValueError for an unknown field, which would otherwise be silently ignored.
+    """
     if document.get("form") != FORM:
         raise ValueError(f"{source}: form {document.get('form')} is not {FORM}")
     for item in document["vectors"]:
@@ -96,7 +98,7 @@ def _check(name: str, known: Collection[str], lacking: str) -> None:
 
 
 def whole(value: object) -> int:
-    """A whole number, as JSON has it or as decimal text. Raises ValueError."""
+    """Parse an integer given as a JSON number or decimal string. Raises ValueError."""
     if isinstance(value, str) and re.fullmatch(r"-?[0-9]+", value):
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
@@ -105,27 +107,27 @@ def whole(value: object) -> int:
 
 
 def reference_bytes(name: str) -> bytes:
-    """The bytes of a named reference; "0x..." is taken literally."""
+    """Convert a reference name to bytes: "0x..." is hex, and other names are hashed."""
     if name.startswith("0x"):
         return bytes.fromhex(name[2:])
     return hashlib.sha256(name.encode()).digest()
 
 
 def envelope_bytes(text: str) -> bytes:
-    """An envelope: "" for none, "0x..." for itself, "bytes:N" for N bytes."""
+    """Build an envelope: "" is empty, "0x..." is hex, and "bytes:N" is N bytes long."""
     if text.startswith("bytes:"):
         return b"\xee" * whole(text.removeprefix("bytes:"))
     return bytes.fromhex(text.removeprefix("0x"))
 
 
 def design_of(text: str) -> Design:
-    """A design from "shape/size/scent"."""
+    """Parse a design from "shape/size/scent"."""
     shape, size, scent = text.split("/")
     return Design(whole(shape), whole(size), whole(scent))
 
 
 def request_of(item: Mapping[str, Any]) -> OrderRequest:
-    """An order request from a step; what a step leaves out is ordinary."""
+    """Build an order request from a step, with valid defaults for missing fields."""
     return OrderRequest(
         design=design_of(item.get("design", "0/0/0")),
         quantity=whole(item.get("quantity", 1)),
@@ -137,8 +139,9 @@ def request_of(item: Mapping[str, Any]) -> OrderRequest:
 
 Step = Mapping[str, Any]
 
-# How every vector's shop is opened: two options of each kind, one design at 1000 with
-# ten candles, one dearer, one without stock, the other five not for sale; the staff.
+# These steps set up the shop for every vector. They add two options of each kind and
+# appoint the staff. Of the eight designs, one costs 1000 and has ten in stock, one
+# costs more, one is out of stock, and five are not for sale.
 OPENING: Sequence[Step] = (
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "pillar"},
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "taper"},
@@ -170,10 +173,10 @@ OPENING: Sequence[Step] = (
 
 
 def run_vector(vector: Vector, shop: ShopAdapter) -> list[str]:
-    """Open the (empty) shop, run the vector's steps, return the differences.
+    """Set up an empty shop, run the vector's steps, and return the differences.
 
-    The caller skips vectors that need missing features (`vector.needs` beyond
-    `shop.abilities`). Exceptions of the adapter are passed on.
+    The caller must skip a vector whose `needs` are not all in `shop.abilities`.
+    Exceptions from the adapter propagate.
     """
     run = Run(shop)
     run.take_all(OPENING)
@@ -183,8 +186,7 @@ def run_vector(vector: Vector, shop: ShopAdapter) -> list[str]:
 
 
 def take_opening(shop: ShopAdapter) -> None:
-    """Set up an empty shop as every vector expects it. Raises ValueError if it
-    refuses."""
+    """Apply `OPENING` to an empty shop. Raises ValueError if a step is rejected."""
     run = Run(shop)
     run.take_all(OPENING)
     if run.differences:
@@ -192,8 +194,7 @@ def take_opening(shop: ShopAdapter) -> None:
 
 
 class Run:
-    """The state of one run: the shop, the placed orders' handles, and the
-    differences."""
+    """The state of one vector run: the shop, its order handles and the differences."""
 
     def __init__(self, shop: ShopAdapter) -> None:
         self.shop = shop
@@ -223,7 +224,7 @@ class Run:
             self.differences.append(f"{what}: expected {expected}, got {seen}")
 
     def perform(self, step: Step) -> object:
-        """The shop's answer to one step's operation."""
+        """Perform one step's operation and return the shop's result."""
         shop, by = self.shop, step.get("by", "")
         match step["op"]:
             case "wait":
@@ -276,7 +277,9 @@ class Run:
         return operations[step["op"]]()
 
     def observe(self, name: str, key: str) -> object:
-        """One observed value of a step's `then`; `key` is empty where it has none."""
+        """Read one value that a step's `then` checks. `key` names the order, design or
+        account, and is empty for values of the whole shop.
+        """
         shop = self.shop
         observations: dict[str, Callable[[], object]] = {
             "status": lambda: shop.order(self.handle(key)).status,
@@ -296,7 +299,7 @@ class Run:
         return observations[name]()
 
     def handle(self, name: str) -> Handle:
-        """The handle of the order placed with this reference."""
+        """Return the handle of the order that was placed with this reference."""
         if name == "unknown":
             return self.shop.unknown_order()
         return self.handles[reference_bytes(name)]

@@ -1,10 +1,10 @@
 """The shop's business rules: catalogue, prices and the states of an order.
 
-Pure functions over small frozen records: no clock (`now_s` is an argument), no store,
-no network. Both worlds sell by them: the centralized shop calls them around its SQL,
-and the contract is held to them by the shared vectors and a state machine in the tests.
-
-Every function is total: it returns what was accepted, or `Rejected` with its `Reason`.
+The rules are pure functions over small frozen records. They use no clock (`now_s` is an
+argument), no storage and no network. Both backends follow them. The centralized shop
+calls them around its SQL, and the contract is checked against them by the shared
+vectors and a stateful property test. A rule never raises for a bad request: it returns
+either the accepted result or `Rejected` with a `Reason`.
 """
 
 from chandlery.shop_contract.rules.catalogue import (

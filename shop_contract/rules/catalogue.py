@@ -1,8 +1,9 @@
-"""The catalogue: shapes, sizes and scents, with a price and a stock per design.
+"""The catalogue: shapes, sizes and scents, with a price and a stock level per design.
 
-A design is three indexes into the catalogue's lists of names. Lists only grow, so that
-an index never changes its meaning. The version increases with every change of options
-or prices (not of stock), and every order records the version of its price.
+A design is three indexes into the catalogue's lists of names. The lists are
+append-only, so an index never changes its meaning. The catalogue version increases
+whenever options or prices change, but not when stock changes. Every order records the
+version that its price came from.
 """
 
 import json
@@ -30,10 +31,11 @@ PAGE_FACTS = {
     "delivery_days": 7,
     "demonstration": True,
 }
-"""What the page of a demonstration says beside this: what an ether or coin is worth in
-money that people know, whom a buyer asks, how long a candle usually takes, and that
-none is sent."""
-EXACT_MAX = 2**53  # a number with a point or an exponent keeps its digits up to here
+"""Details that the demo storefront shows with this catalogue: the exchange rate of one
+coin, a contact address, the usual delivery time, and a flag that says no candles are
+really shipped.
+"""
+EXACT_MAX = 2**53  # Floats represent integers exactly up to this value.
 
 
 class OptionKind(StrEnum):
@@ -44,7 +46,7 @@ class OptionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Design:
-    """One candle: positions in the catalogue's lists."""
+    """A candle design, as indexes into the catalogue's shapes, sizes and scents."""
 
     shape: int
     size: int
@@ -62,7 +64,7 @@ class Sku:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """The options by name, the version, and the SKUs that ever had a price or stock."""
+    """The option names, the version, and every SKU that ever had a price or stock."""
 
     shapes: tuple[str, ...] = ()
     sizes: tuple[str, ...] = ()
@@ -79,7 +81,10 @@ class Catalogue:
         return by_kind[kind]
 
     def sku(self, design: Design) -> Sku | None:
-        """The design's SKU, price and stock 0 if never set; None: no such option."""
+        """Return the design's SKU, or None if one of its options does not exist.
+
+        Price and stock are 0 if they were never set.
+        """
         known = (
             0 <= design.shape < len(self.shapes)
             and 0 <= design.size < len(self.sizes)
@@ -91,7 +96,7 @@ class Catalogue:
 def add_option(
     catalogue: Catalogue, kind: OptionKind, name: str
 ) -> Catalogue | Rejected:
-    """Append a name to one list; the version rises."""
+    """Append a name to one list of options, and increment the catalogue version."""
     if not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
         return Rejected(Reason.INVALID_NAME)
     if len(catalogue.names(kind)) >= MAX_OPTIONS:
@@ -109,7 +114,10 @@ def add_option(
 def set_prices(
     catalogue: Catalogue, prices: Sequence[tuple[Design, int]]
 ) -> Catalogue | Rejected:
-    """Set several prices at once, all or none; the version rises once. 0: no sale."""
+    """Set several prices atomically, and increment the catalogue version once.
+
+    A price of 0 takes a design off sale.
+    """
     refusal = _batch_refusal(len(prices))
     if refusal is not None:
         return Rejected(refusal)
@@ -127,9 +135,10 @@ def set_prices(
 def adjust_stock(
     catalogue: Catalogue, changes: Sequence[tuple[Design, int]]
 ) -> Catalogue | Rejected:
-    """Add to (or with a negative change subtract from) several stocks, all or none.
+    """Add to or subtract from the stock of several designs atomically.
 
-    Changes are differences, so that concurrent orders are not overwritten.
+    The changes are relative, so that they do not overwrite the effect of concurrent
+    orders.
     """
     refusal = _batch_refusal(len(changes))
     if refusal is not None:
@@ -148,7 +157,7 @@ def adjust_stock(
 
 
 def adjusted_stock(stock: int, change: int) -> int | Rejected:
-    """One stock after a change, within 0 and `MAX_STOCK`."""
+    """Return `stock + change`, or Rejected if it is outside 0 to `MAX_STOCK`."""
     if stock + change < 0:
         return Rejected(Reason.OUT_OF_STOCK)
     if stock + change > MAX_STOCK:
@@ -163,13 +172,13 @@ def _batch_refusal(size: int) -> Reason | None:
 
 
 def parse_catalogue(document: object) -> Catalogue:
-    """Read a catalogue document (in the form of catalogue.json beside this module).
+    """Parse a document in the format of catalogue.json in this directory.
 
-    A price is the base price of shape and size plus the surcharge of the scent, all
-    by name, in whole wei. Raises ValueError naming the place that is wrong.
+    A design's price in wei is the base price of its shape and size plus the surcharge
+    of its scent. Raises ValueError with the location of the invalid field.
     """
     table = _table(document, "the catalogue")
-    for name in FIELDS:  # other fields are comments
+    for name in FIELDS:  # Any other fields are treated as comments.
         if name not in table:
             near = did_you_mean(name, table.keys() - {*FIELDS})
             instead = f"; is it {near.split()[-1]}" if near.startswith("did") else ""
@@ -207,7 +216,7 @@ def _table(value: object, place: str) -> Mapping[str, object]:
 
 
 def _names(names: object, place: str) -> tuple[str, ...]:
-    """Options by name: each once, also for who does not look at case and blanks."""
+    """Validate option names, which must be unique regardless of case and spacing."""
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise ValueError(f"{place}: a list of names is needed")
     if not 1 <= len(names) <= MAX_OPTIONS:
@@ -224,7 +233,7 @@ def _names(names: object, place: str) -> tuple[str, ...]:
 
 
 def _check_sizes(found: Collection[str], known: Sequence[str], place: str) -> None:
-    """Exactly the known ones; a misspelt one is told with what it stands for."""
+    """Raise ValueError if a size is missing or unknown, with a spelling suggestion."""
     missing = [name for name in known if name not in found]
     for name in found:
         if name not in known:
@@ -235,13 +244,15 @@ def _check_sizes(found: Collection[str], known: Sequence[str], place: str) -> No
 
 
 def _whole(value: object, place: str, of: str = "of wei (1 ether is 10^18)") -> int:
-    """A whole number; as text it keeps all its digits in every tool."""
+    """Parse an integer. Strings are accepted because some JSON tools round large
+    numbers.
+    """
     if isinstance(value, str) and re.fullmatch(r"\s*-?[0-9]{1,40}\s*", value):
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
     if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_MAX:
-        return int(value)  # 4e15, or 1000000.0 as some tools write it
+        return int(value)  # Some tools write integers as 4e15 or 1000000.0.
     told, near = "what stands there", ""
     if isinstance(value, bool | float):
         told = json.dumps(value)
@@ -254,6 +265,6 @@ def _whole(value: object, place: str, of: str = "of wei (1 ether is 10^18)") -> 
 
 
 def default_catalogue() -> Catalogue:
-    """The catalogue both worlds open with: 5 shapes, 3 sizes, 6 scents, all on sale."""
+    """Return the initial catalogue of both backends: 5 shapes, 3 sizes and 6 scents."""
     text = (files("chandlery.shop_contract.rules") / "catalogue.json").read_text()
     return parse_catalogue(json.loads(text))

@@ -42,14 +42,15 @@ from chandlery.shop_contract.rules.reasons import Reason, Rejected
 
 @dataclass
 class ModelShop:
-    """The shop's state. `now_s` is set by the caller and does not advance by itself."""
+    """The shop's state. The clock `now_s` advances only when the caller sets it."""
 
     owner: str
     now_s: int
     catalogue: Catalogue = field(default_factory=Catalogue)
     paused: bool = False
     pending_owner: str | None = None
-    orders: list[Order] = field(default_factory=list)  # order n is at n - 1
+    # Order n is stored at index n - 1.
+    orders: list[Order] = field(default_factory=list)
     order_of: dict[tuple[str, bytes], int] = field(default_factory=dict)
     deliveries: dict[int, bytes] = field(default_factory=dict)
     profiles: dict[str, bytes] = field(default_factory=dict)
@@ -58,7 +59,7 @@ class ModelShop:
 
     @property
     def escrowed(self) -> int:
-        """The money of all paid orders that are not final."""
+        """The total value of all paid orders that are not yet final."""
         waiting = [o for o in self.orders if o.status not in (Status.PLACED, *FINAL)]
         return sum(order.total for order in waiting)
 
@@ -68,10 +69,10 @@ class ModelShop:
             roles.add(Party.OWNER)
         return Actor(account, frozenset(roles))
 
-    # Buyers
+    # Operations of buyers.
 
     def place_unpaid(self, buyer: str, request: OrderRequest) -> int | Rejected:
-        """Place an order to be paid later; returns its id."""
+        """Place an order to be paid later, and return its id."""
         situation = Situation(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
@@ -89,13 +90,13 @@ class ModelShop:
         return self._apply(order_id, moved)
 
     def place(self, buyer: str, request: OrderRequest, payment: int) -> int | Rejected:
-        """Place and pay in one step; returns the order's id."""
+        """Place and pay for an order in one step, and return its id."""
         return self.place_batch(buyer, [request], payment)
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
     ) -> int | Rejected:
-        """Place and pay several orders, all or none; returns the id of the first."""
+        """Place and pay for several orders atomically, and return the first id."""
         premises = Premises(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
@@ -127,17 +128,17 @@ class ModelShop:
         return None
 
     def withdraw(self, account: str) -> int | Rejected:
-        """Pay out all that the account is owed; returns the amount."""
+        """Pay out everything that the account is owed, and return the amount."""
         amount = self.owed.pop(account, 0)
         return amount if amount else Rejected(Reason.NOTHING_OWED)
 
     def act(self, account: str, action: Action, order_id: int) -> Rejected | None:
-        """Any action on an order that needs no more than its id."""
+        """Perform an action whose only argument is the order's id."""
         order = self.order(order_id)
         moved = transition(order, action, self.actor(account), self.now_s)
         return self._apply(order_id, moved)
 
-    # The owner
+    # Operations of the owner.
 
     def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
         return self._change(account, add_option(self.catalogue, kind, name))

@@ -1,4 +1,4 @@
-"""An order from its placing to its end: who may do what, in which status, until when.
+"""The life cycle of an order: who may do what, in which status, and until when.
 
     placed --pay--> paid --mould--> moulding --ship--> shipped --deliver--> delivered
        |             |                  |                 |
@@ -7,21 +7,22 @@
        |             +--refund----------+-----------------+--> refunded
        +--expire-----+------------------+-----------------+--> expired
 
-Up to its deadline an order can move forward; after it, it can expire. So at any time
-exactly one side may act, and no order waits forever: see `RULES`. Rejections are
-checked in a fixed sequence: actor, status, time, amount.
+An order can advance until its deadline, and can be expired after it, so no order is
+stuck forever (see `RULES`). An action is checked in a fixed order: actor, status, time
+and amount.
 
-Placing has its fixed sequence too, the same in every world. The reference comes first:
-a client that retries learns that its order exists, whatever has changed since. A
-purchase places and pays at once, one order or several, all or none. Its orders are
-judged one after the other, each on the shelf that those before it left, and the payment
-is exactly the sum of their totals. Reasons come in this sequence: the size of the
-batch, then order by order as in `place`, then the payment.
+The checks for placing an order also have a fixed order, the same on both backends. The
+reference is checked first, so that a client that retries learns that its order exists,
+whatever has changed since.
 
-The shop changes hands in two steps, an offer and its acceptance, so that it is never
-given to an account that nobody holds. An offer stands until it is accepted, made to
-somebody else, or withdrawn (to nobody). What the old owner is owed stays theirs;
-proceeds of later deliveries are the new owner's.
+A purchase places and pays for one or more orders atomically. The batch size is checked
+first. Then each order is checked as in `place`, against the stock that the earlier
+orders left. Finally, the payment must equal the sum of the orders' totals.
+
+Ownership is transferred in two steps, an offer and its acceptance, so that the shop
+never goes to an account that nobody controls. An offer stands until it is accepted,
+replaced or withdrawn. The old owner keeps the balance earned so far, and the proceeds
+of later deliveries go to the new owner.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,14 +46,14 @@ from chandlery.shop_contract.rules.reasons import (
 
 
 class Status(StrEnum):
-    PLACED = "placed"  # stock is set aside, money not yet there
-    PAID = "paid"  # money in escrow
+    PLACED = "placed"  # The stock is reserved, but the order is not paid yet.
+    PAID = "paid"  # The payment is in escrow.
     MOULDING = "moulding"
-    SHIPPED = "shipped"  # the courier has the parcel
-    DELIVERED = "delivered"  # the money is the shop's
-    CANCELLED = "cancelled"  # by the buyer, before moulding
-    REFUNDED = "refunded"  # by the shop
-    EXPIRED = "expired"  # a deadline was missed; the money is the buyer's
+    SHIPPED = "shipped"  # The courier has the parcel.
+    DELIVERED = "delivered"  # The payment is credited to the owner.
+    CANCELLED = "cancelled"  # The buyer cancelled before moulding began.
+    REFUNDED = "refunded"  # The owner refunded the order.
+    EXPIRED = "expired"  # A deadline passed, and any payment is refunded.
 
 
 FINAL = (Status.DELIVERED, Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
@@ -86,7 +87,9 @@ class Timing(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """From which statuses to which (None: stays), and who may, when."""
+    """The statuses in which an action is allowed, the resulting status (None if
+    unchanged), and when each party may perform the action.
+    """
 
     sources: tuple[Status, ...]
     target: Status | None
@@ -107,13 +110,13 @@ RULES: Mapping[Action, Rule] = {
     Action.SHIP: Rule(
         (Status.MOULDING,), Status.SHIPPED, {Party.COURIER: Timing.BY_DEADLINE}
     ),
-    # The buyer who has the parcel may always say so, however late it came.
+    # The buyer may confirm delivery at any time, however late the parcel arrived.
     Action.DELIVER: Rule(
         (Status.SHIPPED,),
         Status.DELIVERED,
         {Party.BUYER: Timing.ANY_TIME, Party.COURIER: Timing.BY_DEADLINE},
     ),
-    # A buyer who never answers must not keep the shop's money locked for ever.
+    # An unresponsive buyer must not be able to lock the payment in escrow forever.
     Action.RELEASE: Rule(
         (Status.SHIPPED,),
         Status.DELIVERED,
@@ -141,17 +144,19 @@ _WINDOW_S: Mapping[Status, int] = {
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """One order. Accounts are opaque strings: addresses here, customer ids there."""
+    """An order. `buyer` is an opaque string: an address on the chain, or a customer id
+    in the centralized shop.
+    """
 
     buyer: str
-    reference: bytes  # 32 bytes the buyer chose: the idempotency key
+    reference: bytes  # This idempotency key is 32 bytes chosen by the buyer.
     design: Design
     quantity: int
     unit_price: int
     catalogue_version: int
     placed_at_s: int
     status: Status
-    deadline_s: int  # 0 once the order is final
+    deadline_s: int  # The deadline is 0 once the order is final.
 
     @property
     def total(self) -> int:
@@ -160,7 +165,9 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The caller. The buyer is recognised by the account, the others by roles."""
+    """The caller of an action. The buyer is identified by account, and the other
+    parties by role.
+    """
 
     account: str
     roles: frozenset[Party] = frozenset()
@@ -176,18 +183,18 @@ class Moved:
     """The order's new state, and other changes that must happen atomically with it."""
 
     order: Order
-    refund: int = 0  # credit to the buyer, out of escrow
-    proceeds: int = 0  # credit to the owner, out of escrow
-    restock: int = 0  # candles back on the shelf
+    refund: int = 0  # This amount moves from escrow to the buyer's balance.
+    proceeds: int = 0  # This amount moves from escrow to the owner's balance.
+    restock: int = 0  # This many candles return to stock.
 
 
 def transition(
     order: Order | None, action: Action, actor: Actor, now_s: int
 ) -> Moved | Rejected:
-    """Apply one action; `None` is an order that does not exist.
+    """Apply an action to an order. Pass None for an order that does not exist.
 
-    For `Action.PAY` and `Action.REDIRECT` use `pay` and `redirect`, which also check
-    what comes with them.
+    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect` instead. They also
+    validate the amount and the delivery envelope.
     """
     if order is None:
         return Rejected(Reason.UNKNOWN_ORDER)
@@ -209,7 +216,7 @@ def transition(
 
 
 def pay(order: Order | None, amount: int, actor: Actor, now_s: int) -> Moved | Rejected:
-    """Pay exactly the total of a placed order."""
+    """Pay for a placed order. The amount must equal the order's total."""
     moved = transition(order, Action.PAY, actor, now_s)
     if isinstance(moved, Moved) and amount != moved.order.total:
         return Rejected(Reason.WRONG_PAYMENT)
@@ -219,8 +226,10 @@ def pay(order: Order | None, amount: int, actor: Actor, now_s: int) -> Moved | R
 def redirect(
     order: Order | None, delivery: bytes, actor: Actor, now_s: int
 ) -> Moved | Rejected:
-    """Change the delivery address until the courier has the parcel. The caller stores
-    the envelope, which is not part of the order's record."""
+    """Change the delivery address of an order that has not shipped yet.
+
+    The caller must store the envelope, which is not part of `Order`.
+    """
     moved = transition(order, Action.REDIRECT, actor, now_s)
     if isinstance(moved, Rejected):
         return moved
@@ -229,7 +238,10 @@ def redirect(
 
 
 def delivery_refusal(delivery: bytes) -> Reason | None:
-    """Why an envelope is rejected: empty or too long. Its content is encrypted."""
+    """Return the reason to reject an empty or oversized envelope, or None.
+
+    Only the length can be checked, because the content is encrypted.
+    """
     if not delivery:
         return Reason.MISSING_DELIVERY
     if len(delivery) > MAX_DELIVERY_BYTES:
@@ -267,21 +279,21 @@ def _is_time(timing: Timing, deadline_s: int, now_s: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """The owner, and to whom the shop is offered."""
+    """The shop's owner, and the account with a pending ownership offer, if any."""
 
     owner: str
     offered_to: str | None = None
 
 
 def offer(held: Ownership, by: str, to: str | None) -> Ownership | Rejected:
-    """Offer the shop to an account; None withdraws the offer."""
+    """Offer the shop's ownership to an account, or withdraw the offer with None."""
     if by != held.owner:
         return Rejected(Reason.NOT_AUTHORIZED)
     return Ownership(held.owner, to)
 
 
 def accept(held: Ownership, by: str) -> Ownership | Rejected:
-    """Take over the shop that was offered to the account."""
+    """Accept a pending ownership offer on behalf of the account `by`."""
     if by != held.offered_to:
         return Rejected(Reason.NOT_AUTHORIZED)
     return Ownership(by)
@@ -289,10 +301,11 @@ def accept(held: Ownership, by: str) -> Ownership | Rejected:
 
 @dataclass(frozen=True, slots=True)
 class OrderRequest:
-    """What a buyer asks for.
+    """A buyer's request for one order.
 
-    `maximum_price` is per candle, in the smallest unit. `delivery` is the sealed
-    envelope with the address of this order; empty: as the buyer's profile says.
+    `maximum_price` is per candle, in the smallest currency unit. `delivery` is the
+    encrypted delivery address. If it is empty, the address in the buyer's profile is
+    used.
     """
 
     design: Design
@@ -304,12 +317,12 @@ class OrderRequest:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the shop knows when the request arrives."""
+    """The shop state that `place` needs to check one order request."""
 
     catalogue_version: int
     paused: bool = False
-    already_placed: bool = False  # this buyer has an order with this reference
-    has_profile: bool = False  # this buyer's profile holds a delivery address
+    already_placed: bool = False  # The buyer already has an order with this reference.
+    has_profile: bool = False  # The buyer's profile has a delivery address.
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +333,7 @@ class Quote:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """The new order, and how many candles leave the shelf with it."""
+    """A newly placed order, and the number of candles to remove from stock."""
 
     order: Order
     take_stock: int
@@ -329,9 +342,9 @@ class Placed:
 def quote(
     sku: Sku | None, quantity: int, maximum_price: int | None = None
 ) -> Quote | Rejected:
-    """Price a quantity of one design; `None` for the SKU: there is no such option.
+    """Price a quantity of one design. Pass None as `sku` for an unknown design.
 
-    Without a maximum any price will do (a storefront's live price).
+    Without `maximum_price`, any price is accepted, as for a storefront's live quote.
     """
     if sku is None:
         return Rejected(Reason.UNKNOWN_OPTION)
@@ -355,8 +368,11 @@ def place(
     situation: Situation,
     now_s: int,
 ) -> Placed | Rejected:
-    """Place an order, unpaid. Where placing and paying are one step, `pay` follows at
-    the same `now_s`, and if it rejects, nothing was placed."""
+    """Place an unpaid order.
+
+    To place and pay in one step, call `pay` next with the same `now_s`, and discard the
+    order if the payment is rejected.
+    """
     if not any(request.reference) or len(request.reference) != REFERENCE_BYTES:
         return Rejected(Reason.MISSING_REFERENCE)
     if situation.already_placed:
@@ -386,10 +402,10 @@ def place(
 
 @dataclass(frozen=True, slots=True)
 class Premises:
-    """What the shop knows when a purchase arrives.
+    """The shop state that `purchase` needs to check a batch of order requests.
 
-    `shelf` has the SKU of each design asked for (None: there is no such option),
-    `taken` those of the references that this buyer has used before.
+    `shelf` maps each requested design to its SKU, or to None if the design is unknown.
+    `taken` holds the requested references that this buyer has already used.
     """
 
     catalogue_version: int
@@ -406,7 +422,7 @@ def purchase(
     payment: int,
     now_s: int,
 ) -> list[Placed] | Rejected:
-    """The paid orders, in the sequence of the requests."""
+    """Place and pay for orders atomically, and return them in request order."""
     if not requests:
         return Rejected(Reason.EMPTY_BATCH)
     if len(requests) > MAX_BATCH:
@@ -429,7 +445,8 @@ def purchase(
 def _place_each(
     requests: Sequence[OrderRequest], buyer: str, premises: Premises, now_s: int
 ) -> list[Placed] | Rejected:
-    left: dict[Design, Sku] = {}  # on the shelf, where an earlier order took some
+    # This tracks the stock that earlier orders of the batch have left.
+    left: dict[Design, Sku] = {}
     seen: set[bytes] = set()
     placed = []
     for request in requests:

@@ -1,12 +1,12 @@
-"""Why the shop says no: one word for each reason, and the limits behind them.
+"""The reasons for which the shop rejects a request, and the shop's limits.
 
-The contract reverts with exactly these words, the web API answers with them, and the
-vectors expect them. A word, once published, is never given another meaning. The
-contract declares the same limits.
+The contract reverts with exactly these strings, the web API returns them, and the test
+vectors expect them. A published string never changes its meaning. The contract declares
+the same limits.
 
-Amounts are integers in the smallest unit of money (wei on the chain). A total is at
-most `MAX_PRICE * MAX_QUANTITY`, below 2**128: JSON carries amounts as decimal strings,
-and a SQL column needs 39 digits.
+Amounts are integers in the smallest currency unit (wei on the chain). A total is at
+most `MAX_PRICE * MAX_QUANTITY`, which is below 2**128. JSON therefore carries amounts
+as decimal strings, and a SQL column needs 39 digits.
 """
 
 from dataclasses import dataclass
@@ -14,35 +14,37 @@ from enum import StrEnum
 
 
 class Reason(StrEnum):
-    """A named rejection. The value is what travels: revert string and JSON field."""
+    """A rejection reason. Its value is used as the revert string and in JSON."""
 
-    # Placing an order
-    ALREADY_PLACED = "already_placed"  # this buyer has used this reference
-    MISSING_REFERENCE = "missing_reference"  # the reference is all zeros
-    PAUSED = "paused"  # the shop takes no new orders
-    UNKNOWN_OPTION = "unknown_option"  # no such shape, size or scent
-    NOT_FOR_SALE = "not_for_sale"  # the design exists but has no price
+    # Reasons for rejecting a new order.
+    ALREADY_PLACED = "already_placed"  # The buyer has already used this reference.
+    # The reference is all zeros or has the wrong length.
+    MISSING_REFERENCE = "missing_reference"
+    PAUSED = "paused"  # The shop is not accepting new orders.
+    UNKNOWN_OPTION = "unknown_option"  # The shape, size or scent does not exist.
+    NOT_FOR_SALE = "not_for_sale"  # The design exists but has no price.
     ZERO_QUANTITY = "zero_quantity"
     QUANTITY_TOO_LARGE = "quantity_too_large"
-    PRICE_ABOVE_MAXIMUM = "price_above_maximum"  # dearer than the buyer agreed to
+    PRICE_ABOVE_MAXIMUM = "price_above_maximum"  # The price exceeds the buyer's limit.
     OUT_OF_STOCK = "out_of_stock"
-    MISSING_DELIVERY = "missing_delivery"  # neither the order nor the profile has one
+    # Neither the order nor the buyer's profile has a delivery address.
+    MISSING_DELIVERY = "missing_delivery"
     DELIVERY_TOO_LONG = "delivery_too_long"
-    WRONG_PAYMENT = "wrong_payment"  # not exactly the total
+    WRONG_PAYMENT = "wrong_payment"  # The payment differs from the total.
     EMPTY_BATCH = "empty_batch"
     BATCH_TOO_LARGE = "batch_too_large"
-    # Moving an order on
+    # Reasons for rejecting an action on an existing order.
     UNKNOWN_ORDER = "unknown_order"
-    NOT_YOUR_ORDER = "not_your_order"  # only its buyer may do this
-    NOT_AUTHORIZED = "not_authorized"  # only holders of a role may do this
+    NOT_YOUR_ORDER = "not_your_order"  # Only the order's buyer may do this.
+    NOT_AUTHORIZED = "not_authorized"  # The caller lacks the required role.
     WRONG_STATUS = "wrong_status"
     DEADLINE_PASSED = "deadline_passed"
-    TOO_EARLY = "too_early"  # the other side's time has not run out yet
-    # Money
+    TOO_EARLY = "too_early"  # The other party's deadline has not passed yet.
+    # Reasons for rejecting a withdrawal or an account.
     NOTHING_OWED = "nothing_owed"
-    PAYMENT_FAILED = "payment_failed"  # the recipient refused the money
+    PAYMENT_FAILED = "payment_failed"  # The recipient rejected the transfer.
     INVALID_ACCOUNT = "invalid_account"
-    # Keeping shop
+    # Reasons for rejecting a change to the catalogue.
     PRICE_TOO_LARGE = "price_too_large"
     STOCK_TOO_LARGE = "stock_too_large"
     TOO_MANY_OPTIONS = "too_many_options"
@@ -51,26 +53,30 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """Nothing changed, and why."""
+    """A rejected request and the reason. A rejection changes no state."""
 
     reason: Reason
 
 
-MAX_OPTIONS = 16  # per kind: shapes, sizes, scents
+MAX_OPTIONS = 16  # This limit applies separately to shapes, sizes and scents.
 MAX_NAME_BYTES = 32
 MAX_PRICE = 2**96 - 1
-MAX_QUANTITY = 1_000  # candles in one order
-MAX_STOCK = 2**32 - 1  # candles of one design
-MAX_DELIVERY_BYTES = 512  # the sealed envelope with the delivery address
-MAX_BATCH = 16  # orders placed in one go
-MAX_CHANGES = 64  # prices or stocks changed in one go
+MAX_QUANTITY = 1_000  # This is the maximum number of candles in one order.
+MAX_STOCK = 2**32 - 1  # This is the maximum stock of one design.
+MAX_DELIVERY_BYTES = 512  # This limits the size of an encrypted delivery address.
+MAX_BATCH = 16  # This is the maximum number of orders in one purchase.
+MAX_CHANGES = 64  # This limits the price or stock changes in one request.
 REFERENCE_BYTES = 32
 
 DAY_S = 24 * 60 * 60
-# Time to pay a placed order. Not used on the chain, where placing includes payment.
+# A placed order must be paid within this time. The chain does not use it, because there
+# an order is paid when it is placed.
 PAY_WINDOW_S = 30 * 60
-MOULD_WINDOW_S = 7 * DAY_S  # from payment until moulding starts
-SHIP_WINDOW_S = 14 * DAY_S  # from there until the courier has the parcel
-DELIVERY_WINDOW_S = 30 * DAY_S  # from there until it is delivered
-# After a missed delivery, only the buyer may act for this time, then also the shop.
+MOULD_WINDOW_S = 7 * DAY_S  # Moulding must start within this time after payment.
+# The order must ship within this time after moulding starts.
+SHIP_WINDOW_S = 14 * DAY_S
+# The order must be delivered within this time after it ships.
+DELIVERY_WINDOW_S = 30 * DAY_S
+# After a missed delivery deadline, the buyer has this long to claim a refund before the
+# owner may release the payment to the shop.
 CLAIM_WINDOW_S = 30 * DAY_S
