@@ -52,13 +52,17 @@ def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
 def main(words: list[str] | None = None) -> int:
     """Write or check the artifact, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m chandlery.shop_contract.build")
-    parser.add_argument("--check", action="store_true", help="compare, do not write")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="exit with code 1 if the artifact is out of date, and write nothing",
+    )
     arguments = parser.parse_args(words)
     text = json.dumps(compile_source(SOURCE.read_text()), indent=1) + "\n"
     if arguments.check:
         if ARTIFACT.read_text() == text:
             return 0
-        print(f"{ARTIFACT} is not what {SOURCE} compiles to: build it again")
+        print(f"{ARTIFACT} does not match {SOURCE}: build it again")
         return 1
     ARTIFACT.write_text(text)
     print(f"wrote {ARTIFACT} ({len(text)} bytes)")

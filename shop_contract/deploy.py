@@ -97,8 +97,8 @@ def deploy_shop(
         if "insufficient funds" not in str(refusal):
             raise
         raise ShopError(
-            f"{refusal}. Send {owner.address} some money first, from any wallet that "
-            "has some: on a local network the accounts in its accounts.json do"
+            f"{refusal}. Send {owner.address} some money first. On a local network, "
+            "the accounts in accounts.json are funded"
         ) from None
     address = to_checksum_address(created["contractAddress"])
     calls = list(opening_calls(opening))
@@ -109,8 +109,8 @@ def deploy_shop(
         receipts = [created, *map(sender.receipt, hashes)]
     except ShopError as error:
         raise ShopError(
-            f"the contract at {address} is deployed but not fully open: {error}. "
-            "Mend the cause and deploy again: a shop costs nothing but gas"
+            f"the contract at {address} is deployed but not fully set up: {error}. "
+            "Fix the cause and deploy again, which costs only gas"
         ) from None
     return Deployment(
         address=address,
@@ -180,8 +180,9 @@ class Sender:
                 return self._checked(found)
             time.sleep(POLL_S)
         raise ShopError(
-            f"{transaction_hash} is in no block after {self._timeout_s:.0f} s: "
-            "does the network commit (`chandlery status`)?"
+            f"{transaction_hash} was not included in a block within "
+            f"{self._timeout_s:.0f} s: check with `chandlery status` that the network "
+            "produces blocks"
         )
 
     def _checked(self, receipt: dict[str, Any]) -> dict[str, Any]:

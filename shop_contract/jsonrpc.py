@@ -72,7 +72,5 @@ def quantity(rpc: JsonRpc, method: str, *parameters: object) -> int:
     """Call a method that returns a hex quantity. Raises ShopError for other results."""
     answer = rpc.call(method, *parameters)
     if not isinstance(answer, str) or not _QUANTITY.fullmatch(answer):
-        raise ShopError(
-            f"{method} got no number for an answer: is it an Ethereum node?"
-        )
+        raise ShopError(f"{method} did not return a number: is it an Ethereum node?")
     return int(answer, 16)

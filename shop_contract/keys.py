@@ -64,7 +64,7 @@ def load_demo_accounts(path: Path) -> list[LocalAccount]:
     try:
         keys = private_keys(parse_json(_private_text(path), str(path)), str(path))
     except Unreadable as error:
-        raise _refusal("no accounts.json of a network", error) from None
+        raise _refusal("invalid accounts file", error) from None
     return [Account.from_key(key) for key in keys]
 
 
@@ -92,7 +92,7 @@ def _private_text(path: Path) -> str:
 
 def _must_exist(path: Path) -> None:
     if not path.exists():
-        raise ShopError(f"cannot read the key file {path}: there is none", USAGE)
+        raise ShopError(f"cannot read the key file {path}: it does not exist", USAGE)
 
 
 def _refusal(what: str, error: Unreadable) -> ShopError:
@@ -128,7 +128,7 @@ def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
     """
     data = text.encode()
     if not 1 <= len(data) <= MAX_TEXT_BYTES:
-        raise DeliveryError(f"an address has 1 to {MAX_TEXT_BYTES} bytes of UTF-8")
+        raise DeliveryError(f"an address must be 1 to {MAX_TEXT_BYTES} bytes of UTF-8")
     padded = len(data).to_bytes(2, "big") + data
     padded += bytes(-len(padded) % _PAD_TO)
     ephemeral = ec.generate_private_key(ec.SECP256R1())
@@ -144,7 +144,7 @@ def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> 
     """
     point = envelope[1 : 1 + _POINT_BYTES]
     if envelope[:1] != _SEALED or len(point) != _POINT_BYTES:
-        raise DeliveryError("this is no sealed envelope")
+        raise DeliveryError("this is not a sealed envelope")
     cipher = _cipher(key, point, point + public_bytes(key.public_key()))
     try:
         padded = cipher.decrypt(bytes(12), envelope[1 + _POINT_BYTES :], context)
@@ -159,7 +159,7 @@ def point_to(url: str, envelope: bytes) -> bytes:
     pointer = _POINTER + hashlib.sha256(envelope).digest() + url.encode()
     if len(pointer) > MAX_DELIVERY_BYTES:
         raise DeliveryError(
-            f"the URL is too long by {len(pointer) - MAX_DELIVERY_BYTES}"
+            f"the URL is too long by {len(pointer) - MAX_DELIVERY_BYTES} bytes"
         )
     return pointer
 
@@ -170,7 +170,7 @@ def read_pointer(envelope: bytes) -> Pointer:
     The caller must check the fetched envelope against the digest before decrypting it.
     """
     if envelope[:1] != _POINTER or len(envelope) < 34:
-        raise DeliveryError("this is no pointer")
+        raise DeliveryError("this is not a pointer envelope")
     return Pointer(envelope[33:].decode(), envelope[1:33])
 
 

@@ -369,7 +369,7 @@ class ContractAdapter:
         return decode_result(function, answer.output)
 
     def view(self, function: str, *arguments: object) -> Any:
-        """Call a view function and decode its result. Raises RuntimeError on a revert."""
+        """Return a view function's decoded result. Raises RuntimeError on a revert."""
         answer = self._backend.call(encode_call(function, *arguments))
         if not answer.success:
             raise RuntimeError(f"the view {function}{arguments} reverted")
@@ -447,7 +447,7 @@ class NodeBackend:
         return int(block["timestamp"], 16)
 
     def wait(self, seconds: int) -> None:
-        raise NotImplementedError("a chain's clock goes its own way")
+        raise NotImplementedError("a real chain's clock cannot be advanced")
 
     def _ask(self, data: bytes, fields: dict[str, str]) -> Sent:
         to = to_checksum_address(self.shop)
@@ -467,7 +467,9 @@ class NodeBackend:
     def _sender(self, account: str) -> Sender:
         if account not in self._senders:
             if not self._unnamed:
-                raise ShopError("more funded accounts are needed: a vector names seven")
+                raise ShopError(
+                    "more funded accounts are needed: the vectors use seven"
+                )
             local = self._unnamed.pop(0)
             sender = Sender(self._rpc, local, self._timeout_s)
             self._senders[account] = (local, sender)

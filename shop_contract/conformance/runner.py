@@ -103,7 +103,7 @@ def whole(value: object) -> int:
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    raise ValueError(f"a vector's numbers are whole ones, not {value!r}")
+    raise ValueError(f"numbers in a vector must be integers, not {value!r}")
 
 
 def reference_bytes(name: str) -> bytes:
@@ -273,7 +273,7 @@ class Run:
             "accept_ownership": lambda: shop.accept_ownership(by),
         }
         if step["op"] not in operations:
-            raise ValueError(f"no vector may ask for the operation {step['op']!r}")
+            raise ValueError(f"unknown operation {step['op']!r}")
         return operations[step["op"]]()
 
     def observe(self, name: str, key: str) -> object:

@@ -199,7 +199,7 @@ def parse_catalogue(document: object) -> Catalogue:
         for size, name in enumerate(sizes):
             price = _whole(prices[name], f"{place}.{name}")
             if price < 0:
-                raise ValueError(f"{place}.{name}: a price is not below 0")
+                raise ValueError(f"{place}.{name}: a price must not be negative")
             for scent, surcharge in enumerate(surcharges.values()):
                 sku = Sku(Design(shape, size, scent), price + surcharge, stock)
                 if not (0 < sku.price <= MAX_PRICE and 0 <= stock <= MAX_STOCK):
@@ -211,7 +211,7 @@ def parse_catalogue(document: object) -> Catalogue:
 
 def _table(value: object, place: str) -> Mapping[str, object]:
     if not isinstance(value, dict) or not value:
-        raise ValueError(f"{place}: names and what belongs to them are needed")
+        raise ValueError(f"{place}: a non-empty JSON object is needed")
     return value
 
 
@@ -225,10 +225,11 @@ def _names(names: object, place: str) -> tuple[str, ...]:
     for name, folded in zip(names, alike, strict=True):
         if name != name.strip() or not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
             raise ValueError(
-                f"{place}: a name has 1 to {MAX_NAME_BYTES} bytes, no blank at its ends"
+                f"{place}: a name must have 1 to {MAX_NAME_BYTES} bytes, without "
+                "leading or trailing spaces"
             )
         if alike.count(folded) > 1:
-            raise ValueError(f"{place}: the name '{name}' stands there twice")
+            raise ValueError(f"{place}: the name '{name}' appears twice")
     return tuple(names)
 
 
@@ -253,7 +254,7 @@ def _whole(value: object, place: str, of: str = "of wei (1 ether is 10^18)") -> 
         return value
     if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_MAX:
         return int(value)  # Some tools write integers as 4e15 or 1000000.0.
-    told, near = "what stands there", ""
+    told, near = "the given value", ""
     if isinstance(value, bool | float):
         told = json.dumps(value)
         near = f"{value:.0f}" if isinstance(value, float) else ""

@@ -229,5 +229,5 @@ def test_a_list_without_accounts_is_told_the_form(document: object) -> None:
 
 def test_the_account_that_has_no_key_is_counted() -> None:
     rows = [{"private_key": KEYS[0]}, {"address": "0x00"}]
-    with pytest.raises(Unreadable, match=r"accounts\.json: account 2 is no private"):
+    with pytest.raises(Unreadable, match=r"accounts\.json: account 2 is not a"):
         private_keys(rows, "accounts.json")

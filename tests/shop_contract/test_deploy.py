@@ -205,7 +205,7 @@ def test_a_file_without_a_key_is_refused(key: Path, text: str) -> None:
     key.write_text(text)
     with pytest.raises(ShopError, match="no usable key"):
         deploy("--key", key, "--rpc", f"http://{CLOSED_PORT}")
-    with pytest.raises(ShopError, match=r"no accounts\.json"):
+    with pytest.raises(ShopError, match="invalid accounts file"):
         deploy("--demo-key", key, "--rpc", f"http://{CLOSED_PORT}")
 
 
@@ -235,7 +235,10 @@ def test_a_transaction_that_fails_names_the_half_open_shop(key: Path) -> None:
             first = next(iter(self.receipts))
             return {**receipt, "status": "0x1" if wanted == first else "0x0"}
 
-    with Failing() as node, pytest.raises(ShopError, match="not fully open") as failed:
+    with (
+        Failing() as node,
+        pytest.raises(ShopError, match="not fully set up") as failed,
+    ):
         deploy("--rpc", node.url, "--key", key)
     assert "0x1212" in str(failed.value)
 

@@ -94,5 +94,5 @@ def test_a_pointer_names_a_place_and_a_digest() -> None:
     assert read_pointer(pointer) == (url, hashlib.sha256(envelope).digest())
     with pytest.raises(DeliveryError, match="too long"):
         point_to("https://" + "x" * 500, envelope)
-    with pytest.raises(DeliveryError, match="no pointer"):
+    with pytest.raises(DeliveryError, match="not a pointer"):
         read_pointer(envelope)

@@ -111,5 +111,5 @@ def test_a_field_that_asks_nothing_is_refused(step: dict[str, Any], told: str) -
 @pytest.mark.parametrize("value", [1.5, True, "1_000", "\u0661", "1.0", None])
 def test_only_whole_numbers_are_numbers(value: object) -> None:
     assert (whole("-3"), whole(3)) == (-3, 3)
-    with pytest.raises(ValueError, match="whole ones"):
+    with pytest.raises(ValueError, match="must be integers"):
         whole(value)
