@@ -1,4 +1,4 @@
-"""`python -m chandlery.central_baseline`: the same as `chandlery central`."""
+"""Runs `chandlery central` as `python -m chandlery.central_baseline`."""
 
 import sys
 

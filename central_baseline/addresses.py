@@ -1,6 +1,6 @@
-"""Checks addresses: free ports, database DSNs, and whether a server there is healthy.
+"""Validates ports and database URLs, and probes HTTP health endpoints.
 
-Errors of the command line are reported before anything is started.
+The validation lets a command report bad arguments before it starts any server.
 """
 
 import asyncio
@@ -14,11 +14,12 @@ from chandlery.common.settings import Fields, Form
 
 
 def claim_port(port: int | None, host: str = LOOPBACK) -> int:
-    """The given port if it is free, or any free port for None."""
+    """Return `port` after checking that it is free, or any free port if it is None."""
     if port is None:
         return free_ports(1, host)[0]
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As the servers do, so that a connection in TIME_WAIT does not block the port.
+        # Set SO_REUSEADDR as the servers do, so that a connection in TIME_WAIT does not
+        # block the port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -46,13 +47,13 @@ PORT = Form(is_port, "a port from 1 to 65535")
 
 
 class SettingsFields(Fields):
-    """The settings of one of our servers, as the supervisor or people wrote them."""
+    """A reader for a server's settings file that raises UsageError if it is invalid."""
 
     error = UsageError
 
 
 def check_dsn(dsn: str) -> None:
-    """UsageError unless the shop can use the URL; the error never repeats it."""
+    """Raise UsageError if the shop cannot use the URL. The error never echoes it."""
     try:
         Dsn.parse(dsn)
     except InvalidDsn as error:
@@ -63,7 +64,7 @@ def check_dsn(dsn: str) -> None:
 
 
 def shop_names(name: str | None, dsn: str | None) -> ShopNames:
-    """The names that `--database-name` chooses; UsageError if it cannot be used."""
+    """Return the database and role names for `--database-name`. Raises UsageError."""
     if name is None:
         return DEFAULT_NAMES
     if dsn is None:
@@ -75,7 +76,7 @@ def shop_names(name: str | None, dsn: str | None) -> ShopNames:
 
 
 def socket_of(dsn: str) -> str | None:
-    """The folder of the server's Unix socket, if the URL names one."""
+    """Return the directory of the server's Unix socket, if the URL names one."""
     host, _ = Dsn.parse(dsn).servers[0]
     return host if host.startswith("/") else None
 
@@ -88,7 +89,9 @@ HEAD_LIMIT = 4096
 async def http_status(
     host: str, port: int, path: str, patience_s: float = PROBE_TIMEOUT_S
 ) -> int | None:
-    """The status code of a GET request; None if there is no valid answer in time."""
+    """Send a GET request and return its status, or None if no valid response arrives in
+    time.
+    """
     try:
         async with asyncio.timeout(patience_s):
             reader, writer = await asyncio.open_connection(host, port)

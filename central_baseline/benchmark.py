@@ -1,19 +1,19 @@
-"""`chandlery central bench`: the shop's order throughput beside pgbench's on the same
-database, and the CPU time of each route beside a static answer's.
+"""`chandlery central bench`: compares the shop's order throughput with pgbench's on the
+same database, and each route's CPU time with that of a static file.
 
-pgbench, from the same PostgreSQL, runs the statement of a single purchase
-(`place_order`) on the same cluster, with as many connections as the shop has customers.
-The shop adds HTTP, sessions, balancer, web tier and rules, and writes purchases that
-come together with one statement. Both run alternately, so that changes of the machine's
-speed affect both. Where other programs share the machine, the ratio of CPU times says
-more than that of rates: many connections get more of its time than few.
+pgbench runs the SQL statement of a single purchase (`place_order`) on the same cluster,
+with as many connections as the shop has clients. The shop adds HTTP, sessions, the load
+balancer, the web tier and the business rules, but it batches concurrent purchases into
+one statement. The two run alternately, so that changes in the machine's speed affect
+both. On a shared machine, the CPU time ratio is more reliable than the throughput
+ratio, because the side with more connections gets a larger share of the CPU.
 
-A static file is the floor: what the web stack and the sockets cost without the shop.
-Each route is asked by several connections without pause, since a server with little to
-do spends more on each request.
+The static file is the baseline: it shows the cost of the web stack and sockets without
+the shop. Each route is requested in a closed loop over several connections, because a
+mostly idle server spends more CPU time per request.
 
-The load generator shares the machine with the rung: its own CPU time is told apart,
-under `GENERATOR`.
+The load generator runs on the same machine. Its CPU time is reported separately, under
+the key `GENERATOR`.
 """
 
 import asyncio
@@ -49,9 +49,9 @@ _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 class HttpClient(asyncio.Protocol):
     """A minimal HTTP client that sends one request at a time over one connection.
 
-    A general one would cost as much CPU as the server that is measured beside it. This
-    one writes prepared bytes, and reads a status and a body of known length; it rejects
-    everything else (chunked bodies, TLS).
+    A general-purpose client would use as much CPU time as the server under test. This
+    one writes prepared bytes and reads a status and a body of known length. It does not
+    support chunked bodies or TLS.
     """
 
     def __init__(self) -> None:
@@ -61,20 +61,23 @@ class HttpClient(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, host: str, port: int) -> "HttpClient":
-        """A connected client; OSError if nobody listens."""
+        """Return a connected client. Raises OSError if the connection fails."""
         loop = asyncio.get_running_loop()
         _, protocol = await loop.create_connection(cls, host, port)
         return protocol
 
     async def post(self, head: bytes, body: bytes) -> tuple[int, bytes]:
-        """Status and body of the answer to a POST; `head` is the part before the
-        length. CentralError if the connection ends or the answer times out."""
+        """Send a POST request and return the response's status and body.
+
+        `head` holds the request line and all headers except Content-Length. Raises
+        CentralError if the connection closes or the request times out.
+        """
         return await self._ask(
             b"%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
         )
 
     async def get(self, head: bytes) -> tuple[int, bytes]:
-        """The same for a GET with this head."""
+        """Send a GET request and return the response's status and body."""
         return await self._ask(head + b"\r\n")
 
     async def _ask(self, request: bytes) -> tuple[int, bytes]:
@@ -93,7 +96,7 @@ class HttpClient(asyncio.Protocol):
             self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports do not subclass asyncio's.
+        # The cast is needed because uvloop's transports do not subclass asyncio's.
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -118,7 +121,7 @@ class HttpClient(asyncio.Protocol):
 
 
 def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:
-    """Request line and headers of a JSON request with a session's token."""
+    """Build the request line and headers of an authenticated JSON request."""
     lines = (
         f"{method} {path} HTTP/1.1",
         f"Host: {host}",
@@ -128,7 +131,9 @@ def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:
     return "".join(f"{line}\r\n" for line in lines).encode()
 
 
-DESIGNS = 8  # the designs bought, in turn: buyers contend for the locks on their rows
+# Purchases are spread over this many designs, because buyers contend for the lock on
+# each design's row.
+DESIGNS = 8
 GENERATOR = "generator"
 
 
@@ -142,7 +147,7 @@ class Candle:
     price: int
 
     def purchase(self) -> bytes:
-        """The request body of a purchase, without the reference's digits."""
+        """Return a purchase request body, with `%s` in place of the reference."""
         body = {
             "reference": "0x%s",
             "design": {"shape": self.shape, "size": self.size, "scent": self.scent},
@@ -154,7 +159,9 @@ class Candle:
 
 
 class RungClient:
-    """The rung that runs in a folder; CentralError if none does."""
+    """A client for the topology running in a directory. Its constructor raises
+    CentralError if none is running.
+    """
 
     def __init__(self, folder: Path) -> None:
         layout = Layout(folder)
@@ -170,15 +177,16 @@ class RungClient:
         self.dsn = auditor.replacing(
             user=role, password="", target_session_attrs="read-write"
         ).url
-        # Like the shop, pgbench keeps no prepared statements behind a pooler.
+        # Behind a connection pooler, pgbench must avoid prepared statements, as the
+        # shop does.
         self.query_mode = "extended" if self._admin.get("pooled") else "prepared"
         self.password = layout.secrets().shop
-        self.accounts: list[tuple[int, str]] = []  # number and token
+        self.accounts: list[tuple[int, str]] = []  # Each entry is (id, session token).
         self.candles: list[Candle] = []
         self.catalogue_version = 0
 
     async def prepare(self, shoppers: int) -> None:
-        """Sign in new shoppers, and look for the candles with the largest stock."""
+        """Provision `shoppers` new accounts, and pick the best-stocked designs."""
         body = {
             "prefix": f"bench{os.urandom(4).hex()}-",
             "count": shoppers,
@@ -201,11 +209,11 @@ class RungClient:
         ]
 
     async def connect(self) -> HttpClient:
-        """A connection to the entrance that shoppers use."""
+        """Open a connection to the shop's public endpoint."""
         return await HttpClient.connect(self.host, self.port)
 
     async def cpu_s(self) -> dict[str, float]:
-        """CPU seconds so far, by role of the rung's components and of ourselves."""
+        """Return the CPU seconds used so far by each role and by the load generator."""
         listing = await ask(self._control, "list")
         spent: dict[str, float] = defaultdict(float)
         for entry in listing["components"]:
@@ -221,12 +229,15 @@ ROUTE_SHOPPERS = 8
 ROUTE_S = 1.5
 ROUTE_WARMUP_S = 0.3
 
-Costs = Mapping[str, Mapping[str, float]]  # us per request, by route and role
+# The values are microseconds per request, keyed by route and then by role.
+Costs = Mapping[str, Mapping[str, float]]
 Request = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
 
 
 def measure_routes(folder: Path, seconds: float = ROUTE_S) -> Costs:
-    """Ask each route of the rung that is up in the folder, for so many seconds."""
+    """Measure each route's CPU cost on the topology running in `folder`, loading each
+    route for `seconds`.
+    """
     return uvloop.run(_measure_routes(RungClient(folder), seconds))
 
 
@@ -247,7 +258,7 @@ async def _measure_routes(rung: RungClient, seconds: float) -> Costs:
 
 
 def report_routes(costs: Costs) -> list[str]:
-    """The figures for people."""
+    """Format the CPU cost of each route as lines of text."""
     floor = max(1.0, sum(costs[STATIC].values()))
     lines = ["  CPU of a request, us: route, all servers, times a static answer"]
     for route, by_role in costs.items():
@@ -258,8 +269,9 @@ def report_routes(costs: Costs) -> list[str]:
 
 
 async def ask_for(rung: RungClient, route: str, seconds: float) -> int:
-    """Let every shopper ask for a route without pause; returns the requests answered.
-    CentralError if one fails."""
+    """Request a route in a closed loop from every account, and return the number of
+    responses. Raises CentralError if a request fails.
+    """
     requests = [await _request_of(rung, route, n) for n in range(len(rung.accounts))]
     until = time.monotonic() + seconds
     return sum(await asyncio.gather(*(_shopper(rung, r, until) for r in requests)))
@@ -279,7 +291,7 @@ async def _shopper(rung: RungClient, request: Request, until: float) -> int:
 
 
 async def _request_of(rung: RungClient, route: str, number: int) -> Request:
-    """What one shopper asks."""
+    """Return the function that sends one request to `route` for account `number`."""
     host, token = f"{rung.host}:{rung.port}", rung.accounts[number][1]
     candle = rung.candles[number % len(rung.candles)]
     buying, purchase = head_of("/api/orders", host, token), candle.purchase()
@@ -322,23 +334,24 @@ FAILED = re.compile(r"^number of failed transactions: (\d+)", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Measured:
-    """Orders per second, all runs of both, and the generator's share of a core."""
+    """The results of a benchmark, with the orders per second of each run."""
 
     shop: tuple[float, ...]
     pgbench: tuple[float, ...]
     generator_cores: float
-    cpu_us_per_order: Mapping[str, float]  # of the shop, by role; and "generator"
-    cpu_us_per_statement: float  # of all servers, for pgbench's orders
+    # The shop's CPU time is keyed by role, plus "generator".
+    cpu_us_per_order: Mapping[str, float]
+    # This is the CPU time of all servers per pgbench order.
+    cpu_us_per_statement: float
 
     @property
     def ratio(self) -> float:
-        """How many times faster pgbench is, by medians."""
+        """The median throughput of pgbench divided by that of the shop."""
         return statistics.median(self.pgbench) / statistics.median(self.shop)
 
     @property
     def cpu_ratio(self) -> float:
-        """How many times the bare statement's CPU time the servers spend on an
-        order."""
+        """The servers' CPU time per shop order divided by that per pgbench order."""
         servers = (us for r, us in self.cpu_us_per_order.items() if r != GENERATOR)
         return sum(servers) / max(1.0, self.cpu_us_per_statement)
 
@@ -357,7 +370,9 @@ class Measured:
 
 
 def measure(folder: Path, turns: int = TURNS, turn_s: float = TURN_S) -> Measured:
-    """Measure the rung that is up in the folder; CentralError when an order fails."""
+    """Benchmark the topology running in `folder`. Raises CentralError if an order
+    fails.
+    """
     return uvloop.run(_measure(RungClient(folder), turns, turn_s))
 
 
@@ -391,7 +406,7 @@ async def _measure(rung: RungClient, turns: int, turn_s: float) -> Measured:
 
 
 def _pgbench(rung: RungClient, duration_s: float) -> float:
-    """Orders a second by pgbench."""
+    """Run pgbench and return its orders per second."""
     with tempfile.TemporaryDirectory(prefix="chandlery-pgbench-") as folder:
         argv = [str(find_beside(POSTGRES, "pgbench"))]
         for number, candle in enumerate(rung.candles):
@@ -414,7 +429,7 @@ def _pgbench(rung: RungClient, duration_s: float) -> float:
 
 
 def _script(rung: RungClient, candle: Candle) -> str:
-    """The purchase's statement, as the web tier sends it."""
+    """Return a pgbench script with the purchase statement that the web tier sends."""
     first = min(account for account, _ in rung.accounts)
     last = max(account for account, _ in rung.accounts)
     return (
@@ -428,7 +443,7 @@ def _script(rung: RungClient, candle: Candle) -> str:
 
 
 def report(rung: str, measured: Measured) -> list[str]:
-    """The figures for people."""
+    """Format the benchmark results as lines of text."""
 
     def line(name: str, rates: Sequence[float]) -> str:
         turns = " ".join(f"{rate:.0f}" for rate in rates)

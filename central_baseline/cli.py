@@ -17,7 +17,7 @@ Verbs: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery central`."""
+    """Add the arguments and subcommands of `chandlery central` to `parser`."""
     parser.description = "Run the shop on a rung of the centralized ladder."
     parser.set_defaults(extras="central")
     verbs = parser.add_subparsers(metavar="VERB", required=True)
@@ -76,7 +76,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_more(verbs: Verbs) -> None:
-    """Further commands for operators."""
+    """Add the subcommands other than `up`, `down` and `status`."""
     _configure_manifests(verbs)
     _configure_upkeep(verbs)
 
@@ -188,7 +188,7 @@ def _add_database_name(parser: argparse.ArgumentParser) -> None:
 
 
 def add_place(parser: argparse.ArgumentParser) -> None:
-    """--dir and --json."""
+    """Add the `--dir` and `--json` options."""
     parser.add_argument(
         "--dir", type=Path, help="the rung's folder (default: ./central-RUNG)"
     )
@@ -196,7 +196,7 @@ def add_place(parser: argparse.ArgumentParser) -> None:
 
 
 def add_existing(parser: argparse.ArgumentParser) -> None:
-    """The argument that selects a rung."""
+    """Add the arguments that select an existing topology."""
     parser.add_argument(
         "rung",
         metavar="RUNG",
@@ -207,14 +207,14 @@ def add_existing(parser: argparse.ArgumentParser) -> None:
 
 
 def default_folder(rung: str) -> Path:
-    """The default folder of a rung; UsageError for an unknown rung."""
+    """Return a topology's default directory. Raises UsageError for an unknown name."""
     from chandlery.central_baseline.rungs import rung_named
 
     return Path(f"central-{rung_named(rung).name}")
 
 
 def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
-    """The rung that a command applies to, by name or by folder, and its folder."""
+    """Return the name and directory of the topology that the arguments select."""
     from chandlery.central_baseline.config import Layout
     from chandlery.central_baseline.errors import RefusedError, UsageError
     from chandlery.central_baseline.rungs import RUNGS
@@ -223,7 +223,8 @@ def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
     folder: Path | None = arguments.dir
     if named is not None and named not in RUNGS and folder is None:
         if not Path(named).is_dir():
-            default_folder(named)  # its error lists the rungs
+            # This raises an error that lists the valid topologies.
+            default_folder(named)
         folder = Path(named)
         named = None
     if folder is None:
@@ -239,10 +240,11 @@ def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
 
 
 def run_up(arguments: argparse.Namespace) -> int:
-    """Start a rung, in the foreground or as a daemon."""
+    """Start a topology, in the foreground or as a daemon."""
     from chandlery.central_baseline.servers.binaries import check_system
 
-    check_system()  # the other modules need Linux, some already at import
+    # Check the platform first, because some modules below fail to import outside Linux.
+    check_system()
     from chandlery.central_baseline import daemon
     from chandlery.central_baseline.composition.detection import detection_for
     from chandlery.central_baseline.config import Settings
@@ -251,7 +253,8 @@ def run_up(arguments: argparse.Namespace) -> int:
     settings = Settings(
         rung=arguments.rung,
         folder=(arguments.dir or default_folder(arguments.rung)).absolute(),
-        port=arguments.port or None,  # 0 is any free one, as in the other commands
+        # Port 0 means any free port, as in the other commands.
+        port=arguments.port or None,
         servers=arguments.servers,
         replicas=arguments.replicas,
         dcs=arguments.dcs,
@@ -279,7 +282,7 @@ def run_up(arguments: argparse.Namespace) -> int:
 
 
 def run_down(arguments: argparse.Namespace) -> int:
-    """Stop a rung and print what was stopped."""
+    """Stop a topology and print the components that were stopped."""
     from chandlery.central_baseline import daemon
 
     rung, folder = existing_rung(arguments)
@@ -294,7 +297,7 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """Print the components; exit 1 when the rung or a component is not running."""
+    """Print the state of each component. Return 1 unless all are running."""
 
     from chandlery.central_baseline import operations as operating
 
@@ -316,7 +319,7 @@ def _where(arguments: argparse.Namespace) -> str:
 
 
 def run_manifests(arguments: argparse.Namespace) -> int:
-    """Write the manifests and print the next steps."""
+    """Write the deployment manifests and print their paths."""
     from chandlery.central_baseline.addresses import shop_names
     from chandlery.central_baseline.dns import shop_name
     from chandlery.central_baseline.manifests.blueprint import (
@@ -348,7 +351,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
 
 
 def run_switchover(arguments: argparse.Namespace) -> int:
-    """Move the primary role to another node and print which."""
+    """Move the primary role to another database node, and print the new primary."""
     from chandlery.central_baseline import operations as operating
 
     _, folder = existing_rung(arguments)
@@ -376,7 +379,7 @@ def run_restart(arguments: argparse.Namespace) -> int:
 
 
 def run_copy(arguments: argparse.Namespace) -> int:
-    """Copy all orders into another rung and print how many it has."""
+    """Copy all orders into another topology, and print their number."""
     from chandlery.central_baseline import operations as operating
 
     _, folder = existing_rung(arguments)
@@ -387,7 +390,7 @@ def run_copy(arguments: argparse.Namespace) -> int:
 
 
 def run_password(arguments: argparse.Namespace) -> int:
-    """Print a code with which the customer chooses a new password."""
+    """Print a password reset code for a customer."""
     from chandlery.central_baseline import operations as operating
 
     _, folder = existing_rung(arguments)
@@ -397,7 +400,7 @@ def run_password(arguments: argparse.Namespace) -> int:
 
 
 def run_bench(arguments: argparse.Namespace) -> int:
-    """Measure the running rung, or one started only for this."""
+    """Benchmark a running topology, or start a temporary one to benchmark."""
     from chandlery.central_baseline import benchmark, daemon
     from chandlery.central_baseline.config import Layout, Settings
     from chandlery.central_baseline.errors import UsageError
@@ -433,7 +436,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    """`python -m chandlery.central_baseline`."""
+    """Run `python -m chandlery.central_baseline` and return its exit code."""
     from chandlery.central_baseline.errors import CentralError
     from chandlery.common.commands import Parser
 

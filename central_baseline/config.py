@@ -1,8 +1,8 @@
-"""The settings of a rung from the command line, and the files in its folder.
+"""A topology's command-line settings, and the files in its directory.
 
-A rung's folder outlives its processes and always belongs to the same rung: starting
-another one in it is refused, so that existing orders cannot be mistaken for a new
-shop's.
+The directory outlives the processes and always belongs to the same topology. Starting a
+different topology in it is refused, so that existing orders cannot be mistaken for
+those of a new shop.
 """
 
 import fcntl
@@ -21,13 +21,15 @@ from chandlery.common.ports import free_ports
 
 MAX_SERVERS = 8
 MAX_REPLICAS = 4
-MAX_SOCKET_PATH = 96  # bytes; the kernel allows 107, and HAProxy adds to its own
+# The kernel allows 107 bytes, and HAProxy needs a few more than the path for a
+# temporary name.
+MAX_SOCKET_PATH = 96
 FORMAT = 1
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The options of one `up`. None: the rung's default."""
+    """The options of one `up` command. None selects the topology's default."""
 
     rung: str
     folder: Path
@@ -35,11 +37,13 @@ class Settings:
     servers: int | None = None
     replicas: int | None = None
     dcs: str = "raft"
-    autoscale: int | None = None  # maximum number of app servers; None: no autoscaling
-    # A superuser's DSN of an existing PostgreSQL.
+    # This is the maximum number of app servers. None disables autoscaling.
+    autoscale: int | None = None
+    # This is a superuser's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
-    detection_s: float | None = None  # failure detection timeout; None: the defaults
-    database_name: str | None = None  # of the shop on an existing PostgreSQL
+    detection_s: float | None = None  # This is the failure detection timeout.
+    # This names the shop's database on an existing PostgreSQL server.
+    database_name: str | None = None
     balancers: int | None = None
 
     @property
@@ -48,8 +52,9 @@ class Settings:
         return shop_names(self.database_name, self.database_dsn)
 
     def check(self) -> None:
-        """UsageError for a number out of range, or an option that this rung would
-        ignore."""
+        """Raise UsageError for a value out of range, or for an option that this
+        topology would ignore.
+        """
         rung = rung_named(self.rung).with_balancers(self.balancers)
         fewest = self.servers if self.servers is not None else rung.servers
         replicas = (2, MAX_REPLICAS) if rung.replicas else (0, 0)
@@ -75,7 +80,8 @@ class Settings:
 
     def save(self, path: Path) -> None:
         document = {**asdict(self), "folder": str(self.folder)}
-        write_json(path, document)  # the DSN holds a password
+        # The file is private, because the DSN may contain a password.
+        write_json(path, document)
 
     @classmethod
     def load(cls, path: Path) -> "Settings":
@@ -84,7 +90,7 @@ class Settings:
 
 
 def read_document(path: Path) -> dict[str, Any]:
-    """A JSON file of the rung; StorageError if it is missing or damaged."""
+    """Read a JSON object. Raises StorageError if the file is missing or invalid."""
     try:
         found = read_json(path)
     except Unreadable as error:
@@ -95,13 +101,13 @@ def read_document(path: Path) -> dict[str, Any]:
 
 
 def read_if_there(path: Path) -> dict[str, Any] | None:
-    """The same; None if there is no file."""
+    """Read a JSON object as `read_document` does, or return None without a file."""
     return read_document(path) if path.exists() else None
 
 
 @dataclass(frozen=True, repr=False)
 class Passwords:
-    """Passwords of the superuser, the web tier's role and the auditor's role."""
+    """The database passwords of the superuser, the web tier and the auditor."""
 
     superuser: str
     shop: str
@@ -113,7 +119,7 @@ class Passwords:
 
 @dataclass(frozen=True, repr=False)
 class Secrets(Passwords):
-    """All passwords and tokens of one rung, created at its first start. URL-safe."""
+    """A topology's URL-safe passwords and tokens, generated at its first start."""
 
     replication: str
     rewind: str
@@ -125,7 +131,7 @@ class Secrets(Passwords):
 
 
 class Layout:
-    """The files in a rung's folder."""
+    """The paths of the files in a topology's directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.absolute()
@@ -140,7 +146,7 @@ class Layout:
 
     @property
     def control(self) -> Path:
-        """The control socket. Raises UsageError if its path would be too long."""
+        """The control socket's path. Raises UsageError if the path is too long."""
         inside = self.run / "control.sock"
         if len(os.fsencode(inside)) <= MAX_SOCKET_PATH:
             return inside
@@ -153,7 +159,7 @@ class Layout:
         return self.logs / f"{name}.log"
 
     def rung(self) -> str | None:
-        """The name of the rung that the folder belongs to; None if it is unused."""
+        """Return the name of the directory's topology, or None if it has none yet."""
         named = (read_if_there(self._rung) or {}).get("rung")
         if named is None:
             return None
@@ -162,8 +168,9 @@ class Layout:
         return named
 
     def claim(self, rung: str) -> None:
-        """Assign the folder to this rung; RefusedError if it is used for anything
-        else."""
+        """Assign the directory to the topology `rung`. Raises RefusedError if the
+        directory is already used for something else.
+        """
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             known = read_if_there(self._rung)
@@ -174,7 +181,8 @@ class Layout:
                         "choose another --dir"
                     )
                 write_json(self._rung, {"format": FORMAT, "rung": rung}, 0o644)
-                # Nobody commits passwords by `git add .`, wherever the folder is.
+                # This keeps `git add .` from committing the passwords, wherever the
+                # directory is.
                 (self.folder / ".gitignore").write_text("*\n")
             elif self.rung() != rung or known.get("format") != FORMAT:
                 held = self.rung()
@@ -191,8 +199,9 @@ class Layout:
             ) from error
 
     def lock(self) -> IO[str]:
-        """The lock held by a running supervisor; RefusedError if another one holds
-        it."""
+        """Take the supervisor lock and return its open file. Raises RefusedError if
+        another supervisor holds the lock.
+        """
         holder = self._lock.open("a")
         try:
             fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -208,14 +217,14 @@ class Layout:
         return holder
 
     def supervisor_pid(self) -> int | None:
-        """The process that holds the lock; None if there is none."""
+        """Return the pid of the process that holds the lock, or None."""
         if not self.is_locked():
             return None
         text = self._lock.read_text()
         return int(text) if text.isdigit() else None
 
     def is_locked(self) -> bool:
-        """True if a supervisor is running here."""
+        """Return True if a supervisor is running in this directory."""
         if not self.run.is_dir():
             return False
         with self._lock.open("a") as probe:
@@ -226,7 +235,7 @@ class Layout:
         return False
 
     def secrets(self) -> Secrets:
-        """The rung's secrets, created once."""
+        """Load the topology's secrets, generating them on first use."""
         known = read_if_there(self._secrets)
         if known is not None:
             return Secrets(**known)
@@ -235,7 +244,7 @@ class Layout:
         return made
 
     def kept_ports(self, name: str, count: int) -> list[int]:
-        """Fixed ports of a server, chosen at its first start."""
+        """Return a server's ports, which are chosen at its first start and reused."""
         path = self.folder / "ports.json"
         known: dict[str, list[int]] = read_if_there(path) or {}
         if name in known:

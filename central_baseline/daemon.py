@@ -1,8 +1,8 @@
-"""Runs one rung, as a daemon or in the foreground, until it is stopped.
+"""Runs one topology, as a daemon or in the foreground, until it is stopped.
 
-The process that runs it claims the folder, starts the servers, publishes the descriptor
-and serves control requests. However it ends (Ctrl-C, SIGTERM, `down`, a failed start),
-every server is stopped first.
+The supervisor process claims the directory, starts the servers, publishes the
+descriptor and serves control requests. It stops every server before it exits, whether
+the cause is Ctrl-C, SIGTERM, `down` or a failed start.
 """
 
 import asyncio
@@ -36,7 +36,10 @@ OnReady = Callable[[Plan], None]
 
 
 def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
-    """Start a supervisor as a daemon; returns {"rung", "urls", "folder", "control"}."""
+    """Start a supervisor as a daemon, and wait until the topology is up.
+
+    The result has the keys "rung", "urls", "folder" and "control".
+    """
     layout = Layout(settings.folder)
     layout.claim(settings.rung)
     if layout.is_locked():
@@ -65,7 +68,7 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
     try:
         reply = _await_report(listening, timeout_s)
     except BaseException:
-        # After Ctrl-C or a timeout, the daemon must not stay behind.
+        # Do not leave the daemon running after Ctrl-C or a timeout.
         daemon.send_signal(signal.SIGTERM)
         daemon.wait()
         raise
@@ -74,7 +77,7 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
     if reply is None or "error" in reply:
         daemon.wait()
         raise _start_error(reply, layout)
-    # The daemon outlives this process on purpose, so suppress the warning.
+    # The daemon is meant to outlive this process, so suppress Popen's ResourceWarning.
     daemon.returncode = 0
     return {
         "rung": settings.rung,
@@ -85,7 +88,7 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
 
 
 def up_in_foreground(settings: Settings, as_json: bool) -> int:
-    """Run here until Ctrl-C, then print what was stopped."""
+    """Run the supervisor in this process until Ctrl-C, then print what was stopped."""
 
     def on_ready(plan: Plan) -> None:
         urls = [endpoint.url for endpoint in plan.endpoints]
@@ -101,7 +104,9 @@ def up_in_foreground(settings: Settings, as_json: bool) -> int:
 
 
 def down(folder: Path) -> list[str] | None:
-    """Stop the rung in the folder; None if it was not running."""
+    """Stop the topology in `folder`. Return the names of the stopped components, or
+    None if nothing was running.
+    """
     layout = Layout(folder)
     if not layout.is_locked():
         # A killed supervisor may have left processes behind.
@@ -120,7 +125,7 @@ def down(folder: Path) -> list[str] | None:
 
 
 def _await_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
-    """The one line that the daemon reports; None if it ended without one."""
+    """Read the daemon's start report, or return None if it exited without one."""
     ready, _, _ = select.select([listening], [], [], timeout_s)
     if not ready:
         raise StartError(f"the rung was not up after {timeout_s:.0f} s")
@@ -141,8 +146,9 @@ def _start_error(reply: dict[str, Any] | None, layout: Layout) -> CentralError:
 
 
 async def run_rung(settings: Settings, on_ready: OnReady) -> list[str]:
-    """Run until told to stop; returns the names of the stopped components."""
-    # Loads all servers, which other commands do not need.
+    """Run a topology until shutdown, and return the names of the stopped components."""
+    # This import is deferred because it loads all server modules, which other commands
+    # do not need.
     from chandlery.central_baseline.composition.compose import compose
 
     layout = Layout(settings.folder)
@@ -183,8 +189,9 @@ def _publish(plan: Plan, folder: Path) -> None:
 
 
 def main(settings_file: Path, report_to: int) -> int:
-    """The daemon's entry point: writes one JSON line to the file `report_to`, then
-    keeps running."""
+    """Run the daemon. It writes one JSON line to the file descriptor `report_to` when
+    the topology is up or has failed to start.
+    """
 
     def report(document: dict[str, object]) -> None:
         os.write(report_to, json.dumps(document).encode() + b"\n")

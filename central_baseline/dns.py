@@ -1,21 +1,20 @@
-"""The name server of a rung with edges: it answers with the nearest healthy one.
+"""A GeoDNS name server that returns the nearest healthy edge.
 
     python -m chandlery.central_baseline.dns SETTINGS.json
 
-It is authoritative for one name with one IPv4 address, which depends on who asks. A
-customer's region follows from the network, as the resolver reports it (EDNS client
-subnet), else from that of the resolver itself. The answer is the region's nearest
-healthy edge or, if there is none, the origin, so that the shop stays reachable. An edge
-is left out after two failed health checks and returns after one success.
+The server is authoritative for one name, and returns one IPv4 address that depends on
+the client's region. The region is derived from the EDNS client subnet if the resolver
+sends one, and otherwise from the resolver's own address. If no edge is healthy, the
+server returns the origin, so that the shop stays reachable. An edge is removed after
+two failed health checks, and restored after one successful check.
 
-Other types are empty, names below the shop's do not exist, all others are refused, and
-so are other classes. Only queries are implemented, neither updates nor notices.
-Malformed messages are dropped. Settings are validated completely at the start, so that
-no query can fail because of them.
+Other record types get an empty answer, subdomains get NXDOMAIN, and other names and
+classes are refused. UPDATE and NOTIFY are not implemented, and malformed messages are
+dropped. All settings are validated at startup, so that they cannot make a query fail.
 
-Source: RFC 1035; RFC 2308, section 3 (the SOA says how long to remember a no); RFC
-3225, section 3 (DO is copied); RFC 6891 (EDNS); RFC 7766 (TCP); RFC 7871, sections 6
-and 7.2 (client subnet).
+Source: RFC 1035; RFC 2308, section 3 (negative caching); RFC 3225, section 3 (the DO
+bit is copied); RFC 6891 (EDNS); RFC 7766 (TCP); RFC 7871, sections 6 and 7.2 (client
+subnet).
 """
 
 import asyncio
@@ -55,7 +54,7 @@ from chandlery.common.documents import Unreadable, did_you_mean, read_json
 from chandlery.common.ports import why_taken
 from chandlery.common.settings import Form
 
-TTL_S = 1  # short, so that customers leave a dead edge soon
+TTL_S = 1  # The TTL is short so that clients leave a failed edge quickly.
 
 
 def _is_ipv4(value: object) -> bool:
@@ -87,7 +86,7 @@ NETWORKS = Form(
 
 @dataclass(frozen=True)
 class Edge:
-    """An edge and the address of its health check."""
+    """An edge's region, its IP address, and the port for its health check."""
 
     region: str
     host: Annotated[str, IPV4]
@@ -102,19 +101,23 @@ class ZoneSettings:
     host: Annotated[str, TEXT]
     port: Annotated[int, NUMBER]
     edges: tuple[Edge, ...]
-    # Regions by network in CIDR form.
+    # This maps each network, in CIDR notation, to its region.
     networks: Annotated[Mapping[str, str], NETWORKS]
-    # Regions by distance, the nearest first, for each region.
+    # For each region, this lists the regions from nearest to farthest.
     distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS]
     default_region: str
     origin_host: Annotated[str, IPV4]
-    look_every_s: Annotated[float, SECONDS] = 0.5  # interval of health checks
+    look_every_s: Annotated[float, SECONDS] = 0.5  # Edges are checked at this interval.
     look_patience_s: Annotated[float, SECONDS] = 1.0
 
     @cached_property
     def by_length(self) -> Mapping[int, Sequence[tuple[int, Mapping[int, str]]]]:
-        """For each IP version the prefix lengths in use, the longest first, each with
-        regions by prefix: a query costs as many look-ups, however many networks."""
+        """An index of the networks for longest-prefix matching.
+
+        For each IP version, it lists the prefix lengths in use, longest first, each
+        with a map from prefix to region. A query needs one lookup per length, however
+        many networks there are.
+        """
         found: dict[int, dict[int, dict[int, str]]] = {4: {}, 6: {}}
         for text, region in self.networks.items():
             network = _network(text)
@@ -129,14 +132,13 @@ class ZoneSettings:
         }
 
     def longest_prefix(self, address: str) -> int:
-        """The bits of an address on which its region may depend."""
+        """Return the number of leading address bits that can affect the region."""
         lengths = self.by_length[_address(address).version]
         return lengths[0][0] if lengths else 0
 
 
 def region_of(settings: ZoneSettings, address: str) -> str:
-    """The region of a customer, by the most specific network that contains the
-    address."""
+    """Return the region of the most specific network that contains `address`."""
     try:
         asked = _address(address)
     except ValueError:
@@ -149,7 +151,9 @@ def region_of(settings: ZoneSettings, address: str) -> str:
 
 
 def answer_for(settings: ZoneSettings, address: str, healthy: Set[str]) -> str:
-    """The IP address for a customer at `address`; `healthy` lists regions."""
+    """Return the IP address to give a client at `address`. `healthy` is the set of
+    regions with a healthy edge.
+    """
     hosts = {edge.region: edge.host for edge in settings.edges}
     for region in settings.distances[region_of(settings, address)]:
         if region in healthy and region in hosts:
@@ -158,13 +162,14 @@ def answer_for(settings: ZoneSettings, address: str, healthy: Set[str]) -> str:
 
 
 def settings_document(settings: ZoneSettings) -> dict[str, Any]:
-    """The settings as JSON."""
+    """Convert the settings to a JSON-serializable dict."""
     return asdict(settings)
 
 
 def settings_from(document: object) -> ZoneSettings:
-    """Validate settings from JSON. Raises UsageError for any that would leave customers
-    without an answer."""
+    """Parse and validate settings from JSON. Raises UsageError for any setting that
+    could leave a query unanswered.
+    """
     zone = SettingsFields(document, "the zone").record(ZoneSettings)
     regions = list(zone.distances)
     for number, edge in enumerate(zone.edges):
@@ -197,13 +202,15 @@ def _region(value: object, place: str, regions: Collection[str]) -> str:
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Dual-stack sockets report IPv4 clients as ::ffff:203.0.113.7."""
+    """Parse an IP address, unwrapping the IPv4-mapped form (::ffff:203.0.113.7) that
+    dual-stack sockets report.
+    """
     found = ipaddress.ip_address(text)
     return getattr(found, "ipv4_mapped", None) or found
 
 
 def _network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
-    """The network that contains the address, so that 203.0.113.1/24 is accepted."""
+    """Parse a network in CIDR notation, allowing host bits as in 203.0.113.1/24."""
     return ipaddress.ip_network(text, strict=False)
 
 
@@ -221,7 +228,9 @@ def _networks(given: Mapping[str, str], regions: Collection[str]) -> dict[str, s
 
 
 def shop_name(value: object) -> str:
-    """A name as in DNS queries: lower case, no trailing dot, IDNA."""
+    """Normalize a domain name to its form in DNS queries: lower case, IDNA-encoded and
+    without a trailing dot.
+    """
     try:
         name = str(value).strip().rstrip(".").lower().encode("idna").decode()
     except UnicodeError:
@@ -231,31 +240,35 @@ def shop_name(value: object) -> str:
     return name
 
 
-NOTHING_TTL_S = 60  # how long resolvers may remember that there is no such record
-SOA_TIMES = (1, 3600, 600, 86400, NOTHING_TTL_S)  # for secondaries, which it has not
-UDP_BYTES = 1232  # what passes everywhere in one piece
+NOTHING_TTL_S = 60  # Resolvers may cache a negative answer for this long.
+# All but the last value matter only to secondary servers, and this zone has none.
+SOA_TIMES = (1, 3600, 600, 86400, NOTHING_TTL_S)
+# A UDP payload of this size avoids IP fragmentation on almost all networks.
+UDP_BYTES = 1232
 CLIENT_SUBNET = 8
-BAD_VERSION = 1  # the upper bits of BADVERS, 16
+# This is the extended part (the upper 8 bits) of the response code BADVERS, 16.
+BAD_VERSION = 1
 ANY_CLASS = 255
 DNSSEC_OK = 0x8000
-FAMILIES = {1: 4, 2: 16}  # address family -> bytes of an address
+# This maps each address family to the length of its addresses in bytes.
+FAMILIES = {1: 4, 2: 16}
 
 
 class Malformed(ValueError):
-    """An option that breaks its own format."""
+    """A query has a malformed EDNS record or option."""
 
 
 @dataclass(frozen=True)
 class Subnet:
-    """The customer's network, as a resolver reports it."""
+    """An EDNS client subnet option, in which a resolver names the client's network."""
 
     family: int
-    bits: int  # how much of the address the resolver tells
+    bits: int  # This is the source prefix length.
     address: bytes
 
     @classmethod
     def parse(cls, data: bytes) -> "Subnet":
-        """Raises Malformed."""
+        """Parse the option's data. Raises Malformed."""
         if len(data) < 4:
             raise Malformed("a client subnet without its head")
         family, bits, scope, address = int.from_bytes(data[:2]), *data[2:4], data[4:]
@@ -268,12 +281,14 @@ class Subnet:
 
     @property
     def host(self) -> str:
-        """An address in the network."""
+        """The first address of the network."""
         whole = self.address.ljust(FAMILIES[self.family], b"\0")
         return str(ipaddress.ip_address(whole))
 
     def option(self, scope: int) -> EDNSOption:
-        """The option of an answer that holds for `scope` bits."""
+        """Return the response option for an answer that is valid for a prefix of
+        `scope` bits.
+        """
         head = self.family.to_bytes(2) + bytes((self.bits, scope))
         return EDNSOption(CLIENT_SUBNET, head + self.address)
 
@@ -281,7 +296,7 @@ class Subnet:
 def reply_to(
     settings: ZoneSettings, data: bytes, address: str, healthy: set[str]
 ) -> bytes | None:
-    """The answer to one message from `address`; None if it is not a query."""
+    """Return the response to a message from `address`, or None if it is not a query."""
     try:
         asked = DNSRecord.parse(data)
     except (DNSError, ValueError, IndexError, UnicodeError):
@@ -297,8 +312,9 @@ def reply_to(
     except Malformed:
         reply.header.rcode = RCODE.FORMERR
     else:
-        scope = 0  # the answer is for everybody
-        if subnet is not None and subnet.bits:  # without bits, it is to play no part
+        scope = 0  # Scope 0 marks the answer as valid for all clients.
+        # A prefix length of 0 asks the server to ignore the client's subnet.
+        if subnet is not None and subnet.bits:
             address, scope = subnet.host, settings.longest_prefix(subnet.host)
         if subnet is not None:
             options = [subnet.option(scope)]
@@ -364,7 +380,7 @@ LOG = logging.getLogger("chandlery.dns")
 
 
 class Health:
-    """Health checks: which regions' edges respond."""
+    """Runs health checks and tracks which regions have a healthy edge."""
 
     def __init__(self, settings: ZoneSettings) -> None:
         self._settings = settings
@@ -379,7 +395,7 @@ class Health:
         }
 
     async def watch(self) -> None:
-        """Check every edge periodically, forever."""
+        """Check every edge periodically, until cancelled."""
         while True:
             await asyncio.gather(*(self._look(edge) for edge in self._settings.edges))
             await asyncio.sleep(self._settings.look_every_s)
@@ -396,7 +412,7 @@ class Health:
 
 
 class Answers(asyncio.DatagramProtocol):
-    """The UDP protocol: one answer per datagram."""
+    """The DNS-over-UDP protocol, which sends one response per query."""
 
     def __init__(self, settings: ZoneSettings, health: Health) -> None:
         self._settings = settings
@@ -404,7 +420,8 @@ class Answers(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # asyncio's transports do not subclass their declared type.
+        # The cast is needed because asyncio's datagram transports do not subclass
+        # DatagramTransport.
         self._transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:
@@ -414,8 +431,9 @@ class Answers(asyncio.DatagramProtocol):
 
 
 class Conversations:
-    """The TCP protocol: any number of queries on a connection, each with its length
-    before it (RFC 7766). Resolvers use it when they mistrust an answer over UDP."""
+    """The DNS-over-TCP server (RFC 7766), which resolvers use when they distrust a UDP
+    response. A connection carries any number of length-prefixed queries.
+    """
 
     def __init__(self, settings: ZoneSettings, health: Health) -> None:
         self._settings = settings
@@ -425,7 +443,7 @@ class Conversations:
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Answer until the client is silent for `IDLE_S` or says nothing sensible."""
+        """Answer queries until the client idles for `IDLE_S` or sends a bad one."""
         self._count += 1
         address = writer.get_extra_info("peername")[0]
         try:
@@ -440,14 +458,14 @@ class Conversations:
                     writer.write(len(reply).to_bytes(2) + reply)
                     await writer.drain()
         except (TimeoutError, OSError, asyncio.IncompleteReadError):
-            pass  # it has left, or stays without a reason
+            pass  # The client disconnected or was idle for too long.
         finally:
             self._count -= 1
             writer.close()
 
 
 async def serve(settings: ZoneSettings) -> None:
-    """Answer until SIGTERM."""
+    """Serve DNS over UDP and TCP until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -466,7 +484,7 @@ async def serve(settings: ZoneSettings) -> None:
 
 
 def main(path: Path) -> int:
-    """Serve until SIGTERM; exit code 2 for invalid settings."""
+    """Run the name server and return its exit code, which is 2 for invalid settings."""
     try:
         settings = settings_from(read_json(path))
     except Unreadable as error:

@@ -1,13 +1,14 @@
-"""PostgreSQL connection URLs, read as libpq (and therefore psql) reads them.
+"""Parses PostgreSQL connection URLs the way libpq (and therefore psql) does.
 
     admin = Dsn.parse("postgresql://postgres@db.example/postgres?connect_timeout=5")
     shop = admin.replacing(user="shop", password="secret", dbname="shop")
     await asyncpg.connect(**shop.driver_arguments())
 
-asyncpg has its own parser, which differs: it sends libpq's client options to the server
-as settings, and prefers the URL's path and authority to its query. A security
-requirement that asyncpg cannot enforce is refused by name, never dropped. No error
-repeats a value from the URL.
+asyncpg's own parser differs from libpq's. It sends libpq's client options to the server
+as settings, and it prefers the URL's path and authority to its query parameters.
+
+A security option that asyncpg cannot enforce causes an error that names the option, and
+is never silently dropped. Errors never echo a value from the URL.
 
 Source: PostgreSQL manual, "Connection Strings" and "The Connection Service File";
 conninfo_uri_parse_options in libpq's fe-connect.c.
@@ -32,20 +33,22 @@ _URL = re.compile(
 _SERVER = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
 _ESCAPES = "/ and @ in a password are written %2F and %40"
 _ADDRESS_AND_LOGIN = {"host", "hostaddr", "port", "user", "password", "dbname"}
-# Options that asyncpg reads from a URL with libpq's meaning.
+# asyncpg interprets these URL options the same way as libpq.
 _DRIVER_OPTIONS = {
     *("passfile", "sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl"),
     *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version"),
 }
-# Client options that the shop chooses itself, or that asyncpg has no use for.
+# These client options are not passed on, because the shop sets them itself or asyncpg
+# does not use them.
 _TUNING = {
     *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
     *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
     *("load_balance_hosts", "min_protocol_version", "max_protocol_version"),
 }
-# Options that asyncpg lacks, each with the values that demand nothing of it.
+# asyncpg does not support these options. Each maps to the values that are safe to
+# ignore.
 _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     "channel_binding": ("disable", "prefer"),
     "gssencmode": ("disable", "prefer"),
@@ -55,7 +58,8 @@ _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("scram_client_key", "scram_server_key", "oauth_issuer"), ()),
     **dict.fromkeys(("oauth_client_id", "oauth_client_secret", "oauth_scope"), ()),
 }
-# asyncpg reads the other variables, such as PGPASSWORD and PGSSLMODE, itself.
+# asyncpg itself reads the other environment variables, such as PGPASSWORD and
+# PGSSLMODE.
 _VARIABLES = {
     "host": "PGHOST",
     "hostaddr": "PGHOSTADDR",
@@ -65,18 +69,20 @@ _VARIABLES = {
 
 
 class InvalidDsn(ValueError):
-    """A URL or name is malformed, or demands a feature that the driver lacks."""
+    """A URL or name is malformed, or requires a feature that the driver lacks."""
 
 
 @dataclass(frozen=True, repr=False)
 class Dsn:
-    """Connection options by libpq's keywords. Other keywords are server settings."""
+    """Connection options, keyed by libpq keyword. Unknown keys are sent to the server
+    as settings.
+    """
 
     options: Mapping[str, str]
 
     @classmethod
     def parse(cls, url: str) -> "Dsn":
-        """Read a URL and the service that it names. Raises InvalidDsn."""
+        """Parse a URL, including the service that it names. Raises InvalidDsn."""
         parts = _URL.fullmatch(url.strip())
         if parts is None:
             raise InvalidDsn("it does not begin with postgresql://")
@@ -93,7 +99,9 @@ class Dsn:
         return found
 
     def with_environment(self) -> "Dsn":
-        """Add the defaults of PGSERVICE, PGHOST and PGPORT. Raises InvalidDsn."""
+        """Return a copy with defaults from PGSERVICE, PGHOST, PGHOSTADDR, PGPORT and
+        PGOPTIONS. Raises InvalidDsn.
+        """
         service = os.environ.get("PGSERVICE")
         defaults = {
             name: value
@@ -107,25 +115,27 @@ class Dsn:
         return found
 
     def replacing(self, **changes: str) -> "Dsn":
-        """The same server with other options; an empty value removes an option."""
+        """Return a copy with changed options. An empty value removes an option."""
         merged = {**self.options, **changes}
         return Dsn({name: value for name, value in merged.items() if value})
 
     @property
     def servers(self) -> list[tuple[str, int]]:
-        """Hosts or socket folders with their ports; "" is the default socket."""
+        """The (host, port) pairs. A host may be a socket directory, or "" for the
+        default socket.
+        """
         return self._servers(self.options.get("hostaddr") or self._option("host"))
 
     @property
     def address(self) -> str:
-        """The servers for display, without any secret."""
+        """The hosts and ports as text that is safe to display."""
         return ",".join(
             f"{_bracketed(host) or 'localhost'}:{port}" for host, port in self.servers
         )
 
     @property
     def url(self) -> str:
-        """The options as a URL again, including the password."""
+        """The options formatted as a URL, including the password."""
         rest = {name: quote(value, safe="") for name, value in self.options.items()}
         login = rest.pop("user", "")
         if "password" in rest:
@@ -142,7 +152,7 @@ class Dsn:
         return f"postgresql://{path}{'?' if query else ''}{query}"
 
     def driver_arguments(self) -> dict[str, Any]:
-        """Keyword arguments of `asyncpg.connect`."""
+        """Return the keyword arguments for `asyncpg.connect`."""
         options = self.options
         passed = {name: options[name] for name in _DRIVER_OPTIONS & options.keys()}
         if passed.get("sslrootcert") == "system":
@@ -196,7 +206,7 @@ class Dsn:
 
 @dataclass(frozen=True)
 class ShopNames:
-    """The names of a shop's database and roles, all derived from the first."""
+    """The name of a shop's database, and the role names derived from it."""
 
     database: str = "shop"
 
@@ -216,7 +226,7 @@ class ShopNames:
 
     @property
     def auditor(self) -> str:
-        """The role that may only read the books."""
+        """The read-only role for audits."""
         return "auditor" if self.database == "shop" else f"{self.database}_auditor"
 
     @property
@@ -224,7 +234,7 @@ class ShopNames:
         return self.web, self.auditor
 
     def login(self, server: Dsn, role: str, password: str) -> Dsn:
-        """How one of the roles connects to the shop's database on this server."""
+        """Return the DSN that logs `role` in to the shop's database on `server`."""
         return server.replacing(user=role, password=password, dbname=self.database)
 
 
@@ -251,7 +261,7 @@ def _servers_in(authority: str) -> dict[str, str]:
 
 
 def _options_in(query: str) -> dict[str, str]:
-    """Unlike in a web address, + does not stand for a space."""
+    """Parse a URL's query string. As in libpq, "+" is not decoded as a space."""
     options = {}
     for pair in filter(None, query.split("&")):
         name, separator, value = map(unquote, pair.partition("="))
@@ -265,7 +275,7 @@ def _options_in(query: str) -> dict[str, str]:
 
 
 def _service(name: str) -> dict[str, str]:
-    """The options of a service, from the user's service file or else the system's."""
+    """Look up a service in the user's service file, and then in the system's."""
     paths = [Path(os.environ.get("PGSERVICEFILE") or Path.home() / ".pg_service.conf")]
     if folder := os.environ.get("PGSYSCONFDIR"):
         paths.append(Path(folder) / "pg_service.conf")

@@ -1,7 +1,7 @@
-"""Errors for users of the ladder: one line that says what to do next.
+"""User-facing errors of `chandlery central`, each one line that says what to do next.
 
-Exit codes are those of all `chandlery` commands (2 usage, 3 refused for safety, 4
-storage, 1 a check failed).
+The exit codes are the same as for all `chandlery` commands: 1 for a failed check, 2 for
+a usage error, 3 for a safety refusal and 4 for a storage error.
 """
 
 from chandlery.common.processes.children import StartError, SupervisionError
@@ -19,7 +19,7 @@ class UsageError(CentralError):
 
 
 class RefusedError(CentralError):
-    """Continuing could harm data or a running system."""
+    """The command was refused because it could harm data or a running system."""
 
     exit_code = 3
 

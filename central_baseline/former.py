@@ -1,4 +1,4 @@
-"""What programs written for earlier releases import and has no successor."""
+"""Compatibility names from earlier releases that have no current equivalent."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,8 +7,10 @@ _BY_REFERENCE = "SELECT * FROM orders WHERE account_id = $1 AND reference = $2"
 
 
 async def by_reference(database: Any, account_id: int, reference: bytes) -> list[Any]:
-    """The buyer's order of this reference, or nothing; `db.orders.settled` also waits
-    for a purchase that is under way."""
+    """Return a list with the buyer's order for this reference, or an empty list.
+
+    Unlike `db.orders.settled`, this does not wait for a purchase in progress.
+    """
     from chandlery.central_baseline.db.orders import stored_order
 
     rows = await database.read(_BY_REFERENCE, account_id, reference)
@@ -19,7 +21,7 @@ CACHE_CONTROL = "public, max-age=60, stale-while-revalidate=600, stale-if-error=
 
 
 def load_pages() -> Any:
-    """All files of the storefront by their path below its folder."""
+    """Return the storefront's files, keyed by their path relative to its directory."""
     from chandlery.common.pages import published_page
 
     return published_page("shop")
@@ -31,14 +33,14 @@ TIMEOUT_S = 1.0
 async def resolve(
     name: str, host: str, port: int, source: str | None = None
 ) -> list[str] | None:
-    """The A records of a name, as one server tells them."""
+    """Return the A records of `name` from one DNS server."""
     return await resolve_any(name, [(host, port)], source)
 
 
 async def resolve_any(
     name: str, servers: Sequence[tuple[str, int]], source: str | None = None
 ) -> list[str] | None:
-    """The same, as the first server tells them that answers."""
+    """Return the A records of `name` from the first DNS server that responds."""
     from chandlery.common import dns
 
     answers = await dns.resolve(name, servers, source)

@@ -1,19 +1,18 @@
-"""What an operator sees and does of a running rung: status, switchover, rolling
-restart, codes for customers who forgot their password, and the move to another rung.
+"""Operator tasks on a running topology: status, switchover, rolling restart, password
+reset codes, and copying the data to another topology.
 
-The status explains components that do not run: what is still served, what one more
-failure would stop, and what a shutdown is waiting for. It never understates a problem,
-and says nothing when all components run.
+The status explains the effect of each component that is down: what is still served, and
+what one more failure would stop. It adds no explanation when everything is running.
 
-Maintenance loses no acknowledged order. Where the rung has a redundant component, it
-interrupts service for no longer than an election. A node is restarted only once the
-previous one is a synchronous standby again; if the cluster is not healthy, it is left
-unchanged and the error says why.
+Maintenance loses no acknowledged order. If a component is redundant, restarting it
+interrupts service for at most one leader election. A database node is restarted only
+after the previous one is a synchronous standby again. An unhealthy cluster is left
+unchanged, and the error says why.
 
-A shop moves to its next architecture by PostgreSQL's own programs. `pg_dump` reads one
-moment of the old shop; `psql` writes it in one transaction into a new one, which has
-sold nothing yet, so that it has all of it or nothing. Orders that the old shop takes
-later stay there: whoever moves shuts its door first.
+Copying uses PostgreSQL's own tools. `pg_dump` reads a snapshot of the old shop, and
+`psql` loads it in one transaction into a new shop that has no orders. Orders placed in
+the old shop after the snapshot are not copied, so the operator must stop its traffic
+first.
 
 Source: Patroni 4.1 documentation, "REST API" (/cluster, /switchover).
 """
@@ -58,9 +57,12 @@ from chandlery.common.processes.control import ask, call_control
 
 
 def rung_status(folder: Path) -> dict[str, Any]:
-    """{"up", "urls", "components": [as listed by the control socket], "meaning":
-    [sentences about components that do not run]}, and for a cluster "primary" and
-    "copies"."""
+    """Return the status of the topology in `folder`.
+
+    The keys are "up", "urls", "components" (as listed by the control socket) and
+    "meaning" (sentences that explain any outages). A cluster with a primary also has
+    "primary" and "copies", its synchronous standbys.
+    """
     layout = Layout(folder)
     if not layout.is_locked():
         return {"up": False, "urls": [], "components": [], "meaning": []}
@@ -68,13 +70,14 @@ def rung_status(folder: Path) -> dict[str, Any]:
     urls: list[str] = []
     agents: dict[str, str] = {}
     known = read_if_there(layout.descriptor)
-    if known is not None:  # else the rung is still starting
+    # The descriptor is missing while the topology is still starting.
+    if known is not None:
         urls = [endpoint["url"] for endpoint in known["endpoints"]]
         agents = (read_if_there(layout.admin) or {}).get("agents", {})
     found = {"up": True, "urls": urls, "components": components}
     copies = asyncio.run(copies_of(agents)) if agents else None
     alive = {entry["name"] for entry in components if entry["state"] == "running"}
-    # Agents still list dead nodes until their lease expires.
+    # Patroni keeps listing a dead node until its lease expires.
     if copies is not None and copies.primary in alive:
         synchronous = [name for name in copies.synchronous if name in alive]
         found |= {"primary": copies.primary, "copies": synchronous}
@@ -82,7 +85,7 @@ def rung_status(folder: Path) -> dict[str, Any]:
 
 
 def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
-    """The status as lines of text."""
+    """Format the result of `rung_status` as lines of text."""
     if not found["up"]:
         return [f"{rung} is not running"]
     lines = [f"{rung} at {', '.join(found['urls']) or 'no address yet'}"]
@@ -105,8 +108,9 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
 def meaning(
     components: Sequence[Mapping[str, Any]], copies: Copies | None = None
 ) -> list[str]:
-    """Sentences about components that do not run and replicas that are missing;
-    `components` as listed by the control socket."""
+    """Return sentences that explain the effect of stopped components and missing
+    standbys. `components` is the list from the control socket.
+    """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
         runs = entry["state"] == "running"
@@ -124,7 +128,8 @@ def meaning(
 
 
 Members = Mapping[str, bool]
-# What a role's dead components mean: if all are dead, and if others are left.
+# Each role has two messages: one for when all its components are down, and one for when
+# only some are.
 _SENTENCES = {
     "server": ("nothing is served until {dead} is back", ""),
     "balancer": (
@@ -152,8 +157,9 @@ _SENTENCES = {
 
 
 def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
-    """A purchase needs a primary, elected by a majority, and one synchronous
-    standby."""
+    """Explain the cluster's state. A purchase needs a primary, which a majority elects,
+    and one synchronous standby.
+    """
     alive = [name for name, runs in nodes.items() if runs]
     needed = len(nodes) // 2 + 1
     if len(alive) < needed:
@@ -194,17 +200,19 @@ def _listed(names: Sequence[str]) -> str:
 WHOLE_TIMEOUT_S = 90.0
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.2
-# In this order, dependencies first.
+# A rolling restart handles the roles in this order, dependencies first.
 ROLLING = ("database", "cache", "web", "balancer", "edge", "dns")
 
 
 def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
-    """Make `to` (or the best standby) the primary; returns (old, new)."""
+    """Make `to`, or by default a synchronous standby, the primary. Return the names of
+    the old and the new primary.
+    """
     return asyncio.run(_Operator(folder).switchover(to))
 
 
 def rolling_restart(folder: Path, only: list[str] | None = None) -> Iterator[str]:
-    """Restart one component after another; yields each name once it is ready again."""
+    """Restart components one at a time, yielding each name once it is ready again."""
     operator = _Operator(folder)
     for name in operator.order(only or []):
         asyncio.run(operator.restart(name))
@@ -224,7 +232,7 @@ class _Operator:
         self._headers = {"Authorization": f"Basic {login}"}
 
     def order(self, only: list[str]) -> list[str]:
-        """Names in the order of their restart, an elected primary last of its role."""
+        """Return component names in restart order, standbys before the primary."""
         listing = call_control(self._layout.control, "list")["components"]
         roles = {entry["name"]: entry["role"] for entry in listing}
         unknown = [name for name in only if name not in roles]
@@ -238,7 +246,7 @@ class _Operator:
             name
             for role in ROLLING
             for name in roles
-            # A cache may be restarted alone: without it, reads are only slower.
+            # A single cache can be restarted, because reads only get slower without it.
             if roles[name] == role and (counts[role] > 1 or role == "cache")
         ]
         if not found:
@@ -254,7 +262,7 @@ class _Operator:
         return found
 
     async def restart(self, name: str) -> None:
-        """Restart one component; a primary hands over its role first."""
+        """Restart one component, after a switchover if it is the primary."""
         if name in self._agents and len(self._agents) > 1:
             members = await self._whole()
             if _leader(members) == name:
@@ -291,8 +299,9 @@ class _Operator:
         return leader, _leader(members)
 
     async def _whole(self) -> list[Member]:
-        """The members, once there is a leader and all others are synchronous
-        standbys."""
+        """Wait until the cluster has a leader and all other members are synchronous
+        standbys, and return the members.
+        """
         deadline = time.monotonic() + WHOLE_TIMEOUT_S
         timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
@@ -327,7 +336,10 @@ SHOP_TIMEOUT_S = 30.0
 
 
 def code_for(folder: Path, name: str) -> dict[str, Any]:
-    """{"name", "code", "expires_at_s"} of the account, from the rung in the folder."""
+    """Request a password reset code for the account `name`.
+
+    The result has the keys "name", "code" and "expires_at_s".
+    """
     try:
         return _ask_shop(folder, "/admin/codes", {"name": name})
     except _NoAccount:
@@ -335,19 +347,21 @@ def code_for(folder: Path, name: str) -> dict[str, Any]:
 
 
 def owners_link(folder: Path, url: str) -> str:
-    """The shop's page, for its owner: it holds a session's token. Browsers send no
-    fragments."""
+    """Return a storefront URL that signs in as the owner.
+
+    The session token is in the URL's fragment, which browsers do not send to servers.
+    """
     wanted = {"prefix": "owner-", "count": 1, "roles": ["owner", "moulder", "courier"]}
     (owner,) = _ask_shop(folder, "/admin/provision", wanted)["accounts"]
     return f"{url.rstrip('/')}/#token={owner['token']}"
 
 
 class _NoAccount(Exception):
-    """The shop knows no such account."""
+    """The shop has no account with the given name."""
 
 
 def _ask_shop(folder: Path, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """What the shop answers to its operator."""
+    """Send a POST request to the shop's admin API, and return the JSON response."""
     layout = Layout(folder)
     known = read_if_there(layout.admin) if layout.is_locked() else None
     if known is None:
@@ -374,7 +388,7 @@ def _ask_shop(folder: Path, path: str, body: Mapping[str, Any]) -> dict[str, Any
 
 
 def sentence(code: dict[str, Any]) -> str:
-    """What the owner does with it."""
+    """Format a password reset code with instructions for its use."""
     until = time.strftime("%A, %H:%M", time.localtime(code["expires_at_s"]))
     return (
         f"{code['code']} lets {code['name']} choose a new password, once, until\n"
@@ -382,8 +396,10 @@ def sentence(code: dict[str, Any]) -> str:
     )
 
 
-CHOICE_S = 40.0  # a cluster may just be choosing its primary
-VERSIONS = "schema_versions"  # of the tables, which each rung has made itself
+# A dump is retried for this long, because the cluster may be electing a primary.
+CHOICE_S = 40.0
+# This table is not copied, because each topology records its own migrations.
+VERSIONS = "schema_versions"
 HAS_ORDERS = "it has orders of its own"
 MAKE_ROOM = f"""DO $$ BEGIN
     IF EXISTS (SELECT FROM orders) THEN RAISE EXCEPTION '{HAS_ORDERS}'; END IF;
@@ -396,11 +412,16 @@ AT_ONCE = ("--single-transaction", "--set=ON_ERROR_STOP=1")
 
 
 def copy_orders(source: Path, target: Path) -> int:
-    """Copy orders and customers; returns how many orders the rung in `target` has then.
-    RefusedError if it had some already, CentralError if PostgreSQL could not do it."""
+    """Copy orders and customers to the topology in `target`, and return the order
+    count.
+
+    Raises RefusedError if the target already has orders, and CentralError if the dump
+    or the restore fails.
+    """
     for rung in (source, target):
         _check(Layout(rung))
-    with tempfile.TemporaryDirectory() as scratch:  # it may be bigger than the memory
+    # The dump goes through a file, because it may not fit in memory.
+    with tempfile.TemporaryDirectory() as scratch:
         book = Path(scratch) / "book.sql"
         _dump(Layout(source), book)
         steps = (f"--command={MAKE_ROOM}", f"--file={book}", f"--command={COUNT}")
@@ -424,9 +445,10 @@ def _check(layout: Layout) -> None:
 
 
 def _dump(layout: Layout, book: Path) -> None:
-    """Write all rows, as SQL; waits while there is no primary."""
+    """Dump all rows as SQL into `book`, retrying while there is no primary."""
     deadline = time.monotonic() + CHOICE_S
-    # The old shop's triggers have judged these rows already.
+    # Triggers are disabled for the restore, because the old shop has already validated
+    # these rows.
     rows = ("--data-only", "--disable-triggers", f"--exclude-table={VERSIONS}")
     while (done := run_tool(layout, "pg_dump", *rows, f"--file={book}")).returncode:
         if time.monotonic() > deadline:
@@ -437,7 +459,7 @@ def _dump(layout: Layout, book: Path) -> None:
 def run_tool(
     layout: Layout, tool: str, *words: str
 ) -> "subprocess.CompletedProcess[str]":
-    """Run one of PostgreSQL's programs as the superuser of the rung that is up."""
+    """Run a PostgreSQL client tool as the superuser of a running topology."""
     place = str(read_document(layout.admin)["dsn"]).rpartition("@")[2]
     return subprocess.run(
         [

@@ -1,7 +1,7 @@
-"""The rungs of the ladder, defined as data.
+"""The centralized topologies ("rungs"), defined as data.
 
-Every rung may use all cores and leaves scheduling to the operating system, except
-`database`, which is about two small servers of one core each.
+Every topology may use all cores, except `database`, which models two small servers with
+one core each.
 """
 
 import os
@@ -17,14 +17,17 @@ MAX_BALANCERS = 2
 class ServerSize:
     """The size of a web server."""
 
-    workers: int = 1  # processes
-    connections: int = 16  # per worker, to the primary for writing, and to each replica
-    reading_connections: int = 8  # to the primary for reading
+    workers: int = 1  # This is the number of worker processes.
+    # Each worker has this many connections for writes to the primary, and as many to
+    # each replica.
+    connections: int = 16
+    # Each worker has this many connections for reads from the primary.
+    reading_connections: int = 8
 
 
 @dataclass(frozen=True)
 class DatabaseSize:
-    """The size of a database server; memory in MiB."""
+    """The memory and connection settings of a database server."""
 
     shared_buffers_mb: int = 128
     work_mem_mb: int = 4
@@ -34,50 +37,59 @@ class DatabaseSize:
 
 @dataclass(frozen=True)
 class Rung:
-    """The components of a rung, their numbers, and its purpose in the ladder."""
+    """A topology's components and their counts. `lesson` says what it demonstrates."""
 
     name: str
     lesson: str
     web: ServerSize
     database: DatabaseSize
-    pinned: bool = False  # web server and database have one core each
-    together: bool = False  # web and database run and fail as one component
+    # True if the web server and the database are each pinned to one core.
+    pinned: bool = False
+    # True if the web server and the database run and fail as one component.
+    together: bool = False
     servers: int = 1
-    balanced: bool = False  # HAProxy in front, servers can be added and removed
-    replicas: int = 0  # besides the primary; from 1 on, Patroni elects it
+    # True if HAProxy is in front of the app servers, so that they can be scaled.
+    balanced: bool = False
+    # This is the number of standbys. With any standby, Patroni elects the primary.
+    replicas: int = 0
     cached: bool = False
-    regions: tuple[str, ...] = ()  # regions with edges, found by DNS
-    balancers: int = 1  # of a balanced rung; each has an address of its own
-    # Regions that each have a balancer and app servers, found by DNS.
+    # Each of these regions has an edge cache, which clients find through DNS.
+    regions: tuple[str, ...] = ()
+    # Each load balancer has its own IP address. The count applies only if `balanced`.
+    balancers: int = 1
+    # Each of these regions has a load balancer and app servers, which clients find
+    # through DNS.
     web_regions: tuple[str, ...] = ()
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
-        """The regions whose entrances the name servers answer with."""
+        """The regions whose edges or load balancers the name servers return."""
         return self.regions or self.web_regions
 
     @property
     def balancer_names(self) -> tuple[str, ...]:
-        """The components that balance; none below `horizontal`."""
+        """The names of the load balancers, if the topology has any."""
         others = (f"balancer{number}" for number in range(2, self.balancers + 1))
         return ("balancer", *others) if self.balanced else ()
 
     def is_remote(self, app: str, balancer: str) -> bool:
-        """True if an app server is in another region than a balancer. App servers are
-        assigned to the regions in turn."""
+        """Return True if an app server and a load balancer are in different regions."""
         if not self.web_regions:
             return False
         region = self.web_regions[self.balancer_names.index(balancer)]
         return self.region_of(app) != region
 
     def region_of(self, app: str) -> str | None:
-        """The region of an app server; None if the rung has one site."""
+        """Return an app server's region, which is assigned round-robin, or None if the
+        topology has only one site.
+        """
         regions, number = self.web_regions, int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
     def with_balancers(self, count: int | None) -> "Rung":
-        """The rung with the number that `--balancers` chooses; UsageError if it cannot
-        have that many."""
+        """Return a copy with `count` load balancers, or this topology if `count` is
+        None. Raises UsageError for an unsupported count.
+        """
         if count is None or (self.balanced and count == self.balancers):
             return self
         if not self.balanced or self.regions or self.web_regions:
@@ -94,7 +106,7 @@ def _all_cores() -> int:
 
 
 def _for_workers(count: int) -> int:
-    """Connection limit for this many workers, with a reserve for administration."""
+    """Return `max_connections` for `count` workers, plus a reserve for admin tasks."""
     size = ServerSize()
     return 25 + count * (size.connections + size.reading_connections)
 
@@ -183,7 +195,7 @@ RUNGS = {
 
 
 def rung_named(name: str) -> Rung:
-    """The rung of this name, or UsageError with all names."""
+    """Return the topology called `name`, or raise a UsageError that lists all names."""
     if name not in RUNGS:
         near = did_you_mean(name, RUNGS)
         near = "" if near.startswith("known") else f"; {near}"
@@ -194,7 +206,7 @@ def rung_named(name: str) -> Rung:
 
 
 def check_has_one_database(rung: Rung) -> None:
-    """UsageError if the rung cannot use an existing PostgreSQL instead of its own."""
+    """Raise UsageError if the topology cannot use an existing PostgreSQL server."""
     if rung.replicas or rung.together:
         raise UsageError(
             "--database-dsn is for rungs whose database is one server of its own: "

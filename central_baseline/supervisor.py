@@ -1,8 +1,9 @@
-"""Runs a rung: starts its components, repeats its periodic tasks, scales, stops.
+"""The supervisor of a topology, which starts, scales and stops its components and runs
+its periodic tasks.
 
-A `Plan` describes the components; it is all that the supervisor knows of a rung. A
-component that dies is restarted after a second, with increasing delays while it fails
-to start, unless it was stopped on purpose.
+The supervisor knows the topology only through a `Plan`. It restarts a failed component
+after one second, with backoff while starts keep failing, unless the component was
+stopped on purpose.
 """
 
 import asyncio
@@ -24,22 +25,24 @@ class Fleet(Protocol):
     components: dict[str, Component]
 
     def adopt(self, component: Component) -> None:
-        """Supervise a component; does not start it."""
+        """Register a component without starting it."""
 
     async def discard(self, name: str) -> None:
         """Stop a component and remove it."""
 
 
 class Scaler(Protocol):
-    """Changes the number of components of a role."""
+    """Changes the number of components that have one role."""
 
     async def scale(self, fleet: Fleet, count: int) -> None:
-        """Return when `count` of them are ready; UsageError for an impossible count."""
+        """Scale until `count` components are ready. Raises UsageError for an invalid
+        count.
+        """
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """An address for customers."""
+    """A public URL of the shop, and the component that serves it."""
 
     url: str
     component: str
@@ -58,18 +61,21 @@ Stages = Sequence[Sequence[Component]]
 
 
 async def _nothing() -> None:
-    """The default for `before`: nothing to do."""
+    """Do nothing. This is the default for `Plan.before`."""
 
 
 async def _at_once() -> bool:
-    """The default for `is_serving`: ready once it runs."""
+    """Return True. This is the default for `Plan.is_serving`."""
     return True
 
 
 @dataclass
 class Plan:
-    """One composed rung. Its start groups start concurrently; the stages of one start
-    one after another, the components of a stage together."""
+    """The components of a topology, and the order in which they start.
+
+    Start groups start concurrently. Within a group, the stages start in sequence, and
+    the components of a stage start together.
+    """
 
     rung: str
     start_groups: Sequence[Stages]
@@ -78,18 +84,19 @@ class Plan:
     durability: str
     software: Mapping[str, str]
     scalers: dict[str, Scaler] = field(default_factory=dict)
-    # Run every second while the rung is up, for example autoscaling.
+    # These tasks, such as autoscaling, run every second while the topology is up.
     background: Sequence[Callable[[Fleet], Awaitable[None]]] = ()
-    # For admin.json; contains a token and a password.
+    # This is the content of admin.json, which includes a token and a password.
     admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    # Run before anything starts, for example the setup of an existing database.
+    # This runs before any component starts, for example to set up an existing database.
     before: Callable[[], Awaitable[None]] = _nothing
-    # Checked once all components run, because they may still be connecting.
+    # This is polled after all components have started, because they may still be
+    # connecting to each other.
     is_serving: Callable[[], Awaitable[bool]] = _at_once
 
     @property
     def stages(self) -> Stages:
-        """All stages in sequence; stopped in reverse order."""
+        """The stages of all start groups. They are stopped in reverse order."""
         return [stage for group in self.start_groups for stage in group]
 
 
@@ -101,7 +108,7 @@ PeriodicTask = Callable[[Fleet], Awaitable[None]]
 
 
 class Supervisor(ComponentSupervisor):
-    """Runs one plan until told to shut down."""
+    """Runs the components of one plan until shutdown."""
 
     operations = ("list", "kill", "pause", "resume", "restart", "scale", "shutdown")
 
@@ -114,7 +121,7 @@ class Supervisor(ComponentSupervisor):
                 self.adopt(component)
 
     async def start(self) -> None:
-        """Start all groups; StartError from the first that fails."""
+        """Start all groups and wait until the shop serves. Raises StartError."""
         await self.plan.before()
         groups = [
             asyncio.ensure_future(self._start(group))
@@ -146,15 +153,17 @@ class Supervisor(ComponentSupervisor):
             await asyncio.sleep(SERVING_POLL_S)
 
     def stop(self) -> "asyncio.Future[list[str]]":
-        """Stop everything, last stage first; the future gives the names of what was
-        stopped."""
+        """Stop all components, last stage first. The returned future resolves to their
+        names.
+        """
         for task in self._background:
             task.cancel()
         return super().stop()
 
     def stop_order(self) -> list[list[Component]]:
-        """The current stages, last first; components added since belong to the stage of
-        their role."""
+        """Return the stages in reverse order. A component added by scaling joins the
+        stage of its role.
+        """
         known = {c.name for stage in self.plan.stages for c in stage}
         added = [c for c in self.components.values() if c.name not in known]
         stages = [
@@ -175,7 +184,7 @@ class Supervisor(ComponentSupervisor):
         self.say(f"{component.name} has stopped after {took_s:.1f} s")
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
-        """Handle one request of the control socket."""
+        """Handle one request from the control socket, including `scale`."""
         if op != "scale":
             return await super().handle(op, request)
         role, count = str(request.get("role")), request.get("count")
@@ -189,7 +198,7 @@ class Supervisor(ComponentSupervisor):
         return {"count": count}
 
     async def _keep(self, work: PeriodicTask) -> None:
-        """Repeat a periodic task; single failures are ignored."""
+        """Run a task every `TASK_EVERY_S`. A failure is logged and does not stop it."""
         while True:
             try:
                 await work(self)

@@ -1,1 +1,1 @@
-"""Composes a rung from its definition: which servers run, and how they connect."""
+"""Turns a topology's definition into servers and the connections between them."""

@@ -1,6 +1,6 @@
-"""Composes a rung's components: databases, web tier, balancer or edges.
+"""Builds a topology's components: databases, web tier, load balancers and edge caches.
 
-Only endpoints are public; everything else is bound to private addresses.
+Only the endpoints are public. Everything else is bound to private addresses.
 """
 
 import os
@@ -53,7 +53,7 @@ PeriodicTask = Callable[[Fleet], Awaitable[None]]
 
 
 def compose(settings: Settings, layout: Layout) -> Plan:
-    """The plan of one `up`; nothing is started."""
+    """Build the plan for one `up` command, without starting anything."""
     settings.check()
     rung = rung_named(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets()
@@ -110,17 +110,19 @@ def compose(settings: Settings, layout: Layout) -> Plan:
 
 
 def _origins(rung: Rung, port: int) -> tuple[str, ...]:
-    """The addresses among which the storefront fails over; none if there is one."""
+    """Return the origins that the storefront can fail over between, or () if the shop
+    has only one.
+    """
     hosts = (*balancer_hosts(rung).values(), *edge_hosts(rung.regions).values())
     return tuple(f"http://{host}:{port}" for host in hosts if len(hosts) > 1)
 
 
 @dataclass
 class _Shape:
-    """How a rung's components are connected."""
+    """A topology's components and the connections between them."""
 
     start_groups: list[list[list[Component]]]
-    entrance: str  # the component that customers connect to
+    entrance: str  # Customers connect to the component with this name.
     links: list[Link]
     scalers: dict[str, Scaler]
     background: list[PeriodicTask] = field(default_factory=list)
@@ -174,8 +176,9 @@ def _database_links(apps: list[Component], database: DatabasePart) -> list[Link]
 
 
 async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
-    """Install the shop on an existing server, and add to the plan what the shop's own
-    connection reports there."""
+    """Install the shop on an existing database server, and record the server's version
+    and durability settings in the plan.
+    """
     if settings.database_dsn is None:
         return
     try:

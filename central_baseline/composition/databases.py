@@ -1,9 +1,9 @@
-"""The database of a rung: a single PostgreSQL, a cluster with an elected primary, or a
-server that exists already.
+"""Builds a topology's database: a single PostgreSQL server, a Patroni cluster, or a
+connection to an existing server.
 
-The web tier sees each as a `DatabasePart`: where to write, where to read, and which
-proxy each app server needs. On an existing server the shop is installed
-(db/installation.py); the server is not started, stopped or measured.
+The web tier sees each of them as a `DatabasePart`, which says where to write, where to
+read, and which proxy each app server needs. On an existing server, the shop is only
+installed (db/installation.py). That server is not started, stopped or measured.
 """
 
 import asyncio
@@ -63,7 +63,7 @@ ETCD_SETTING = "CHANDLERY_ETCD_HOSTS"
 
 @dataclass(frozen=True, repr=False)
 class Access:
-    """How one app server reaches the database, and the servers it needs for that."""
+    """One app server's database URL, and the sidecar processes needed to reach it."""
 
     primary_dsn: str
     beside: list[ServerProcess] = field(default_factory=list)
@@ -71,22 +71,24 @@ class Access:
 
 @dataclass(repr=False)
 class DatabasePart:
-    """The interface between a rung's database and its other components."""
+    """The interface between a topology's database and its other components."""
 
-    servers: list[ServerProcess]  # of a single database, in the order of their start
-    components: list[Component]  # empty where the database is part of another one
-    addresses: dict[str, str]  # by component, for the links
+    # These are the processes of a single database, in start order. A cluster has none.
+    servers: list[ServerProcess]
+    components: list[Component]  # The list is empty for an existing server.
+    addresses: dict[str, str]  # The keys are component names.
     audit_dsn: str
     durability: str
-    access: Callable[[str], Access]  # by the app server's name
+    access: Callable[[str], Access]  # The argument is the app server's name.
     replica_dsns: tuple[str, ...] = ()
-    agents: dict[str, str] = field(default_factory=dict)  # a node's Patroni
+    # This maps each node to the URL of its Patroni API.
+    agents: dict[str, str] = field(default_factory=dict)
 
 
 def one_database(
     rung: Rung, layout: Layout, secrets: Secrets, cores: frozenset[int] | None
 ) -> DatabasePart:
-    """A single PostgreSQL."""
+    """Build a database that consists of one PostgreSQL server."""
     place = PostgresPlace(
         layout.folder / "database", layout.log("database"), LOOPBACK, free_ports(1)[0]
     )
@@ -110,7 +112,7 @@ def elected_cluster(
     settings: Settings,
     detection: Detection,
 ) -> DatabasePart:
-    """A primary and standbys under Patroni, and a proxy for each app server."""
+    """Build a Patroni cluster with standbys, and a proxy for each app server."""
     replicas = settings.replicas if settings.replicas is not None else rung.replicas
     nodes = _places(layout, replicas + 1)
     cluster = Cluster(
@@ -154,9 +156,11 @@ def elected_cluster(
 
 
 class ClusterSetup:
-    """Creates roles, database and schema on the primary, whichever node that is; and
-    updates the cluster's stored settings, which it would otherwise keep from its first
-    start."""
+    """Sets up a cluster through its current primary.
+
+    It creates the roles, database and schema. It also updates the cluster's stored
+    Patroni settings, which would otherwise keep their values from the first start.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -164,14 +168,15 @@ class ClusterSetup:
         self._done = False
 
     async def ensure(self) -> None:
-        """Return when done; StartError if no primary allowed it in time."""
+        """Run the setup once. Raises StartError if no primary is available in time."""
         async with self._busy:
             deadline = time.monotonic() + SETUP_TIMEOUT_S
             while not self._done:
                 try:
                     await self._on_primary()
                 except (OSError, TimeoutError, asyncpg.PostgresError) as error:
-                    # The primary is just being demoted or promoted.
+                    # The primary may be in the middle of a promotion or demotion, so
+                    # retry.
                     if time.monotonic() > deadline:
                         raise StartError(
                             f"the cluster has no primary: {error}"
@@ -236,8 +241,9 @@ _NOT_READY = (
 def existing_database(
     dsn: str, secrets: Secrets, names: ShopNames = DEFAULT_NAMES
 ) -> DatabasePart:
-    """The shop's database on the server of a superuser's URL; UsageError if the URL is
-    invalid."""
+    """Describe the shop's database on the existing server that the superuser URL `dsn`
+    names. Raises UsageError if the URL is invalid.
+    """
     server = _server_of(dsn)
     access = Access(names.login(server, names.web, secrets.shop).url)
     return DatabasePart(
@@ -259,7 +265,9 @@ def _server_of(dsn: str) -> Dsn:
 
 
 async def look_at(dsn: str) -> str:
-    """The server's version; RefusedError if the shop cannot rely on this connection."""
+    """Return the server's version. Raises RefusedError if the server is too old or a
+    durability setting is off.
+    """
     async with connected(_server_of(dsn)) as connection:
         return (await inspect_server(connection, DURABLE)).version
 
@@ -267,7 +275,7 @@ async def look_at(dsn: str) -> str:
 async def install_shop(
     dsn: str, passwords: Passwords, names: ShopNames = DEFAULT_NAMES
 ) -> Installation:
-    """Install the shop on the server of a superuser's URL; see `installation`."""
+    """Install the shop through the superuser URL `dsn` (see db/installation.py)."""
     by_role = {names.web: passwords.shop, names.auditor: passwords.auditor}
     return await install(_server_of(dsn), names, by_role)
 
@@ -278,8 +286,9 @@ async def make_ready(
     patience_s: float = PATIENCE_S,
     names: ShopNames = DEFAULT_NAMES,
 ) -> int:
-    """Wait for a primary and install the shop; returns the number of migrations
-    applied. StartError if no server accepted writes in time."""
+    """Wait for a primary, install the shop, and return the number of migrations
+    applied. Raises StartError if no server accepts writes in time.
+    """
     deadline = time.monotonic() + patience_s
     while True:
         try:

@@ -1,10 +1,11 @@
 """Failure detection timeouts: how soon a silently failed component is noticed.
 
-Two systems can only be compared under failures if their timeouts are equal. With
-`--detection-s N`, a component that stops responding (machine down, cable cut) is
-noticed within N seconds everywhere: by the cluster's lease, by balancers, by a primary
-watching its standbys, and by name servers watching edges. Errors are noticed at once,
-as always. Leases below 20 s are refused, because Patroni does not allow them.
+Two systems can be compared under failures only if their timeouts are equal. With
+`--detection-s N`, a component that stops responding (a dead machine or a network
+partition) is detected within N seconds. The option sets the cluster's leader lease, the
+replication timeout, and the health checks of load balancers and name servers. Explicit
+errors, such as a refused connection, are still detected immediately. Leases below 20 s
+are rejected, because Patroni does not allow them.
 """
 
 from dataclasses import dataclass
@@ -19,24 +20,29 @@ from chandlery.central_baseline.servers.haproxy import (
 from chandlery.central_baseline.servers.patroni import LEASE_S, SILENCE_S
 
 SHORTEST_S, LONGEST_S = 1.0, 600.0
-# Up to one interval, a failed check, another interval, and a second failed check.
+# Detection takes up to four waits: an interval, a failed check, another interval and a
+# second failed check.
 PARTS = 4
 
 
 @dataclass(frozen=True)
 class Detection:
-    """The timeouts of one rung; the defaults are those used without the option."""
+    """A topology's timeouts. The defaults apply when `--detection-s` is not given."""
 
-    lease_s: int = LEASE_S  # of the primary role
-    silence_s: float = SILENCE_S  # replication timeout between primary and standby
+    lease_s: int = LEASE_S  # This is the duration of Patroni's leader lease.
+    # This is the replication timeout between the primary and a standby.
+    silence_s: float = SILENCE_S
     balancer: HealthChecks = APP_CHECKS
-    proxy: HealthChecks = PRIMARY_CHECKS  # of the database proxy
-    look_every_s: float = 0.5  # interval of the name servers' health checks of edges
+    # The database proxy uses these checks to find the primary.
+    proxy: HealthChecks = PRIMARY_CHECKS
+    # Name servers check the health of edges at this interval.
+    look_every_s: float = 0.5
     look_patience_s: float = 1.0
 
     def said_of(self, rung: Rung) -> str:
-        """The timeouts in force, for reports; empty if the rung has no failure
-        detection."""
+        """Describe the timeouts for a report, or return "" if the topology has no
+        failure detection.
+        """
         found = []
         if rung.replicas:
             found.append(f"lease {self.lease_s} s, standbys {self.silence_s:g} s")
@@ -51,8 +57,9 @@ SHIPPED = Detection()
 
 
 def detection_for(rung: Rung, seconds: float | None) -> Detection:
-    """The default timeouts, or those that detect a failure within `seconds`; UsageError
-    if that is not possible."""
+    """Return timeouts that detect a failure within `seconds`, or the defaults for None.
+    Raises UsageError if the topology cannot meet the limit.
+    """
     if seconds is None:
         return SHIPPED
     if not rung.balanced:
@@ -75,5 +82,5 @@ def detection_for(rung: Rung, seconds: float | None) -> Detection:
 
 
 def _twice(seconds: float) -> str:
-    """Two unanswered checks with this timeout, in words."""
+    """Describe two consecutive health checks that each time out after `seconds`."""
     return f"2 x {seconds:g} s"

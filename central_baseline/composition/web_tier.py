@@ -1,22 +1,25 @@
-"""What customers reach of a rung: app servers and what the storefront is told, and
-before them edge caches in regions with two name servers that lead to the nearest.
+"""Builds the customer-facing part of a topology: app servers, load balancers, regional
+edge caches and name servers.
 
-App servers and name servers are the ladder's own: each process reads its settings from
-a file. The page's configuration says which world this is and when an order counts as
-placed. The private key for customers' addresses stays in the rung's folder, readable
-only by its owner; no server needs it, and without it the addresses cannot be decrypted.
+App servers and name servers are Python programs of this package, and each reads its
+settings from a file. The storefront's configuration names the backend and its
+durability guarantee. The private key for delivery addresses stays in the topology's
+directory, readable only by its owner. No server needs that key, but the addresses
+cannot be decrypted without it.
 
-App servers behind a running balancer are added and removed by command or with the load.
-Scaling out: the server is started, then added to the balancer. Scaling in: the balancer
-drains the newest server, then it is stopped. No request fails. The autoscaler's
-algorithm is that of the Kubernetes HorizontalPodAutoscaler: wanted = ceil(servers x
-load per server / target), no change within a tolerance, scale out at once (at most
-doubling), scale in only to the highest number wanted within a stabilization window. The
-load comes from HAProxy: requests in progress and queued, averaged over a window.
+App servers behind a load balancer can be added and removed without failing a request,
+either on command or by the autoscaler. A new server is started and then added to the
+balancer. To scale in, the newest server is drained and then stopped.
 
-All addresses are on loopback: an edge has 127.0.1.N, a second balancer 127.0.2.1, a
-region's customers use 127.N.0.0/16. There is no latency between regions unless links
-are delayed.
+The autoscaler uses the algorithm of the Kubernetes HorizontalPodAutoscaler: wanted =
+ceil(servers x load per server / target). It ignores changes within a tolerance. It
+scales out immediately, at most doubling the count, and scales in only to the highest
+count wanted during a stabilization window. The load is HAProxy's number of active and
+queued requests, averaged over a window.
+
+All addresses are on loopback. Edges use 127.0.1.N, a second balancer uses 127.0.2.1,
+and the customers of region N use 127.N.0.0/16. There is no latency between regions
+unless it is injected.
 
 Source: kubernetes.io, "Horizontal Pod Autoscaling", algorithm details.
 """
@@ -66,8 +69,9 @@ from chandlery.shop_contract.rules.catalogue import PAGE_FACTS
 def page_facts(
     rung: str, durability: str, folder: Path, origins: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """The content of the page's config.json; `origins` are those of the shop where
-    there are several."""
+    """Return the content of the storefront's config.json. `origins` lists the shop's
+    public origins if it has more than one.
+    """
     return {
         "world": "central",
         "rung": rung,
@@ -79,7 +83,9 @@ def page_facts(
 
 
 def public_delivery_key(folder: Path) -> str:
-    """The key by which pages encrypt addresses; its private one is made if missing."""
+    """Return the public key with which the storefront encrypts delivery addresses,
+    creating the key pair if it is missing.
+    """
     path = folder / "delivery.pem"
     try:
         key = delivery_key(path, private=False)
@@ -91,7 +97,7 @@ def public_delivery_key(folder: Path) -> str:
 
 
 class PythonServer:
-    """One process of the ladder's own, which reads its settings from a file."""
+    """A server from this package that runs as a Python module with a settings file."""
 
     stop_signal = signal.SIGTERM
     module: str
@@ -106,7 +112,7 @@ class PythonServer:
         self._log = log
 
     async def prepare(self, run: RunJob) -> None:
-        """Write the settings, which may hold passwords."""
+        """Write the settings to a private file, because they may contain passwords."""
         await asyncio.to_thread(write_json, self._file, self._document)
 
     def command(self) -> Command:
@@ -115,12 +121,11 @@ class PythonServer:
         return Command(argv, cores=self.cores, log=self._log)
 
     async def after_ready(self) -> None:
-        """Nothing to do."""
+        """Do nothing by default."""
 
 
 class WebServer(PythonServer):
-    """The shop's web application, which drains on SIGTERM; ready when its health check
-    succeeds."""
+    """The shop's web application process, which drains its requests on SIGTERM."""
 
     module = "web"
     quit_signal = signal.SIGINT
@@ -134,7 +139,9 @@ class WebServer(PythonServer):
         cores: frozenset[int] | None = None,
         joined: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`joined` is called after each start, for example to join a balancer."""
+        """Create the server. `joined` is awaited after each start, for example to wait
+        until a load balancer sends it traffic.
+        """
         super().__init__(settings, folder / f"{settings.name}-{name}.json", log)
         self.name = name
         self.settings = settings
@@ -142,8 +149,10 @@ class WebServer(PythonServer):
         self._joined = joined
 
     async def is_ready(self) -> bool:
-        """True if it answers, even without a database: restarting it would not help."""
-        # Workers may share the public port, but each has its own private address.
+        """Return True if /health succeeds. The database need not be reachable, because
+        restarting the web server would not fix that.
+        """
+        # Check the admin port, because workers may share the public port.
         settings = self.settings
         status = await http_status(settings.admin_host, settings.admin_port, "/health")
         return status == 200
@@ -154,7 +163,7 @@ class WebServer(PythonServer):
 
 
 class NameServer(PythonServer):
-    """One authoritative server for the shop's name."""
+    """An authoritative DNS server for the shop's domain name."""
 
     name = module = "dns"
 
@@ -163,7 +172,7 @@ class NameServer(PythonServer):
         self._settings = settings
 
     async def is_ready(self) -> bool:
-        """True if it answers for its name (even if every edge is down)."""
+        """Return True if the server answers DNS queries, even if every edge is down."""
         settings = self._settings
         found = await resolve(settings.name, [(settings.host, settings.port)])
         return found is not None
@@ -171,12 +180,14 @@ class NameServer(PythonServer):
 
 Join = Callable[[str], Awaitable[None]]
 
-DRAIN_S = 1.5  # the balancer checks every half second and reacts to the second result
+# Draining must outlast two of the balancer's health checks, which run every half
+# second.
+DRAIN_S = 1.5
 
 
 @dataclass
 class WebTier:
-    """Creates the app servers of one rung."""
+    """Creates the app servers of one topology."""
 
     rung: Rung
     layout: Layout
@@ -186,12 +197,14 @@ class WebTier:
     cache_address: str | None = None
     detection: Detection = SHIPPED
     admin_urls: list[str] = field(default_factory=list)
-    join: Join | None = None  # awaited by each app server after its start
-    origins: tuple[str, ...] = ()  # of the shop, if it has several
+    join: Join | None = None  # Each app server awaits this after it starts.
+    # These are the shop's public origins, if it has more than one.
+    origins: tuple[str, ...] = ()
 
     def servers(self, name: str, port: int) -> list[ServerProcess]:
-        """The processes of one app server: its helpers, and its workers, which share
-        the port."""
+        """Return the processes of one app server: its sidecars, and its web workers,
+        which share `port`.
+        """
         access = self.database.access(name)
         size = self.rung.web
         durability, folder = self.database.durability, self.layout.folder
@@ -224,7 +237,7 @@ class WebTier:
         return found
 
     async def is_serving(self) -> bool:
-        """True if every app server has reached its database."""
+        """Return True if every app server can reach its database."""
         for url in self.admin_urls:
             place = urlsplit(url)
             status = await http_status(str(place.hostname), place.port or 0, "/ready")
@@ -233,7 +246,7 @@ class WebTier:
         return True
 
     def component(self, name: str, port: int) -> Component:
-        """One app server as a component that fails as a whole."""
+        """Build one app server as a component whose processes fail together."""
         return Component(name, "web", self.servers(name, port))
 
 
@@ -244,16 +257,17 @@ MakeServer = Callable[[str, int], Component]
 
 
 class Balancers:
-    """The runtime APIs of a rung's balancers, used as one.
+    """A client that sends each runtime API call to all of a topology's load balancers.
 
-    A balancer that is down is skipped: it reads the current members when it starts.
+    A balancer that is down is skipped, because it reads the current members when it
+    restarts.
     """
 
     def __init__(self, runtimes: Sequence[Runtime]) -> None:
         self._runtimes = runtimes
 
     async def stats(self) -> list[dict[str, str]]:
-        """The rows of all balancers that answer."""
+        """Return the statistics rows of all balancers that respond."""
         return [row for rows in await self._each(Runtime.stats) for row in rows]
 
     async def add_server(self, name: str, address: str) -> None:
@@ -266,7 +280,9 @@ class Balancers:
         await self._each(lambda runtime: runtime.remove_server(name))
 
     async def _each(self, call: Callable[[Runtime], Awaitable[T]]) -> list[T]:
-        """The results of those that answer; BalancerDown if none does."""
+        """Call every balancer and return the results of those that respond. Raises
+        BalancerDown if none does.
+        """
         results = await asyncio.gather(
             *map(call, self._runtimes), return_exceptions=True
         )
@@ -279,19 +295,21 @@ class Balancers:
 
 
 class WebScaler:
-    """Scales the role `web`; one change at a time."""
+    """Adds and removes app servers, one at a time."""
 
     def __init__(
         self, members: dict[str, str], balancer: Runtime | Balancers, make: MakeServer
     ) -> None:
-        """`members` is the balancer's configuration after a restart."""
+        """Create a scaler that keeps `members` up to date. A restarted balancer reads
+        its configuration from that mapping.
+        """
         self._members = members
         self._balancer = balancer
         self._make = make
         self._busy = asyncio.Lock()
 
     async def scale(self, fleet: Fleet, count: int) -> None:
-        """Return when `count` app servers are in rotation."""
+        """Add or remove app servers until `count` are in rotation."""
         if not 1 <= count <= MAX_SERVERS:
             raise UsageError(f"between 1 and {MAX_SERVERS} app servers, not {count}")
         async with self._busy:
@@ -324,7 +342,7 @@ class WebScaler:
 
 
 def number_of(name: str) -> int:
-    """The number in an app server's name: 3 of app3."""
+    """Return the number in an app server's name, such as 3 for "app3"."""
     match = APP.fullmatch(name)
     return int(match[1]) if match else 0
 
@@ -334,18 +352,21 @@ ROLE = "web"
 
 @dataclass(frozen=True)
 class ScalingRule:
-    """When to scale. Loads are requests in progress per server."""
+    """The autoscaler's parameters. `target` is the desired number of active requests
+    per server.
+    """
 
     fewest: int
     most: int
     target: float = 3.0
     tolerance: float = 0.1
-    window_s: float = 3.0  # averaging window of the load
-    stabilization_s: float = 30.0  # minimum time before scaling in
+    window_s: float = 3.0  # The load is averaged over this window.
+    # The load must stay low this long before servers are removed.
+    stabilization_s: float = 30.0
 
 
 class Decider:
-    """The scaling decision, without clock or servers."""
+    """The autoscaling algorithm as pure logic, with no clock and no I/O."""
 
     def __init__(self, rule: ScalingRule) -> None:
         self._rule = rule
@@ -353,7 +374,9 @@ class Decider:
         self._wanted: deque[tuple[float, int]] = deque()
 
     def decide(self, now_s: float, servers: int, load: float) -> int:
-        """The number of servers to run; `load` is the total of requests in progress."""
+        """Return the number of servers to run. `load` is the total number of active
+        requests.
+        """
         rule = self._rule
         self._loads.append((now_s, load))
         _drop_before(self._loads, now_s - rule.window_s)
@@ -378,7 +401,9 @@ def _drop_before(
 
 
 def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
-    """(servers in rotation, requests in progress or queued) from `show stat`."""
+    """Return (servers in rotation, active or queued requests) from HAProxy's `show
+    stat` rows.
+    """
     rows = [row for row in stats if row["pxname"] == BACKEND]
     servers = [row for row in rows if row["svname"] != "BACKEND"]
     up = {row["svname"] for row in servers if row["status"].startswith("UP")}
@@ -388,8 +413,10 @@ def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
 
 
 class Autoscaler:
-    """Call `look` periodically: each call reads the load, decides, and logs one
-    line."""
+    """Scales the app servers with the load, and logs each change to the file `bill`.
+
+    The supervisor calls `look` periodically.
+    """
 
     def __init__(
         self,
@@ -406,7 +433,7 @@ class Autoscaler:
         self._looked_at: float | None = None
 
     async def look(self, fleet: Fleet) -> None:
-        """Scale if needed; StartError if the balancer does not answer."""
+        """Scale to the current load. Raises StartError if no balancer responds."""
         now_s = time.monotonic()
         count = sum(c.role == ROLE for c in fleet.components.values())
         if self._looked_at is not None:
@@ -432,7 +459,7 @@ class Autoscaler:
 
 @dataclass
 class BalancedTier:
-    """App servers and the balancers in front of them."""
+    """App servers and the load balancers in front of them."""
 
     apps: list[Component]
     balancers: list[Component]
@@ -442,18 +469,20 @@ class BalancedTier:
 
     @property
     def balancer(self) -> Component:
-        """The first balancer."""
+        """The first load balancer."""
         return self.balancers[0]
 
 
 def balancer_hosts(rung: Rung) -> dict[str, str]:
-    """The address of each balancer. They share a port number, as the addresses of one
-    DNS name must."""
+    """Return the IP address of each load balancer.
+
+    All balancers use the same port, so that one DNS name can resolve to any of them.
+    """
     return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
 
 
 def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
-    """`count` app servers behind the rung's balancers on the public port."""
+    """Build `count` app servers, and load balancers that listen on `public_port`."""
     members: dict[str, str] = {}
     haproxies = {}
     for name, host in balancer_hosts(tier.rung).items():
@@ -485,9 +514,10 @@ def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
 
 NAME = "shop.test"
 NAME_SERVERS = 2
-# Where edges reach the origin, if not at its own address: edge-eu=host:port,...
+# This environment variable overrides the address at which each edge reaches the origin.
+# Its format is edge-eu=host:port,...
 UPSTREAMS_SETTING = "CHANDLERY_EDGE_UPSTREAMS"
-# Regions by distance, each region itself first.
+# For each region, this lists all regions from nearest (itself) to farthest.
 DISTANCES = {
     "eu": ("eu", "us", "ap"),
     "us": ("us", "eu", "ap"),
@@ -497,17 +527,18 @@ DISTANCES = {
 
 @dataclass
 class EdgePart:
-    """The components that edges add to a rung."""
+    """The components, endpoints and links that edges and DNS add to a topology."""
 
     edges: list[Component] = field(default_factory=list)
     name_servers: list[Component] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
     links: list[Link] = field(default_factory=list)
-    addresses: dict[str, object] = field(default_factory=dict)  # for admin.json
+    # These DNS details are published in admin.json.
+    addresses: dict[str, object] = field(default_factory=dict)
 
 
 def edge_hosts(regions: tuple[str, ...]) -> dict[str, str]:
-    """The address of each region's edge."""
+    """Return the IP address of each region's edge."""
     return {region: f"127.0.1.{n}" for n, region in enumerate(regions, start=1)}
 
 
@@ -517,9 +548,10 @@ def edge_part(
     origin_port: int,
     detection: Detection = SHIPPED,
 ) -> EdgePart:
-    """An edge for each region, in front of the origin's port, and the name servers.
+    """Build an edge cache for each region, and the name servers.
 
-    The edges use the origin's port number, so that the name can resolve to any of them.
+    The edges listen on the origin's port number, so that the shop's name can resolve to
+    any of them or to the origin.
     """
     part = EdgePart()
     edges = {}
@@ -547,7 +579,7 @@ def edge_part(
 def regional_dns(
     layout: Layout, rung: Rung, port: int, detection: Detection = SHIPPED
 ) -> EdgePart:
-    """Name servers that answer with the balancer of the nearest healthy region."""
+    """Build name servers that return the nearest healthy region's load balancer."""
     hosts = balancer_hosts(rung)
     entrances = {
         name: Edge(region, hosts[name], port)
@@ -560,7 +592,7 @@ def regional_dns(
 
 
 def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """`DISTANCES` among these regions only."""
+    """Return `DISTANCES` restricted to the given regions."""
     return {
         region: tuple(near for near in DISTANCES[region] if near in regions)
         for region in regions
@@ -570,7 +602,9 @@ def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
 def _add_name_servers(
     part: EdgePart, layout: Layout, edges: Mapping[str, Edge], detection: Detection
 ) -> None:
-    """`edges` are the entrances that they check and answer with, by component."""
+    """Add name servers to `part`. `edges` maps component names to the entry points that
+    the name servers check and return.
+    """
     regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}
     ports = free_ports(NAME_SERVERS)

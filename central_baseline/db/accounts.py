@@ -1,18 +1,16 @@
-"""SQL for accounts: names, sessions, passwords, roles, money owed, and who owns the
-shop.
+"""SQL for accounts: names, sessions, passwords, roles, balances and shop ownership.
 
-A name is taken also in other capitals ("Nina" beside "nina"). Shops that had both
-before this was so keep both: each is found by its exact name, any other way of writing
-it leads to the older one. The table stores only the SHA-256 of session tokens.
-Lifetimes use the database's clock.
+Names are case-insensitive, so "Nina" and "nina" cannot both register. A database from
+an earlier release may contain both. Each is then found by its exact name, and any other
+spelling finds the older account. Session tokens are stored only as SHA-256 hashes, and
+expiry uses the database's clock.
 
-A replaced password and a closed account end all sessions. A closed account keeps its
-number, its orders and their money, for the books; name, password and addresses are
-erased. Whoever registers the name again gets an account of its own.
+Changing the password or closing the account ends all its sessions. A closed account
+keeps its id, orders and payments for accounting, but its name, password and addresses
+are erased. Registering the name again creates a new account.
 
-The shop changes hands by an offer and its acceptance. Ownership is a role: the new
-owner gets that of the one who offered; revenue up to that moment still belongs to the
-old owner.
+Ownership is a role, and is transferred by an offer and its acceptance. Revenue earned
+before the transfer still belongs to the old owner.
 """
 
 import hashlib
@@ -36,12 +34,13 @@ from chandlery.shop_contract.rules.orders import FINAL, Ownership, accept, offer
 SESSION_HOURS = 12
 TOKEN_BYTES = 24
 TILL = "till"
-# The open account of a name $1, whose `login_of` is $2.
+# This query finds the open account named $1. $2 must be `login_of($1)`.
 NAMED = """
 SELECT id FROM accounts WHERE (name = $1 OR login = $2) AND closed_at_s IS NULL
     AND name <> 'till' ORDER BY name = $1 DESC LIMIT 1
 """
-# Each login deletes more expired sessions than it adds, skipping locked rows.
+# Each login also deletes a batch of expired sessions, so that the table cannot grow
+# without limit. Locked rows are skipped.
 SWEPT = """
 swept AS (
     DELETE FROM sessions WHERE token_hash IN (
@@ -58,7 +57,7 @@ WITH {SWEPT}, made AS (
 )
 SELECT id FROM made
 """
-# Without a login where somebody has the name in other capitals.
+# `login` stays NULL if another account has the same name in a different case.
 _PROVISION = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
@@ -76,7 +75,7 @@ class NameTaken(Exception):
 
 @dataclass(frozen=True)
 class Account:
-    """The caller: number, name and roles."""
+    """An account's id, name and roles."""
 
     id: int
     name: str
@@ -85,29 +84,29 @@ class Account:
 
 @dataclass(frozen=True)
 class Profile:
-    """An account's own data; `version` rises with each change."""
+    """An account's delivery address. `version` increases with each change."""
 
     delivery: bytes | None
     version: int
 
 
 def login_of(name: str) -> str:
-    """What two names have in common that differ only in capitals, or in the signs that
-    a keyboard makes of a letter."""
+    """Return the case-folded, NFKC-normalized form by which names are compared."""
     folded = unicodedata.normalize("NFKC", name).casefold()
     return unicodedata.normalize("NFKC", folded).strip()
 
 
 def token_digest(token: str) -> bytes:
-    """The stored form of a token."""
+    """Return the hash under which a session token is stored."""
     return hashlib.sha256(token.encode()).digest()
 
 
 async def register(
     database: Database, name: str, password_hash: str
 ) -> tuple[Account, str]:
-    """Create a customer account and its first session atomically, and return the token;
-    NameTaken if the name is in use."""
+    """Create a customer account and its first session atomically, and return the
+    account and the session token. Raises NameTaken.
+    """
     token = secrets.token_urlsafe(TOKEN_BYTES)
     values = name, login_of(name), password_hash, token_digest(token), SESSION_HOURS
     try:
@@ -119,7 +118,7 @@ async def register(
 
 
 async def by_name(database: Readable, name: str) -> tuple[Account, str | None] | None:
-    """The account and its password hash; None if there is none of this name."""
+    """Return the account named `name` and its password hash, or None."""
     row = await database.read_row(
         f"SELECT id, name, roles, password_hash FROM accounts WHERE id = ({NAMED})",
         name,
@@ -131,7 +130,7 @@ async def by_name(database: Readable, name: str) -> tuple[Account, str | None] |
 async def change_role(
     database: Database, name: str, role: Party, enabled: bool
 ) -> Account | None:
-    """Grant or revoke one role; None if there is no account of this name."""
+    """Grant or revoke one role. Return the account, or None if it does not exist."""
     rows = await database.write(
         "WITH changed AS (UPDATE accounts SET roles = CASE WHEN $4 "
         "THEN array_append(array_remove(roles, $3), $3) "
@@ -147,7 +146,7 @@ async def change_role(
 
 
 async def open_session(database: Database, account: Account) -> str:
-    """A new token for the account, valid for `SESSION_HOURS`."""
+    """Create a session that is valid for `SESSION_HOURS`, and return its token."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
     await database.write(
         f"WITH {SWEPT} INSERT INTO sessions (token_hash, account_id, expires_at) "
@@ -160,7 +159,7 @@ async def open_session(database: Database, account: Account) -> str:
 
 
 async def session_account(database: Readable, token: str) -> Account | None:
-    """The account of a token; None if it is unknown, ended or expired."""
+    """Return a session's account, or None if the token is unknown or expired."""
     row = await database.read_row(
         "SELECT a.id, a.name, a.roles FROM sessions s "
         "JOIN accounts a ON a.id = s.account_id "
@@ -171,7 +170,9 @@ async def session_account(database: Readable, token: str) -> Account | None:
 
 
 async def read_changes(database: Readable) -> tuple[int, list[int]]:
-    """How often sessions ended or roles changed, and the latest accounts concerned."""
+    """Return the count of session and role changes so far, and the ids of the most
+    recently affected accounts.
+    """
     rows = await database.read("SELECT changes, changed_accounts FROM shop_state")
     return rows[0]["changes"], rows[0]["changed_accounts"]
 
@@ -187,8 +188,9 @@ async def close_session(database: Database, token: str) -> None:
 
 
 async def read_profile(database: Readable, account_id: int) -> Profile:
-    """The profile of an account that exists; that of a new one, from a standby that has
-    not heard of it yet."""
+    """Return an account's profile, which is empty if the account has not reached this
+    standby yet.
+    """
     rows = await database.read(
         "SELECT delivery, profile_version FROM accounts WHERE id = $1", account_id
     )
@@ -200,8 +202,9 @@ async def read_profile(database: Readable, account_id: int) -> Profile:
 async def change_delivery(
     database: Database, account_id: int, delivery: bytes
 ) -> int | None:
-    """Set the delivery address; returns the profile's new version, None for an account
-    that has been closed."""
+    """Set the delivery address. Return the profile's new version, or None if the
+    account is closed.
+    """
     rows = await database.write(
         "UPDATE accounts SET delivery = $2, profile_version = profile_version + 1 "
         "WHERE id = $1 AND closed_at_s IS NULL RETURNING profile_version",
@@ -212,19 +215,20 @@ async def change_delivery(
 
 
 async def read_owed(database: Readable, account: Account) -> int:
-    """The balance owed to the account; for an owner, including the shop's revenue."""
+    """Return an account's balance. An owner's includes the shop's revenue."""
     rows = await database.read(
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
         Party.OWNER in account.roles,
         TILL,
     )
-    owed: int = rows[0]["owed"] or 0  # a standby may not have heard of the account yet
+    # The sum is NULL if the account has not reached this standby yet.
+    owed: int = rows[0]["owed"] or 0
     return owed
 
 
 async def withdraw(database: Database, account: Account) -> int:
-    """Pay out the whole balance; 0 if there was none."""
+    """Pay out the account's whole balance and return the amount, which may be 0."""
     with one_at_a_time():
         rows = await database.write(
             "SELECT withdraw_owed($1, $2) AS amount",
@@ -241,13 +245,15 @@ async def provision(
     roles: Sequence[str],
     delivery: bytes | None,
 ) -> list[tuple[int, str, str]]:
-    """Create accounts with a session each: (account, name, token).
+    """Create accounts with one session each, and return (id, name, token) for each.
 
-    Existing accounts keep their number and get the given roles and delivery address.
+    An account that already exists keeps its id and gets the given roles and delivery
+    address.
     """
     try:
         return await _provision(database, names, roles, delivery)
-    except asyncpg.UniqueViolationError:  # another request was making them
+    # A concurrent request created the same accounts, so retry.
+    except asyncpg.UniqueViolationError:
         return await _provision(database, names, roles, delivery)
 
 
@@ -275,12 +281,13 @@ async def _provision(
 
 
 def account_from(row: Row) -> Account:
-    """The record from one row of `accounts`."""
+    """Convert a row of the `accounts` table to an Account."""
     return Account(row["id"], row["name"], frozenset(Party(r) for r in row["roles"]))
 
 
 CODE_HOURS = 24
-CODE_SIGNS = "abcdefghjkmnpqrstuvwxyz23456789"  # none that looks like another
+# Characters that are easily confused are left out.
+CODE_SIGNS = "abcdefghjkmnpqrstuvwxyz23456789"
 _CHANGE = """
 WITH changed AS (
     UPDATE accounts SET password_hash = $2, code_hash = NULL, code_expires_at = NULL
@@ -300,12 +307,12 @@ WHERE id = $1
 
 
 class AccountInUse(Exception):
-    """The account cannot be closed yet; says what comes first."""
+    """The account cannot be closed yet. The message says what must happen first."""
 
 
 @dataclass(frozen=True)
 class Code:
-    """Lets the holder of the name choose a new password, once."""
+    """A single-use password reset code for the account `name`."""
 
     name: str
     text: str
@@ -313,8 +320,9 @@ class Code:
 
 
 async def issue_code(database: Database, name: str) -> Code | None:
-    """A new code for the account of this name, instead of an earlier one; None if there
-    is no such account."""
+    """Issue a password reset code, replacing any earlier one. Return None if the
+    account does not exist.
+    """
     groups = ("".join(map(secrets.choice, [CODE_SIGNS] * 4)) for _ in range(4))
     text = "-".join(groups)
     rows = await database.write(
@@ -331,7 +339,7 @@ async def issue_code(database: Database, name: str) -> Code | None:
 
 
 async def by_code(database: Readable, name: str, text: str) -> Account | None:
-    """The account of this name, if this is its code and still valid."""
+    """Return the account named `name` if `text` is its valid reset code, or None."""
     row = await database.read_row(
         f"SELECT id, name, roles FROM accounts WHERE id = ({NAMED}) "
         "AND code_hash = $3 AND code_expires_at > now()",
@@ -345,7 +353,7 @@ async def by_code(database: Readable, name: str, text: str) -> Account | None:
 async def change_password(
     database: Database, account_id: int, password_hash: str
 ) -> str:
-    """Set the password, and end all sessions but a new one: its token."""
+    """Set the password, end all sessions, and return the token of a new session."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
     await database.write(
         _CHANGE, account_id, password_hash, token_digest(token), SESSION_HOURS
@@ -355,9 +363,12 @@ async def change_password(
 
 @retried_on_conflict
 async def close_account(database: Database, account_id: int) -> None:
-    """Close the account for good; AccountInUse while somebody still needs it."""
+    """Close an account permanently. Raises AccountInUse if it has open orders or a
+    balance, or owns the shop.
+    """
     async with database.transaction() as connection:
-        # In the sequence in which a shop that changes hands locks them.
+        # Lock `shop_state` before the account, in the same order as an ownership
+        # transfer, to avoid deadlocks.
         await connection.execute("SELECT note_change($1)", account_id)
         await connection.execute(
             "UPDATE shop_state SET offered_by = NULL, offered_to = NULL "
@@ -367,7 +378,8 @@ async def close_account(database: Database, account_id: int) -> None:
         account = await connection.fetchrow(
             "SELECT owed, roles FROM accounts WHERE id = $1 FOR UPDATE", account_id
         )
-        # Now no purchase is being committed, and none can begin.
+        # While the account's row is locked, it has no purchase in progress and cannot
+        # start one.
         waiting = await connection.fetchval(
             "SELECT count(*) FROM orders WHERE account_id = $1 AND status <> ALL($2)",
             account_id,
@@ -393,14 +405,14 @@ async def close_account(database: Database, account_id: int) -> None:
 
 
 def _code_digest(text: str) -> bytes:
-    """The hash of a code as people type it: with or without dashes or capitals."""
+    """Hash a reset code, ignoring dashes and case."""
     signs = "".join(filter(str.isalnum, login_of(text)))
     return hashlib.sha256(signs.encode()).digest()
 
 
 _LOCK = "SELECT FROM shop_state FOR UPDATE"
 _IS_OWNER = "SELECT 'owner' = ANY(roles) FROM accounts WHERE id = $1"
-# An offer expires when its author is no longer the owner.
+# An ownership offer is void once the account that made it is no longer the owner.
 _OFFER = """
 SELECT s.offered_by, s.offered_to FROM shop_state s
 JOIN accounts a ON a.id = s.offered_by AND 'owner' = ANY(a.roles)
@@ -420,7 +432,9 @@ WHERE id = $1 RETURNING id, name, roles
 async def offer_shop(
     database: Database, account: Account, to: str | None
 ) -> Rejected | None:
-    """Offer the shop to the account of this name; None withdraws the offer."""
+    """Offer the shop's ownership to the account named `to`, or withdraw the offer with
+    None.
+    """
     async with database.transaction() as connection:
         await connection.execute(_LOCK)
         owns = await connection.fetchval(_IS_OWNER, account.id)
@@ -445,7 +459,7 @@ async def offer_shop(
 async def accept_shop(
     database: Database, account: Account
 ) -> tuple[Account, int] | Rejected:
-    """Accept the offer; returns the new owner and the old owner's number."""
+    """Accept an ownership offer. Return the new owner and the old owner's id."""
     async with database.transaction() as connection:
         await connection.execute(_LOCK)
         row = await connection.fetchrow(_OFFER)

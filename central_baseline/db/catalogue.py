@@ -1,7 +1,7 @@
-"""SQL for the catalogue: read by everybody, changed by the owner.
+"""SQL for the catalogue, which anyone can read and only the owner can change.
 
-Changes lock the shop's single state row, so that versions increase one by one; sales do
-not take this lock.
+Changes to options and prices lock the single `shop_state` row, so that the version
+increases one step at a time. Sales do not take this lock.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from chandlery.shop_contract.rules.catalogue import (
 
 MAX_SMALLINT = 2**15 - 1
 MAX_REMEMBERED_SKUS = 8192
-# One statement, so that options, prices and version come from one snapshot.
+# This is a single statement so that options, prices and version come from one snapshot.
 _CATALOGUE = """
 SELECT catalogue_version, paused,
     (SELECT array_agg(kind || ':' || name ORDER BY kind, id) FROM options) AS names,
@@ -43,15 +43,20 @@ FROM ({_CATALOGUE}) AS catalogue
 
 @dataclass(frozen=True)
 class IdempotencyKey:
-    """The reference of an owner's change, so that a repeated request takes effect once.
-    The newest 32 per account are stored."""
+    """An idempotency key that makes a repeated catalogue change take effect only once.
+
+    The newest 32 keys of each account are stored.
+    """
 
     account_id: int
     reference: bytes
 
     async def is_made(self, connection: asyncpg.Connection) -> bool:
-        """True if the change was made before; StillUnderWay while it may yet be
-        committed."""
+        """Return True if the change has already been applied.
+
+        While another transaction with this key is in progress, the enclosing
+        transaction fails with StillUnderWay.
+        """
         mine = (self.account_id, self.reference)
         await connection.execute("SELECT take_turns($1, ARRAY[$2::bytea])", *mine)
         made: bool | None = await connection.fetchval(
@@ -60,21 +65,24 @@ class IdempotencyKey:
         return bool(made)
 
     async def note(self, connection: asyncpg.Connection) -> None:
-        """Record the change; takes effect if the transaction commits."""
+        """Record the key as used, within the caller's transaction."""
         await connection.execute(
             "SELECT spend($1, $2)", self.account_id, self.reference
         )
 
 
 async def read_catalogue(database: Readable) -> tuple[Catalogue, bool]:
-    """The catalogue with prices and stocks, and whether the shop is paused."""
+    """Return the catalogue with prices and stock, and whether the shop is paused."""
     row = (await database.read(_CATALOGUE))[0]
     return catalogue_of(row), row["paused"]
 
 
 async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[int]]:
-    """As `read_catalogue`, with the numbers of the `NEWEST_ORDERS` orders in the same
-    snapshot, highest first. They show which purchases the stock already reflects."""
+    """Return the result of `read_catalogue` plus the ids of the `NEWEST_ORDERS` latest
+    orders in the same snapshot, highest first.
+
+    The ids show which purchases the stock levels already reflect.
+    """
     row = (await database.read(_WITH_NEWEST_ORDERS))[0]
     return catalogue_of(row), row["paused"], row["newest"]
 
@@ -83,7 +91,7 @@ async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[in
 async def change_prices(
     database: Database, prices: Sequence[tuple[Design, int]]
 ) -> int | Rejected:
-    """Set prices, all or none; returns the catalogue's new version."""
+    """Set several prices atomically, and return the catalogue's new version."""
     async with database.transaction() as connection:
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
         before = catalogue_of(await connection.fetchrow(_CATALOGUE))
@@ -94,7 +102,7 @@ async def change_prices(
             "INSERT INTO skus (shape, size, scent, price, stock) "
             "VALUES ($1, $2, $3, $4, 0) "
             "ON CONFLICT (shape, size, scent) DO UPDATE SET price = excluded.price",
-            # In one order, as by purchases, to avoid deadlocks.
+            # Update rows in key order, as purchases do, to avoid deadlocks.
             [
                 (*key_of(design), after.skus[design].price)
                 for design in sorted({design for design, _ in prices})
@@ -112,7 +120,7 @@ async def change_stock(
     changes: Sequence[tuple[Design, int]],
     once: IdempotencyKey | None = None,
 ) -> list[Sku] | Rejected:
-    """Increase or decrease stocks, all or none; returns the updated SKUs."""
+    """Adjust several stock levels atomically, and return the updated SKUs."""
     designs = sorted({design for design, _ in changes})
     async with database.transaction() as connection:
         if once is not None and await once.is_made(connection):
@@ -145,7 +153,7 @@ async def change_stock(
 async def change_options(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
 ) -> int | Rejected:
-    """Append an option; returns the catalogue's new version."""
+    """Append an option, and return the catalogue's new version."""
     async with database.transaction() as connection:
         repeated = once is not None and await once.is_made(connection)
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
@@ -170,12 +178,12 @@ async def change_options(
 
 
 async def set_paused(database: Database, paused: bool) -> None:
-    """Stop or resume taking new orders; existing orders continue either way."""
+    """Stop or resume accepting new orders. Existing orders are not affected."""
     await database.write("UPDATE shop_state SET paused = $1", paused)
 
 
 def catalogue_of(row: Row) -> Catalogue:
-    """The catalogue from a row with the columns of `_CATALOGUE`."""
+    """Build a Catalogue from a row of the `_CATALOGUE` query."""
     names: dict[str, list[str]] = {kind.value: [] for kind in OptionKind}
     for entry in row["names"] or ():
         kind, _, name = entry.partition(":")
@@ -195,13 +203,14 @@ def catalogue_of(row: Row) -> Catalogue:
 
 @lru_cache(MAX_REMEMBERED_SKUS)
 def _sku_of(shape: str, size: str, scent: str, price: str, stock: str) -> Sku:
-    """Most SKUs are the same from one read to the next."""
+    """Parse a SKU. Results are cached because most SKUs do not change between reads."""
     return Sku(Design(int(shape), int(size), int(scent)), int(price), int(stock))
 
 
 def key_of(design: Design) -> tuple[int, int, int]:
-    """The design's columns. Numbers beyond the column's type become -1, which matches
-    no option."""
+    """Return a design's primary key. An index outside the smallint range becomes -1,
+    which matches no option.
+    """
     shape, size, scent = (
         part if 0 <= part <= MAX_SMALLINT else -1
         for part in (design.shape, design.size, design.scent)

@@ -1,32 +1,32 @@
-"""Connections to PostgreSQL: strict about acknowledged writes, and reads that replicas
-may answer.
+"""PostgreSQL access: a connection pool, durable writes, and routing of reads to
+replicas.
 
-`write` returns only what the server has committed durably. A statement that may be
-waiting to commit is never cancelled: after `PATIENCE_S` the outcome is unknown, and the
-connection stays in use until the server has ended the statement. A commit for which
-PostgreSQL reports a warning (its synchronous wait was cancelled) is unknown as well. If
-no connection is free within `ACQUIRE_S`, the request is refused without effect.
+`write` returns only after the server has committed durably. A statement that may be
+waiting to commit is never cancelled. After `PATIENCE_S` its outcome is reported as
+unknown, and its connection stays in use until the server ends the statement. The
+outcome is also unknown if PostgreSQL warns that it cancelled the wait for a synchronous
+standby. If no connection is free within `ACQUIRE_S`, the request is rejected and has no
+effect.
 
-Errors say whether a write may have happened. Either this request had no effect (and the
-client may retry elsewhere), or its commit may have happened (and the client must ask
-again with the same reference). That this request had no effect implies nothing about
-earlier ones.
+Every error says whether the write may have happened. Either this request had no effect
+and the client may retry elsewhere, or it may have committed and the client must retry
+with the same reference. An error says nothing about earlier requests with that
+reference.
 
-A replica's answer is at most `STALE_S` behind the primary. Twice a second the primary's
-log position is noted, and a replica stays in rotation only while it has replayed the
-position noted one round earlier. Accounts that wrote within the last `STALE_S` read
-from the primary. Replicas that fail or stall are skipped, and those in another place
-answer only while the primary does not.
+A read from a replica is at most `STALE_S` behind the primary. The primary's WAL
+position is recorded twice a second, and a replica stays in rotation only while it has
+replayed the position from the previous check. An account that wrote within the last
+`STALE_S` reads from the primary. Replicas that fail or stall are skipped, and replicas
+in another region are used only when the primary does not respond.
 
-While there is no primary (during an election), replicas keep answering for at most
-`ELECTION_S`, limited to those that have replayed the most, because one of them holds
-the last acknowledged writes. Nodes known to have everything that the last primary was
-seen to write, including that primary itself, may serve public data for up to
-`LAST_RESORT_S` (shop/catalogue_view.py).
+During a leader election, replicas keep serving reads for at most `ELECTION_S`. Only the
+most advanced replicas are used, because they hold the last acknowledged writes. Public
+data can be served for up to `LAST_RESORT_S` by any node that has reached the last
+recorded position of the primary, including the former primary (shop/catalogue_view.py).
 
 Source: PostgreSQL manual, 26.2.8 (a cancelled wait returns success with a warning), and
-syncrep.c, SyncRepWaitForLSN (the wait ends only with the standby's answer, a cancelled
-statement or the server's end, not with the client's).
+syncrep.c, SyncRepWaitForLSN (the wait ends when a standby confirms, the statement is
+cancelled or the server stops, but not when the client disconnects).
 """
 
 import asyncio
@@ -57,7 +57,7 @@ LOG = logging.getLogger("chandlery.database")
 
 
 class Closable(Protocol):
-    """The methods that the pool needs of a connection."""
+    """The methods that the pool needs from a connection."""
 
     def is_closed(self) -> bool: ...
 
@@ -73,10 +73,10 @@ _IS_URGENT = ContextVar("is_urgent", default=False)
 
 @contextmanager
 def urgent() -> Iterator[None]:
-    """Statements in this block get the next free connection.
+    """Let statements in this block skip the queue for a connection.
 
-    This is for the few reads that all requests depend on. If they queued behind an
-    overload, healthy databases would seem dead and every catalogue read would wait.
+    Use this for the few reads that all requests depend on. If they queued during an
+    overload, healthy databases would appear dead and every catalogue read would wait.
     """
     token = _IS_URGENT.set(True)
     try:
@@ -86,16 +86,17 @@ def urgent() -> Iterator[None]:
 
 
 class Pool(Generic[C]):
-    """A bounded pool of connections, most recently used first.
+    """A bounded connection pool that reuses the most recently returned connection
+    first.
 
-    asyncpg's own pool creates two tasks, a proxy and a reset per use, a third of the
-    web tier's CPU time per order. Here session state never changes, so a returned
-    connection can be reused as it is. Waiting for a connection has a timeout, and slots
-    are never leaked.
+    asyncpg's own pool creates two tasks and a proxy and resets the connection on every
+    use, which is a third of the web tier's CPU time per order. The shop never changes
+    session state, so this pool reuses connections without a reset. Waiting for a
+    connection has a timeout, and a cancelled waiter never leaks its slot.
     """
 
     def __init__(self, connect: Callable[[], Awaitable[C]], most: int) -> None:
-        """`connect` opens a connection, when a free slot has none."""
+        """Create a pool of up to `most` connections, which `connect` opens lazily."""
         self._connect = connect
         self._most = most
         self._free_slots = most
@@ -104,8 +105,9 @@ class Pool(Generic[C]):
         self._lent: set[C] = set()
 
     async def acquire(self, patience_s: float) -> C:
-        """An open connection; TimeoutError if all remain in use, and any error of
-        `connect`."""
+        """Return an open connection. Raises TimeoutError if none becomes free within
+        `patience_s`, and propagates errors from `connect`.
+        """
         await self._take_slot(patience_s)
         try:
             connection = self._kept() or await self._connect()
@@ -116,7 +118,7 @@ class Pool(Generic[C]):
         return connection
 
     def release(self, connection: C) -> None:
-        """Return a connection; a closed one is dropped."""
+        """Return a connection to the pool, or discard it if it is closed."""
         self._lent.discard(connection)
         if not connection.is_closed():
             self._free.append(connection)
@@ -131,7 +133,7 @@ class Pool(Generic[C]):
         self._free.clear()
 
     def terminate(self) -> None:
-        """Close every connection at once, in use or not."""
+        """Close every connection immediately, including those in use."""
         for connection in (*self._free, *self._lent):
             connection.terminate()
 
@@ -146,7 +148,8 @@ class Pool(Generic[C]):
                 await slot
         except BaseException:
             if slot.done() and not slot.cancelled():
-                self._return_slot()  # it was granted at the same moment
+                # The slot was granted just as the wait was interrupted.
+                self._return_slot()
             with suppress(ValueError):
                 self._waiting.remove(slot)
             raise
@@ -167,39 +170,43 @@ class Pool(Generic[C]):
 
 
 class DatabaseUnavailable(Exception):
-    """No statement was executed: this request had no effect."""
+    """The database could not execute the statement, so this request had no effect."""
 
 
 class Overloaded(Exception):
-    """No connection or lock was free in time: this request had no effect."""
+    """No connection or lock became free in time, so this request had no effect."""
 
 
 class OutcomeUnknown(Exception):
-    """A write was sent without a reliable answer: it may have happened."""
+    """A write was sent but not reliably confirmed, so it may have committed."""
 
 
 class StillUnderWay(OutcomeUnknown):
-    """This request had no effect, because an earlier one for the same thing is still
-    running."""
+    """This request had no effect, but an earlier request for the same change is still
+    in progress and may commit.
+    """
 
 
 class ReferenceClosed(Exception):
-    """The reference was closed or used for something else: no effect."""
+    """The reference was closed or used for another change, so nothing was written."""
 
 
 class PremiseFailed(Exception):
-    """The data on which a write was decided have changed: read and decide again."""
+    """The data that a write was based on has changed. The caller must read it again and
+    retry.
+    """
 
 
 PREMISE_SQLSTATE = "SH001"
-# Errors raised by the schema's own functions.
+# This maps the SQLSTATE codes raised by the schema's functions to exceptions.
 _BY_SQLSTATE: dict[str, type[Exception]] = {
     PREMISE_SQLSTATE: PremiseFailed,
     "SH002": StillUnderWay,
     "SH003": ReferenceClosed,
 }
-# Errors before any commit: the server is starting, stopping, a replica, or its disk is
-# full (if the log's disk is full, PostgreSQL crashes instead).
+# These errors occur before any commit, for example because the server is starting,
+# stopping, read-only or out of disk space. (If the WAL disk is full, PostgreSQL crashes
+# instead.)
 _NOT_DONE = (
     asyncpg.DiskFullError,
     asyncpg.OutOfMemoryError,
@@ -208,7 +215,7 @@ _NOT_DONE = (
     asyncpg.ReadOnlySQLTransactionError,
     asyncpg.InvalidCatalogNameError,
     asyncpg.InvalidPasswordError,
-    asyncpg.UndefinedTableError,  # the schema does not exist yet
+    asyncpg.UndefinedTableError,  # The schema does not exist yet.
     asyncpg.UndefinedFunctionError,
 )
 _NO_LOCK = (
@@ -219,7 +226,7 @@ _NO_LOCK = (
 _CONNECTION_LOST = (
     asyncpg.PostgresConnectionError,
     asyncpg.InterfaceError,
-    # A server's final message on an idle connection confuses the client's state.
+    # asyncpg raises this if a server sends its shutdown message on an idle connection.
     asyncpg.InternalClientError,
     asyncpg.OperatorInterventionError,
     OSError,
@@ -230,7 +237,10 @@ STATEMENT_FAILURES = (asyncpg.PostgresError, *_CONNECTION_LOST)
 
 
 def outcome_of(error: BaseException) -> Exception | None:
-    """The outcome of a failed write; None for a bug, which must propagate."""
+    """Translate a write's error to the exception that describes its outcome.
+
+    Return None for an unexpected error, which the caller must propagate.
+    """
     ours = _BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
     if ours is not None:
         return ours(str(error))
@@ -244,15 +254,18 @@ def outcome_of(error: BaseException) -> Exception | None:
 
 
 def is_refused(error: BaseException) -> bool:
-    """True if the database refused the statement and rolled it back: another one may
-    well succeed."""
+    """Return True if the database rejected the statement and rolled it back, so that a
+    different statement may still succeed.
+    """
     refusals = (PremiseFailed, ReferenceClosed, StillUnderWay, asyncpg.PostgresError)
     return isinstance(error, refusals) or isinstance(error.__cause__, _NO_LOCK)
 
 
 @contextmanager
 def one_at_a_time() -> Iterator[None]:
-    """Wraps a write whose locks an earlier request for the same thing may hold."""
+    """Turn a lock timeout in this block into StillUnderWay, because an earlier request
+    for the same change may hold the lock.
+    """
     try:
         yield
     except Overloaded as outcome:
@@ -261,17 +274,19 @@ def one_at_a_time() -> Iterator[None]:
         raise
 
 
-ACQUIRE_S = 2.0  # waiting for a free connection
+ACQUIRE_S = 2.0  # A request waits at most this long for a free connection.
 CONNECT_S = 2.0
-PATIENCE_S = 10.0  # waiting for a commit, for example until a replica is back
-LOCK_TIMEOUT_MS = 3000  # safe to abort: lock waits happen before the commit
+# A write waits at most this long for its commit, which may need a standby to return.
+PATIENCE_S = 10.0
+# A lock wait is safe to abort, because it happens before the commit.
+LOCK_TIMEOUT_MS = 3000
 STATEMENT_CACHE = 200
 
-# When a server that fell silent is given up, in seconds and probes: a statement may
-# wait for an answer without a limit of its own.
+# TCP keepalive settings (seconds and probe count) detect a silent server. They are
+# needed because a commit has no timeout of its own.
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
-Row: TypeAlias = Any  # asyncpg.Record, which has no types
+Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
 T = TypeVar("T")
 P = ParamSpec("P")
 
@@ -283,8 +298,9 @@ _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 def retried_on_conflict(
     transact: Callable[P, Awaitable[T]],
 ) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Repeat a transaction after a serialization failure or a deadlock. The server has
-    rolled it back in both cases."""
+    """Decorate a transaction so that it is retried after a serialization failure or a
+    deadlock. The server has rolled it back in both cases.
+    """
 
     @wraps(transact)
     async def retrying(*arguments: P.args, **named: P.kwargs) -> T:
@@ -300,10 +316,10 @@ def retried_on_conflict(
 
 
 def session_settings() -> dict[str, str]:
-    """The settings that the shop's SQL relies on, whatever the server's defaults.
+    """Return the session settings that the shop's SQL needs on any server.
 
-    Its functions take a lock and then read what the previous holder committed. At a
-    stricter isolation level they would read an older snapshot instead.
+    The SQL functions take a lock and then read what the previous holder committed. At a
+    stricter isolation level, they would read an older snapshot instead.
     """
     return {
         "lock_timeout": f"{LOCK_TIMEOUT_MS}ms",
@@ -314,7 +330,7 @@ def session_settings() -> dict[str, str]:
 
 @asynccontextmanager
 async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
-    """A connection for administration, which also works through a pooler."""
+    """Open a connection for administration, which also works through a pooler."""
     arguments = {"timeout": PATIENCE_S, **dsn.driver_arguments()}
     connection = await asyncpg.connect(**arguments, statement_cache_size=0)
     try:
@@ -324,15 +340,18 @@ async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
 
 
 async def is_pooled(connection: asyncpg.Connection, first: str = "") -> bool:
-    """True behind a pooler such as PgBouncer, which announces a process id of its own.
-    The statements in `first` are run in the same round trip."""
+    """Return True if the connection goes through a pooler such as PgBouncer.
+
+    A pooler announces a process id that differs from the backend's. The statements in
+    `first` run in the same round trip.
+    """
     query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
     status: str = await connection.execute(first + query)
     return status != "SELECT 1"
 
 
 class Database:
-    """A bounded pool to one server (or to a proxy in front of several)."""
+    """A connection pool to one server, or to a proxy in front of several."""
 
     def __init__(
         self,
@@ -342,23 +361,27 @@ class Database:
         patience_s: float | None = None,
         is_primary: bool = False,
     ) -> None:
-        """`patience_s` bounds one read; only without it are reads retried. With
-        `is_primary`, read-only servers are rejected: a proxy may still lead to a former
-        primary, which may lack recently acknowledged writes."""
+        """Create the pool. `patience_s` is the timeout of a read, and setting it
+        disables the retry of failed reads.
+
+        With `is_primary`, read-only servers are rejected. A proxy may still route to a
+        former primary, which can lack recently acknowledged writes.
+        """
         self._dsn = dsn
         self._wanted = "read-write" if is_primary else None
         self._statement_cache = STATEMENT_CACHE
-        self._refusal = ""  # the last reason that was logged
+        # The last connection error is kept so that it is logged only once.
+        self._refusal = ""
         self._patience_s = patience_s
         self._name = name
         self._pool = Pool(self._connect, connections)
-        # Warnings received during a connection's use, which make a commit doubtful.
+        # A replication warning received on a connection makes its commit's outcome
+        # unknown.
         self._warnings: dict[asyncpg.Connection, str] = {}
         self._given_up: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
-        """Close when running statements have ended; after `PATIENCE_S` at the
-        latest."""
+        """Close the pool, waiting up to `PATIENCE_S` for running statements."""
         try:
             async with asyncio.timeout(PATIENCE_S):
                 await self._pool.close()
@@ -366,7 +389,9 @@ class Database:
             self._pool.terminate()
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
-        """Rows of a read-only statement, which is safe to retry once."""
+        """Run a read-only statement and return its rows. A failed read is retried once,
+        unless the pool has a `patience_s`.
+        """
         try:
             return await self._read_once(sql, *values)
         except STATEMENT_FAILURES as error:
@@ -382,20 +407,20 @@ class Database:
             raise DatabaseUnavailable(str(error)) from error
 
     async def read_row(self, sql: str, *values: Any) -> Row | None:
-        """The first row, None without one."""
+        """Run a read-only statement and return its first row, or None."""
         rows = await self.read(sql, *values)
         return rows[0] if rows else None
 
     @retried_on_conflict
     async def write(self, sql: str, *values: Any) -> list[Row]:
-        """Run one statement as a transaction; see the module's guarantees."""
+        """Run one statement as a transaction, and return once it is durable."""
         connection = await self._acquire()
         rows: list[Row] = await self._commit(connection, connection.fetch(sql, *values))
         return rows
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[asyncpg.Connection]:
-        """A connection on which the block's statements commit together."""
+        """Run the block as one transaction, with the same guarantees as `write`."""
         connection = await self._acquire()
         transaction = connection.transaction()
         watchdog = asyncio.get_running_loop().call_later(
@@ -420,11 +445,12 @@ class Database:
     async def _commit(
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
     ) -> T:
-        """The result of a statement that commits; OutcomeUnknown after `PATIENCE_S`.
+        """Await a statement that commits. Raises OutcomeUnknown after `PATIENCE_S`.
 
-        The connection remains in use until the statement has ended. A server whose
-        commit waits for a standby does not notice that its client is gone: with a new
-        connection for each write given up, it would soon have none left for anybody.
+        The connection stays in use until the statement ends. A server that is waiting
+        for a standby does not notice that its client has disconnected. If each
+        abandoned write freed its slot for a new connection, the server would soon run
+        out of connections.
         """
         running = asyncio.create_task(self._run(connection, statement))
         try:
@@ -452,7 +478,8 @@ class Database:
     def _forget(self, ended: asyncio.Task[Any]) -> None:
         self._given_up.discard(ended)
         if not ended.cancelled():
-            ended.exception()  # marks it as retrieved: nobody waits for it any more
+            # Retrieve the exception so that asyncio does not log it as unhandled.
+            ended.exception()
 
     async def _read_once(self, sql: str, *values: Any) -> list[Row]:
         connection = await self._acquire()
@@ -485,8 +512,7 @@ class Database:
             raise DatabaseUnavailable(str(error)) from error
 
     def _give_back(self, connection: asyncpg.Connection) -> str | None:
-        """Return it to the pool; returns warnings that make a commit doubtful, if
-        any."""
+        """Release a connection, and return its replication warning if it had one."""
         warning = self._warnings.pop(connection, None)
         if warning is not None:
             connection.terminate()
@@ -516,13 +542,13 @@ class Database:
         return connection
 
     async def _prepare(self, connection: asyncpg.Connection) -> bool:
-        """Configure a new connection; returns whether it leads through a pooler."""
+        """Configure a new connection, and return True if it goes through a pooler."""
         connection.add_log_listener(self._on_notice)
-        # Poolers reject these as startup parameters.
+        # Use SET, because poolers reject these settings as startup parameters.
         settings = "".join(f"SET {n} = '{v}'; " for n, v in session_settings().items())
         try:
             _notice_silence(connection)
-            # Amounts are integers, so decode them without Decimal.
+            # Amounts are integers, so decode them as int instead of Decimal.
             await connection.set_type_codec(
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
@@ -535,7 +561,7 @@ class Database:
     def _on_notice(
         self, connection: asyncpg.Connection, notice: asyncpg.PostgresLogMessage
     ) -> None:
-        # The text is in the server's language, the name of its source file never is.
+        # The message text may be translated, so also match on the source file name.
         if (
             getattr(notice, "server_source_filename", None) == "syncrep.c"
             or "synchronous replication" in notice.message
@@ -545,7 +571,7 @@ class Database:
 
 @contextmanager
 def _judged(connection: asyncpg.Connection) -> Iterator[None]:
-    """Raise the outcome of a failed write instead of its error."""
+    """Translate database errors in this block with `outcome_of`."""
     try:
         yield
     except STATEMENT_FAILURES as error:
@@ -554,37 +580,39 @@ def _judged(connection: asyncpg.Connection) -> Iterator[None]:
             raise
         lost = isinstance(outcome, DatabaseUnavailable | OutcomeUnknown)
         if lost and not isinstance(outcome, StillUnderWay):
-            # No longer the primary: the next connection reaches the new one.
+            # The server may no longer be the primary. A new connection will reach the
+            # current one.
             connection.terminate()
         raise outcome from error
     except asyncio.CancelledError:
-        connection.terminate()  # its state is unknown
+        connection.terminate()  # The connection's state is unknown.
         raise
 
 
 def _notice_silence(connection: asyncpg.Connection) -> None:
-    """Let the kernel end the connection if the server's machine is gone."""
+    """Enable TCP keepalives, so that the connection fails if the server's host dies."""
     kernel = connection._transport.get_extra_info("socket")
     if kernel.family != socket.AF_UNIX:
         kernel.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in KEEPALIVE.items():
-            if hasattr(socket, name):  # not on every system
+            if hasattr(socket, name):  # Not every platform has all of these options.
                 kernel.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 STALE_S = 3.0
 ROUND_S = 0.5
-FRESH_S = 1.0  # how long one successful check of a replica counts
-LOOK_S = 0.5  # timeout of a replica's check
-LOOKS = 8  # of which the quickest shows how far a database is
-FAR_S = 0.01  # more than within one place
+FRESH_S = 1.0  # A successful check keeps a replica in rotation for this long.
+LOOK_S = 0.5  # A check of a database's WAL position times out after this long.
+LOOKS = 8  # A database's latency is the minimum over this many recent checks.
+# A replica whose latency exceeds the primary's by this much counts as remote.
+FAR_S = 0.01
 ELECTION_S = 30.0
 LAST_RESORT_S = 3600.0
 REPLICA_PATIENCE_S = 1.0
 MAX_WRITERS = 50_000
-NOBODY = 0  # the account number for reads without a session
+NOBODY = 0  # Reads without a session use this account id.
 
-# A proxy may still lead to a former primary, for which this returns no row.
+# A proxy may still route to a former primary. This query returns no row there.
 _PRIMARY_POSITION = """
 SELECT pg_current_wal_lsn() AS position WHERE NOT pg_is_in_recovery()
 """
@@ -594,13 +622,13 @@ SELECT pg_is_in_recovery() AS standby, pg_last_wal_replay_lsn() AS position
 
 
 class Readable(Protocol):
-    """Anything that answers reads."""
+    """A source of read-only query results."""
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
-        """Rows of a statement that changes nothing."""
+        """Run a read-only statement and return its rows."""
 
     async def read_row(self, sql: str, *values: Any) -> Row | None:
-        """The first row, None without one."""
+        """Run a read-only statement and return its first row, or None."""
 
 
 class WithFallback:
@@ -622,17 +650,19 @@ class WithFallback:
 
 
 class ReadRouter:
-    """Chooses the database for each read. Without replicas: always the primary."""
+    """Chooses the primary or a replica for each read."""
 
     def __init__(self, primary: Database, replicas: Sequence[Database] = ()) -> None:
         self._primary = primary
         self._replicas = list(replicas)
         self._fresh_until = [0.0] * len(self._replicas)
         self._took_s = {d: deque([0.0], LOOKS) for d in (primary, *self._replicas)}
-        self._noted: int | None = None  # the primary's position one round ago
+        # This is the primary's WAL position at the last successful check.
+        self._noted: int | None = None
         self._noted_at = -math.inf
-        self._followed = [False] * len(self._replicas)  # when it was noted
-        self._has_primary = True  # until a check says otherwise
+        # These flags show which nodes were standbys at that check of the primary.
+        self._followed = [False] * len(self._replicas)
+        self._has_primary = True  # Assume that there is a primary until a check fails.
         self._last_resort: list[Database] = []
         self._turn = 0
         self._writers: OrderedDict[int, float] = OrderedDict()
@@ -643,29 +673,33 @@ class ReadRouter:
 
     @property
     def primary(self) -> Database:
-        """The database for reads that must be current."""
+        """The primary, for reads that must be up to date."""
         return self._primary
 
     @property
     def copies(self) -> Sequence[Database]:
-        """Every node by itself, in the order of the settings; empty without
-        replicas."""
+        """A direct pool to each cluster node, in the order of the settings. The list is
+        empty if there are no replicas.
+        """
         return self._replicas
 
     @property
     def is_dark(self) -> bool:
-        """True if no database may currently answer reads of orders."""
+        """True if there is no primary and no replica that may serve reads of orders."""
         return not self._has_primary and not self._in_rotation(time.monotonic())
 
     @property
     def unseen_s(self) -> float:
-        """Seconds since a primary last answered; infinite if none ever has."""
+        """The seconds since a primary last responded, or infinity if none has."""
         return time.monotonic() - self._noted_at
 
     def last_resort(self) -> list[Database]:
-        """While there is no primary: the nodes with everything that it was seen to
-        write, longest log first. Later entries in their logs may be rolled back, so
-        orders must not be read from them."""
+        """Return the nodes that can serve public data while there is no primary.
+
+        They have reached the primary's last recorded WAL position, and the most
+        advanced comes first. Their later WAL entries may be rolled back, so orders must
+        not be read from them.
+        """
         return self._last_resort if self.unseen_s <= LAST_RESORT_S else []
 
     async def close(self) -> None:
@@ -680,9 +714,11 @@ class ReadRouter:
             self._writers.popitem(last=False)
 
     def reader(self, account_id: int, written_ago_s: float | None = None) -> Readable:
-        """The database for a read by this account; `written_ago_s` is the age of the
-        client's last write by its own account, which another server may have
-        handled."""
+        """Choose the database for a read by this account.
+
+        `written_ago_s` is the time since the client's last write, as reported by the
+        client. Another app server may have handled that write.
+        """
         now = time.monotonic()
         ago_s = now - self._writers.get(account_id, -STALE_S)
         if written_ago_s is not None:
@@ -690,8 +726,8 @@ class ReadRouter:
         fresh = self._in_rotation(now)
         if not fresh or ago_s < STALE_S:
             return self._primary
-        # Always the same replica for an account while it is in rotation, so that data
-        # once seen does not disappear again (monotonic reads).
+        # An account keeps using the same replica while it is in rotation, so that data
+        # does not disappear between reads (monotonic reads).
         fresh = [replica for replica in fresh if not self._is_far(replica)]
         if not fresh:
             return self.newest()
@@ -700,7 +736,7 @@ class ReadRouter:
         return WithFallback(fresh[chosen % len(fresh)], self._primary)
 
     def newest(self) -> Readable:
-        """The primary; if it does not answer, a replica in rotation."""
+        """Return a reader that uses the primary and falls back to a fresh replica."""
         fresh = self._in_rotation(time.monotonic())
         if not fresh:
             return self._primary
@@ -708,7 +744,7 @@ class ReadRouter:
         return WithFallback(self._primary, fresh[self._turn % len(fresh)])
 
     def _is_far(self, replica: Database) -> bool:
-        """True for one that a machine in another place holds, unlike the primary."""
+        """Return True if the replica's latency shows that it is in a remote region."""
         return min(self._took_s[replica]) > min(self._took_s[self._primary]) + FAR_S
 
     def _in_rotation(self, now: float) -> list[Database]:
@@ -719,15 +755,16 @@ class ReadRouter:
         ]
 
     async def watch(self) -> None:
-        """Check primary and replicas periodically, forever."""
+        """Check the primary and the replicas every `ROUND_S`, until cancelled."""
         while self._replicas:
             began = time.monotonic()
             await self.look()
             await asyncio.sleep(max(0.0, ROUND_S - (time.monotonic() - began)))
 
     async def look(self) -> None:
-        """One round: which replicas have replayed the position noted one round
-        before."""
+        """Check all nodes once. Keep in rotation the replicas that have replayed the
+        primary's position from the previous check.
+        """
         primary, *seen = await asyncio.gather(
             self._position(self._primary, _PRIMARY_POSITION),
             *(self._position(r, _REPLICA_POSITION) for r in self._replicas),
@@ -745,7 +782,8 @@ class ReadRouter:
             self._last_resort = []
         else:
             self._last_resort = self._who_has(self._noted, replayed)
-            # Excludes a returning old primary, whose log may have diverged.
+            # Exclude a former primary that has just returned, because its WAL may have
+            # diverged.
             replayed = [
                 at if followed else None
                 for at, followed in zip(replayed, self._followed, strict=True)
@@ -759,7 +797,7 @@ class ReadRouter:
     def _who_has(
         self, wanted: int | None, replayed: list[int | None]
     ) -> list[Database]:
-        """The replicas that have replayed `wanted`, longest log first."""
+        """Return the replicas that have replayed `wanted`, most advanced first."""
         found = [
             (at, number)
             for number, at in enumerate(replayed)

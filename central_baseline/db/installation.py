@@ -1,14 +1,15 @@
-"""Installs the shop on a PostgreSQL server that others may use too.
+"""Installs the shop on a PostgreSQL server that may be shared with other applications.
 
     installed = await install(Dsn.parse(url), ShopNames("candles"), passwords)
 
-A shop consists of one database and two login roles. Each carries a comment that marks
-it as this program's. All three names are checked before anything is created, and an
-object without the mark is never changed. Earlier releases left no mark: their database
-is recognized by its first migration, and its roles are used as they are.
+A shop consists of one database and two login roles. Each has a COMMENT that marks it as
+created by chandlery. All three names are checked before anything is created, and an
+object without the mark is never changed. Earlier releases left no mark, so their
+database is recognized by its first migration, and their roles are used unchanged.
 
-The name identifies the shop. A new folder with the same name therefore continues a
-stopped shop, and gives its roles new passwords. That is refused while the shop runs.
+The name identifies the shop. A new directory with the same database name therefore
+takes over a stopped shop and resets its roles' passwords. This is refused while the
+shop is running.
 """
 
 import base64
@@ -55,7 +56,7 @@ class ServerFacts:
     """What one connection reports about its server and session."""
 
     version: str
-    settings: Mapping[str, str]  # those that decide durability
+    settings: Mapping[str, str]  # These are the settings that affect durability.
     is_pooled: bool
 
 
@@ -70,15 +71,16 @@ class Installation:
 async def install(
     admin: Dsn, names: ShopNames, passwords: Mapping[str, str]
 ) -> Installation:
-    """Create or update the shop; `passwords` has those of `names.roles`.
+    """Create or update the shop. `passwords` has an entry for each of `names.roles`.
 
-    Raises RefusedError if that would touch somebody else's objects or the server is
-    unsuitable, and StartError if the web role cannot log in.
+    Raises RefusedError if that would change objects that the shop does not own, or if
+    the server is unsuitable. Raises StartError if the web role cannot log in.
     """
     if "target_session_attrs" not in admin.options:
         admin = admin.replacing(target_session_attrs="read-write")
     async with connected(admin) as connection:
-        # A role or database may override synchronous_commit, so it is checked below.
+        # A role or database may override synchronous_commit, so that setting is checked
+        # later, as the web role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
         await _Installer(connection, admin, names, passwords).run()
     applied = await migrate(admin.replacing(dbname=names.database).url, names=names)
@@ -98,7 +100,10 @@ async def install(
 async def inspect_server(
     connection: asyncpg.Connection, required: tuple[str, ...] = DURABLE
 ) -> ServerFacts:
-    """Raises RefusedError if the server is too old or a required setting is off."""
+    """Return the server's version and durability settings.
+
+    Raises RefusedError if the server is too old or a `required` setting is off.
+    """
     number = int(await connection.fetchval("SHOW server_version_num"))
     version = f"{number // 10000}.{number % 10000}"
     if number // 10000 < OLDEST_VERSION:
@@ -149,7 +154,8 @@ class _Installer:
                 await self._set_password("CREATE", role)
                 await self._put_mark("ROLE", role)
         if not database:
-            # template1 may contain the user's own objects, or have another encoding.
+            # Use template0, because template1 may contain the user's own objects or
+            # have another encoding.
             await self._connection.execute(
                 f'CREATE DATABASE "{names.database}" TEMPLATE template0 '
                 "ENCODING 'UTF8' LC_COLLATE 'C' LC_CTYPE 'C'"
@@ -159,7 +165,7 @@ class _Installer:
             await self._store_session_settings()
 
     async def _comments(self, query: str, *names: str) -> dict[str, str | None]:
-        """The comment of each object that exists."""
+        """Return the COMMENT of each named object that exists."""
         rows = [await self._connection.fetchrow(query, name) for name in names]
         return {row[0]: row[1] for row in rows if row is not None}
 
@@ -180,7 +186,7 @@ class _Installer:
             )
 
     async def _holds_a_shop(self) -> bool:
-        """True if the database has the shop's tables, and its roles use them."""
+        """Return True if the shop's tables exist and its roles can use them."""
         try:
             async with connected(
                 self._admin.replacing(dbname=self._names.database)
@@ -205,7 +211,8 @@ class _Installer:
             ):
                 return True
         except STATEMENT_FAILURES:
-            return False  # `install` reports the reason if new passwords do not help
+            # `install` reports the error if resetting the passwords does not fix it.
+            return False
 
     async def _renew_passwords(self, marked: list[str]) -> None:
         """Take over a stopped shop. Roles without the mark keep their passwords."""
@@ -233,7 +240,9 @@ class _Installer:
         )
 
     async def _store_session_settings(self) -> None:
-        """A pooler in transaction mode does not keep what a client sets itself."""
+        """Store the session settings as the role's defaults, because a pooler in
+        transaction mode does not preserve a client's SET commands.
+        """
         names = self._names
         for name, value in session_settings().items():
             await self._connection.execute(
@@ -243,8 +252,11 @@ class _Installer:
 
 
 def scram_verifier(password: str) -> str:
-    """The stored form of a password (RFC 5803). Sent instead of the password, because
-    statements can appear in server logs."""
+    """Return the SCRAM verifier of a password (RFC 5803).
+
+    The verifier is sent instead of the password, because statements can appear in
+    server logs.
+    """
     salt, rounds = secrets.token_bytes(16), SCRAM_ITERATIONS
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
     client, server = (

@@ -1,10 +1,10 @@
 """Migrates the database schema to this program's version.
 
-Each numbered file in schema/ runs once, in order; if several servers try at once, one
-does it. All missing files run in one transaction, together with their records, the web
-tier's privileges and a new shop's first catalogue, so that readers see the old schema
-or none (`UndefinedTableError`) but never a partial one. Databases from a newer program,
-or with a recorded migration that differs from its file, are refused.
+Each numbered file in schema/ runs once, in order. An advisory lock serializes servers
+that migrate concurrently. One transaction applies all missing files, records them,
+grants the web tier's privileges and inserts a new shop's catalogue. Readers therefore
+never see a partial schema. A database is rejected if a newer program migrated it, or if
+a recorded migration differs from its file.
 """
 
 import hashlib
@@ -25,7 +25,8 @@ from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, ShopNames
 from chandlery.central_baseline.errors import RefusedError
 from chandlery.shop_contract.rules import Catalogue, default_catalogue
 
-ADVISORY_LOCK = 0x63616E646C65  # "candle"; held while migrating
+# This lock id is "candle" in ASCII. The lock is held while migrating.
+ADVISORY_LOCK = 0x63616E646C65
 FILE_NAME = re.compile(r"(\d{4})_\w+\.sql")
 
 _RECORDS = """
@@ -36,8 +37,9 @@ CREATE TABLE IF NOT EXISTS schema_versions (
     applied_at timestamptz NOT NULL DEFAULT now()
 )
 """
-# The web tier may read and write rows but not change tables. The auditor may only read.
-# Every object is named, because the database may also contain tables of the user's.
+# The web tier may read and write rows but not alter tables, and the auditor may only
+# read. Every object is listed by name, because the database may also contain the user's
+# own tables.
 _GRANTS = """
 GRANT USAGE ON SCHEMA public TO "{web}", "{auditor}";
 GRANT SELECT, INSERT, UPDATE
@@ -63,7 +65,7 @@ _PORTABLE_CAST = (
 
 @dataclass(frozen=True)
 class Migration:
-    """One file: its number, name, statements and digest."""
+    """A migration file: its version number, file name and SQL."""
 
     version: int
     name: str
@@ -74,14 +76,14 @@ class Migration:
         return hashlib.sha256(self.sql.encode()).hexdigest()
 
     def sql_for(self, major_version: int) -> str:
-        """The statements for a server of this version."""
+        """Return the migration's SQL for a server of this major version."""
         if major_version >= 18:
             return self.sql
         return self.sql.replace(_BYTEA_CAST, _PORTABLE_CAST)
 
 
 def known_migrations() -> list[Migration]:
-    """The files in schema/, in order; their numbers have no gaps."""
+    """Return the migrations in schema/, sorted by version."""
     found = []
     for entry in files("chandlery.central_baseline.db").joinpath("schema").iterdir():
         match = FILE_NAME.fullmatch(entry.name)
@@ -93,9 +95,9 @@ def known_migrations() -> list[Migration]:
 async def migrate(
     dsn: str, catalogue: Catalogue | None = None, names: ShopNames = DEFAULT_NAMES
 ) -> int:
-    """Apply missing migrations as the schema's owner; returns their number.
+    """Apply the missing migrations as the schema's owner, and return their number.
 
-    A new shop starts with `catalogue` (the default one for None).
+    A new shop starts with `catalogue`, or with the default catalogue if that is None.
     """
     async with (
         connected(Dsn.parse(dsn)) as connection,
@@ -122,8 +124,9 @@ async def migrate(
 
 
 async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
-    """True if this program, in any release, created the database's tables and gave
-    access to those of the shop's roles that exist."""
+    """Return True if any release of this program created the database's tables, and
+    each of the shop's roles that exists has access to them.
+    """
     try:
         return bool(
             await connection.fetchval(
@@ -138,13 +141,15 @@ async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
         return False
 
 
-# What is said before there is a shop.
+# These errors mean that the shop has not been installed yet.
 _NOT_YET = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
 
 
 async def is_behind(database: Readable) -> bool:
-    """True if the database lacks migrations that this program needs; False also if it
-    does not answer."""
+    """Return True if the database lacks migrations that this program needs.
+
+    An unreachable database gives False.
+    """
     try:
         [row] = await database.read(
             "SELECT max(version) AS newest FROM schema_versions"
@@ -157,7 +162,10 @@ async def is_behind(database: Readable) -> bool:
 def plan(
     known: Sequence[Migration], applied: Sequence[asyncpg.Record]
 ) -> list[Migration]:
-    """What is left to run; RefusedError when the database is not what we know."""
+    """Return the migrations that have not been applied yet.
+
+    Raises RefusedError if an applied migration is unknown or differs from its file.
+    """
     files_by_version = {migration.version: migration for migration in known}
     for row in applied:
         migration = files_by_version.pop(row["version"], None)
@@ -175,7 +183,7 @@ def plan(
 
 
 async def _open_shop(connection: asyncpg.Connection, catalogue: Catalogue) -> None:
-    """Insert a new shop's catalogue; an existing shop keeps its own."""
+    """Insert the initial catalogue, unless the shop already has one."""
     opened = await connection.execute(
         "INSERT INTO shop_state (catalogue_version) VALUES ($1) ON CONFLICT DO NOTHING",
         catalogue.version,

@@ -1,8 +1,8 @@
-"""SQL for orders, with optimistic concurrency control; for batches and audits of them.
+"""SQL for placing, updating and auditing orders, with optimistic concurrency control.
 
-The shop's rules decide on a snapshot (`Snapshot`, or `StoredOrder` for a later step).
-The statement that writes the decision checks the snapshot's premises again, so that no
-lock is held while Python decides, and nothing is written on outdated data.
+The shop's rules decide on a snapshot: a `Snapshot` for a new order, or a `StoredOrder`
+for a later action. The statement that writes the decision checks the snapshot's values
+again. No lock is held while Python runs, and nothing is written based on stale data.
 """
 
 from collections.abc import Sequence
@@ -58,7 +58,8 @@ _DELIVERY_OF = (
 _SETTLED = "SELECT * FROM settled_orders($1, $2)"
 _CLOSE = "SELECT * FROM close_reference($1, $2)"
 REPLAY = "SELECT * FROM replay_orders($1, $2)"
-# Waits for a concurrent step to end; a write, as in `settled_orders`.
+# FOR UPDATE waits for a concurrent action on the order to finish. It also makes the
+# query a write, as in `settled_orders`.
 _BY_ID_SETTLED = f"{_BY_ID} FOR UPDATE"
 _PAGE_OF_ACCOUNT = (
     "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
@@ -84,7 +85,9 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class StoredOrder:
-    """An order as stored in its row: the rules' record, its number and first answer."""
+    """A row of the `orders` table: the order, its id, and the status and deadline from
+    the first response, which a retry returns again.
+    """
 
     id: int
     order: Order
@@ -95,9 +98,10 @@ class StoredOrder:
 
 @dataclass(frozen=True)
 class Purchase:
-    """A decided purchase, with data that the rules' records do not contain.
+    """A purchase that the rules have accepted and that is ready to be written.
 
-    Its times count from zero: the database adds its clock when it writes.
+    Its times are relative to zero. The database adds its own clock when it writes the
+    order.
     """
 
     account_id: int
@@ -106,14 +110,14 @@ class Purchase:
 
     @property
     def key(self) -> tuple[int, bytes]:
-        """Buyer and reference, which no two orders share."""
+        """The buyer and the reference, which together identify an order."""
         return self.account_id, self.placed.order.reference
 
 
 async def snapshot(
     database: Readable, account_id: int, reference: bytes, design: Design
 ) -> Snapshot:
-    """The premises of placing an order, read together."""
+    """Read, in one snapshot, the state that the rules need to place an order."""
     key = key_of(design)
     row = (await database.read(_SNAPSHOT, account_id, reference, *key))[0]
     sku = Sku(design, row["price"] or 0, row["stock"] or 0) if row["known"] else None
@@ -123,7 +127,7 @@ async def snapshot(
 
 
 async def place(database: Database, purchase: Purchase) -> StoredOrder:
-    """Write a placement; returns the order of this reference, new or of long ago."""
+    """Write a purchase. Return the new order, or the existing one for its reference."""
     rows = await database.write(_PLACE, *_values_of(purchase))
     return stored_order(rows[0])
 
@@ -131,15 +135,16 @@ async def place(database: Database, purchase: Purchase) -> StoredOrder:
 async def place_together(
     database: Database, purchases: Sequence[Purchase]
 ) -> list[StoredOrder | None]:
-    """Write several placements in one transaction; PremiseFailed if one of them cannot
-    be written, and then none is.
+    """Write several purchases in one transaction, and return their orders.
 
-    None for a purchase that was left out, because its reference is in use: `place`
-    waits for its turn and has the answer.
+    The result is None for a purchase whose reference is in use, and the caller must
+    pass that purchase to `place`. Raises PremiseFailed and writes nothing if any
+    purchase is based on stale data.
     """
     once: dict[tuple[int, bytes], Purchase] = {}
     for purchase in purchases:
-        once.setdefault(purchase.key, purchase)  # the others are retries
+        # Later purchases with the same key are retries.
+        once.setdefault(purchase.key, purchase)
     columns = zip(*map(_values_of, once.values()), strict=True)
     [row] = await database.write(_PLACE_TOGETHER, *columns)
     keys = zip(row["placed_buyers"] or (), row["placed_references"] or (), strict=True)
@@ -153,10 +158,10 @@ async def place_together(
 
 
 def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
-    """The row that a purchase has become, which need not be read for that."""
+    """Build the stored order of a new purchase without reading its row back."""
     decided = purchase.placed.order
     deadline_s = now_s + decided.deadline_s
-    order = Order(  # `replace` would take three times as long
+    order = Order(  # `dataclasses.replace` would take three times as long.
         buyer=decided.buyer,
         reference=decided.reference,
         design=decided.design,
@@ -171,7 +176,7 @@ def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
 
 
 def _values_of(purchase: Purchase) -> tuple[Any, ...]:
-    """The arguments of `place_order`."""
+    """Return the arguments of the SQL function `place_order`."""
     order = purchase.placed.order
     return (
         purchase.account_id,
@@ -191,7 +196,10 @@ def _values_of(purchase: Purchase) -> tuple[Any, ...]:
 async def replay(
     database: Database, account_id: int, reference: bytes
 ) -> StoredOrder | None:
-    """Count a retry of a known reference: a write, so that its answer is as durable."""
+    """Record a retry of a known reference and return its order.
+
+    Recording it is a write, which makes the response as durable as the original one.
+    """
     rows = await database.write(REPLAY, account_id, [reference])
     return stored_order(rows[0]) if rows else None
 
@@ -199,28 +207,32 @@ async def replay(
 async def settled(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
-    """The buyer's orders with these references, once no purchase with them is in
-    progress: references missing here have not been used by any request that reached the
-    database. As durable as an order; StillUnderWay on timeout."""
+    """Wait for any purchase in progress with these references, and return their orders.
+
+    A reference without an order was not used by any request that has reached the
+    database. The result is as durable as an order. Raises StillUnderWay if the wait
+    times out.
+    """
     return _all(await database.write(_SETTLED, account_id, references))
 
 
 async def close(
     database: Database, account_id: int, reference: bytes
 ) -> list[StoredOrder]:
-    """As `settled`, for one reference; if there is no order, the reference is closed
-    and can never be used for one."""
+    """Return the order with this reference, as `settled` does. If there is none, close
+    the reference so that it can never be used for an order.
+    """
     return _all(await database.write(_CLOSE, account_id, reference))
 
 
 async def read_one(database: Readable, order_id: int) -> StoredOrder | None:
-    """The order with this number."""
+    """Return the order with this id, or None."""
     row = await database.read_row(_ONE, order_id)
     return stored_order(row) if row else None
 
 
 async def by_id(database: Readable, order_id: int) -> tuple[StoredOrder, int] | None:
-    """The order and the database's clock (`now_s`), read at the same moment."""
+    """Return an order and the database's current time, or None if it does not exist."""
     row = await database.read_row(_BY_ID, order_id)
     return (stored_order(row), row["now_s"]) if row else None
 
@@ -228,7 +240,7 @@ async def by_id(database: Readable, order_id: int) -> tuple[StoredOrder, int] | 
 async def settled_by_id(
     database: Database, order_id: int
 ) -> tuple[StoredOrder, int] | None:
-    """As `by_id`, once no step of the order is in progress."""
+    """Wait for any action in progress on the order, then return what `by_id` would."""
     with one_at_a_time():
         rows = await database.write(_BY_ID_SETTLED, order_id)
     return (stored_order(rows[0]), rows[0]["now_s"]) if rows else None
@@ -242,7 +254,7 @@ async def move(
     actor_id: int,
     delivery: bytes | None = None,
 ) -> StoredOrder:
-    """Write one step; PremiseFailed if another step came first."""
+    """Write an action on an order. Raises PremiseFailed if another one came first."""
     after = moved.order
     escrow = after.total if action is Action.PAY else -(moved.refund + moved.proceeds)
     with one_at_a_time():
@@ -265,15 +277,18 @@ async def move(
 
 
 async def delivery_of(database: Readable, order_id: int) -> bytes:
-    """The encrypted address an order goes to; empty if neither order nor profile has
-    one."""
+    """Return an order's encrypted delivery address, falling back to the buyer's
+    profile. The result is empty if neither has one.
+    """
     rows = await database.read(_DELIVERY_OF, order_id)
     return rows[0]["delivery"] or b"" if rows else b""
 
 
 async def steps_of(database: Readable, order_id: int) -> list[tuple[str, int]]:
-    """The statuses that an order has had, each with when, the first one first. One that
-    was paid as it was placed was both at once."""
+    """Return an order's history as (status, time) pairs, oldest first.
+
+    An order that was placed and paid in one step has both statuses with the same time.
+    """
     rows = await database.read(_STEPS, order_id)
     steps = [(str(row["status"]), int(row["at_s"])) for row in rows]
     if steps and steps[0][0] != Status.PLACED.value:
@@ -284,26 +299,26 @@ async def steps_of(database: Readable, order_id: int) -> list[tuple[str, int]]:
 async def page_of_account(
     database: Readable, account_id: int, after: int, limit: int
 ) -> list[StoredOrder]:
-    """A buyer's orders with numbers above `after`, oldest first."""
+    """Return a buyer's orders with ids above `after`, oldest first."""
     return _all(await database.read(_PAGE_OF_ACCOUNT, account_id, after, limit))
 
 
 async def page_backwards(
     database: Readable, account_id: int, before: int, limit: int
 ) -> list[StoredOrder]:
-    """A buyer's orders with numbers below `before`, newest first."""
+    """Return a buyer's orders with ids below `before`, newest first."""
     return _all(await database.read(_PAGE_BACKWARDS, account_id, before, limit))
 
 
 async def page_of_status(
     database: Readable, status: Status, after: int, limit: int
 ) -> list[StoredOrder]:
-    """Orders of all buyers in one status, for the shop's staff."""
+    """Return all buyers' orders in one status with ids above `after`, oldest first."""
     return _all(await database.read(_PAGE_OF_STATUS, status.value, after, limit))
 
 
 def stored_order(row: Row) -> StoredOrder:
-    """The record from one row of `orders`."""
+    """Convert a row of the `orders` table to a StoredOrder."""
     order = Order(
         buyer=str(row["account_id"]),
         reference=row["reference"],
@@ -328,7 +343,7 @@ def _all(rows: Sequence[Row]) -> list[StoredOrder]:
     return [stored_order(row) for row in rows]
 
 
-# One statement, so that all values come from one snapshot.
+# This is a single statement so that all values come from one snapshot.
 _PREMISES = """
 SELECT catalogue_version, paused,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
@@ -347,7 +362,7 @@ _PLACE_BATCH = "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $1
 async def batch_premises(
     database: Database, account_id: int, requests: Sequence[OrderRequest]
 ) -> Premises:
-    """The state on which the rules decide a batch, read in one snapshot."""
+    """Read, in one snapshot, the state that the rules need to place a batch."""
     designs = [request.design for request in requests]
     keys = [key_of(design) for design in designs]
     rows = await database.read(
@@ -372,10 +387,10 @@ async def place_batch(
     bought: Sequence[Placed],
     envelopes: Sequence[bytes | None],
 ) -> list[StoredOrder]:
-    """Write a decided batch whose times are counted from zero.
+    """Write a batch that the rules have accepted. Its times are relative to zero.
 
-    PremiseFailed when it would not be decided so now; the rows of long ago, as
-    `replay_batch` has them, when all its references are known already.
+    If all its references are already used, return their existing orders, as
+    `replay_batch` does. Raises PremiseFailed if the batch is based on stale data.
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(
@@ -397,12 +412,12 @@ async def place_batch(
 async def replay_batch(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
-    """Count a retry of known references: a write, so its answer is as durable."""
+    """Record a retry of known references and return their orders, as `replay` does."""
     rows = await database.write(REPLAY, account_id, references)
     return [stored_order(row) for row in rows]
 
 
-# Sub-selects of one statement share a snapshot, so all sums are consistent.
+# The subqueries of one statement share a snapshot, so all sums are consistent.
 _LEDGER = """
 SELECT
     (SELECT coalesce(sum(escrow_change), 0) FROM events WHERE escrow_change > 0)
@@ -420,8 +435,8 @@ SELECT
 """
 
 
-# What every copy of the database must answer alike, once it has replayed as much. The
-# sum of hashes needs no order and little memory.
+# Nodes at the same WAL position must return the same result for this query. The digest
+# is a sum of row hashes, which needs no sorting and little memory.
 _COPY = """
 SELECT
     CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
@@ -433,8 +448,9 @@ SELECT
 
 
 async def read_copy(database: Database) -> dict[str, object] | None:
-    """One copy's orders as a count and a digest, and how much of the log it has; None
-    if it does not answer."""
+    """Return one node's WAL position and the count and digest of its orders, or None if
+    the node does not respond.
+    """
     try:
         row = (await database.read(_COPY))[0]
     except (DatabaseUnavailable, Overloaded):
@@ -449,7 +465,7 @@ async def read_copy(database: Database) -> dict[str, object] | None:
 async def page_of_orders(
     database: Database, after: int, limit: int
 ) -> list[StoredOrder]:
-    """Orders of all buyers with numbers above `after`, by number."""
+    """Return all buyers' orders with ids above `after`, sorted by id."""
     rows = await database.read(
         "SELECT * FROM orders WHERE id > $1 ORDER BY id LIMIT $2", after, limit
     )
@@ -457,7 +473,11 @@ async def page_of_orders(
 
 
 async def read_ledger(database: Database) -> dict[str, object]:
-    """Sums of all money, and `conserved`: whether they balance in both ways."""
+    """Return the shop's money totals.
+
+    `conserved` is True if all money received is accounted for, and the escrow total
+    matches the event log.
+    """
     row = (await database.read(_LEDGER))[0]
     counts = dict(entry.split(":") for entry in row["orders"])
     amounts = ("received", "escrow", "owed", "paid_out")

@@ -1,1 +1,1 @@
-"""Generates compose files and Kubernetes manifests for a rung, from its definition."""
+"""Generates Docker Compose files and Kubernetes manifests for a topology."""

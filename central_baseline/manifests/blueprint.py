@@ -1,12 +1,12 @@
-"""A deployment model of a rung, independent of the output format, and how it is built.
+"""Builds a deployment model of a topology that is independent of the output format.
 
     blueprint = draw(options, secrets, delivery_key)
 
 A unit is one component: it runs on one machine and fails as a whole, and its containers
-share an address. Servers are configured by the code that configures them locally, for
-the addresses of a deployment. The allowed connections are part of the model; all others
-are blocked. Every container uses the same image (see the Dockerfile beside the
-manifests), which contains the pinned servers of the local ladder, linked into PATH.
+share an address. Each server's configuration comes from the same code as in a local
+run, with the deployment's addresses. The model lists the allowed connections, and all
+others are blocked. Every container uses the same image, which has all server programs
+on its PATH (see the generated Dockerfile).
 """
 
 import hashlib
@@ -65,9 +65,10 @@ from chandlery.central_baseline.servers.postgres import (
 )
 from chandlery.central_baseline.web.settings import WebSettings
 
-STATE = "/var/lib/chandlery"  # a container's volume
-FILES = "/etc/chandlery"  # a container's configuration
-SCRATCH = "/run/chandlery"  # in memory, lost with the container
+STATE = "/var/lib/chandlery"  # A container's persistent volume is mounted here.
+FILES = "/etc/chandlery"  # A container's configuration files are mounted here.
+# This directory is in memory, and is lost with the container.
+SCRATCH = "/run/chandlery"
 PROGRAM = ("python", "-m", "chandlery.central_baseline.manifests.container")
 
 
@@ -83,7 +84,9 @@ class Port:
 
 @dataclass(frozen=True)
 class Probe:
-    """A health check: http (path), tcp, or dns (name to query)."""
+    """A health check of kind "http", "tcp" or "dns". `subject` is the HTTP path or the
+    DNS name to query.
+    """
 
     kind: str
     port: int
@@ -91,14 +94,14 @@ class Probe:
 
     @property
     def command(self) -> list[str]:
-        """The same check, made by a program within the container."""
+        """The command that runs this check inside the container."""
         place = ["127.0.0.1", str(self.port), self.subject]
         return [*PROGRAM, self.kind, *filter(None, place)]
 
 
 @dataclass(frozen=True)
 class File:
-    """A configuration file of one container; secret ones contain passwords."""
+    """A configuration file of one container. Secret files contain passwords."""
 
     name: str
     text: str
@@ -107,17 +110,17 @@ class File:
 
 @dataclass(frozen=True)
 class Container:
-    """One program of a unit."""
+    """A container that runs one program of a unit."""
 
     name: str
     command: tuple[str, ...]
     probe: Probe | None = None
     files: tuple[File, ...] = ()
-    keeps: bool = False  # has a volume at STATE
-    cores: float | None = None  # None: no limit
+    keeps: bool = False  # True if the container has a persistent volume at STATE.
+    cores: float | None = None  # None means no CPU limit.
     memory_mb: int = 256
-    stop_signal: Signals = SIGTERM  # triggers a graceful shutdown
-    grace_s: int = 30  # for the graceful shutdown
+    stop_signal: Signals = SIGTERM  # This signal triggers a graceful shutdown.
+    grace_s: int = 30  # The container is killed if its shutdown takes longer than this.
 
     @property
     def configs(self) -> list[File]:
@@ -130,15 +133,16 @@ class Container:
 
 @dataclass(frozen=True)
 class Unit:
-    """A component: its containers, and the ports that others may reach."""
+    """A deployed component: its containers, and the ports that others may reach."""
 
     name: str
     role: str
     containers: tuple[Container, ...]
     ports: tuple[Port, ...] = ()
-    address: str | None = None  # fixed, if others refer to it by address
+    # A unit has a fixed IP address if others refer to it by address.
+    address: str | None = None
     region: str | None = None
-    once: bool = False  # a job that runs once
+    once: bool = False  # True for a job that runs once.
 
     @property
     def public_ports(self) -> list[Port]:
@@ -154,14 +158,14 @@ class Unit:
 
     @property
     def digest(self) -> str:
-        """Changes with the configuration."""
+        """A hash of the unit's configuration files."""
         texts = [file.text for container in self.containers for file in container.files]
         return hashlib.sha256("\0".join(texts).encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
 class Allowed:
-    """`source` may connect to ports of `target`."""
+    """A firewall rule that lets `source` connect to the given ports of `target`."""
 
     source: str
     target: str
@@ -170,13 +174,13 @@ class Allowed:
 
 @dataclass
 class Blueprint:
-    """The complete model of a rung."""
+    """The complete deployment model of a topology."""
 
     rung: str
     lesson: str
     units: list[Unit]
     allowed: list[Allowed] = field(default_factory=list)
-    # Units that connect to external servers, and at which ports.
+    # This maps each unit that connects to external servers to the ports that it uses.
     outside: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
     def unit(self, name: str) -> Unit:
@@ -196,24 +200,26 @@ ORIGIN = "origin"
 
 @dataclass(frozen=True)
 class ManifestOptions:
-    """The options of one `manifests` command: rung, sizes, public addresses."""
+    """The options of one `manifests` command: topology, sizes and public addresses."""
 
     rung: Rung
     servers: int
     replicas: int
     etcd_hosts: tuple[str, ...] = ()
-    # Public addresses by region, and of the origin, for the name servers' answers.
+    # These are the public IP addresses that the name servers return, for each region
+    # and for the origin.
     addresses: Mapping[str, str] = field(default_factory=dict)
-    edge_port: int = 80  # port of these addresses
+    edge_port: int = 80  # The public addresses serve HTTP on this port.
     domain: str = NAME
-    # A superuser's DSN of an existing PostgreSQL.
+    # This is a superuser's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
-    # Whether the address of a name can change: a container's can, a Kubernetes
-    # service's cannot. Fixed names are resolved by the system, which knows the
-    # cluster's search domains; HAProxy's own resolver does not.
+    # True if a host name's IP address can change, which holds for a container but not
+    # for a Kubernetes service. Stable names are left to the system resolver, because
+    # HAProxy's own resolver does not know the cluster's search domains.
     names_move: bool = True
-    names: ShopNames = DEFAULT_NAMES  # of the shop on an existing PostgreSQL
-    includes_etcd: bool = False  # the manifests have an etcd cluster of their own
+    # These names are used on an existing PostgreSQL server.
+    names: ShopNames = DEFAULT_NAMES
+    includes_etcd: bool = False  # True if the manifests include their own etcd cluster.
 
 
 def options_for(
@@ -223,7 +229,7 @@ def options_for(
     database_dsn: str | None = None,
     balancers: int | None = None,
 ) -> ManifestOptions:
-    """Options with the rung's defaults; UsageError for impossible ones."""
+    """Build options with the topology's defaults. Raises UsageError if invalid."""
     rung = rung_named(name).with_balancers(balancers)
     servers = rung.servers if servers is None else servers
     replicas = rung.replicas if replicas is None else replicas
@@ -241,7 +247,7 @@ def options_for(
 
 
 def check_used(options: ManifestOptions) -> None:
-    """UsageError for an option that this rung would ignore."""
+    """Raise UsageError for an option that this topology would ignore."""
     rung = options.rung
     for flag, given, used_by, what in (
         ("--etcd", options.etcd_hosts, rung.replicas, "standbys that hold a lease"),
@@ -254,7 +260,7 @@ def check_used(options: ManifestOptions) -> None:
 
 
 def etcd_hosts(given: list[str]) -> tuple[str, ...]:
-    """host:port each, or UsageError."""
+    """Validate HOST:PORT entries and remove duplicates. Raises UsageError."""
     for entry in given:
         place = ETCD_HOST.fullmatch(entry)
         if place is None or not 1 <= int(place[1]) <= 65_535:
@@ -264,7 +270,7 @@ def etcd_hosts(given: list[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, repr=False)
 class ManifestSecrets:
-    """The rung's passwords, and those only needed between machines."""
+    """A topology's secrets, plus the passwords needed only between machines."""
 
     rung: Secrets
     raft: str
@@ -278,7 +284,7 @@ class ManifestSecrets:
 
 
 def region_addresses(given: list[str]) -> dict[str, str]:
-    """Public addresses by region, from REGION=IPv4; UsageError for anything else."""
+    """Parse REGION=IPv4 entries into a mapping. Raises UsageError."""
     found = {}
     for entry in given:
         region, _, address = entry.partition("=")
@@ -298,14 +304,17 @@ HERE = "127.0.0.1"
 WEB, ADMIN, PRIMARY, PROXY_HEALTH = 8080, 8081, 6432, 6433
 POSTGRES, AGENT, RAFT, CACHE, DNS = 5432, 8008, 2222, 6379, 5353
 PUBLIC_WEB, PUBLIC_DNS = 80, 53
-DRAIN_S = 5.0  # longer than locally, for a balancer on another machine
+# Draining takes longer than in a local run, because the balancer is on another machine.
+DRAIN_S = 5.0
 WEB_MEMORY_MB = 512
-EDGE_MEMORY_MB = 384  # includes its in-memory cache, see max_size in nginx.conf
-POSTGRES_PROGRAMS = "/opt/chandlery/postgres"  # the Dockerfile's link to the folder
+# This includes the edge's in-memory cache (see max_size in nginx.conf).
+EDGE_MEMORY_MB = 384
+# The Dockerfile links PostgreSQL's bin directory here.
+POSTGRES_PROGRAMS = "/opt/chandlery/postgres"
 
 
 def web_container(settings: WebSettings, cores: float | None) -> Container:
-    """One process of the web tier."""
+    """Return the container for one web worker process."""
     name = f"web{settings.admin_port - ADMIN + 1}"
     return Container(
         name,
@@ -318,20 +327,22 @@ def web_container(settings: WebSettings, cores: float | None) -> Container:
 
 
 def proxy_container(nodes: list[NodePlace], names_move: bool) -> Container:
-    """The app server's proxy to the primary."""
+    """Return the sidecar that proxies an app server's connections to the primary."""
     text = proxy_config(
         (PRIMARY, PROXY_HEALTH),
         nodes,
         names_move=names_move,
-        health_host=ANYWHERE,  # Kubernetes probes a pod at its own address
+        # Kubernetes probes a pod at its IP address, not on loopback.
+        health_host=ANYWHERE,
     )
     return Container(
         "proxy",
         ("haproxy", "-db", "-f", f"{FILES}/haproxy.cfg"),
         Probe("http", PROXY_HEALTH, "/health"),
         (File("haproxy.cfg", text),),
-        # Runs until the app server has disconnected. SIGTERM's default action does not
-        # end a container's first process, and HAProxy has no handler for it.
+        # SIGUSR1 lets HAProxy run until the app server has disconnected. SIGTERM would
+        # do nothing, because HAProxy has no handler for it and PID 1 ignores unhandled
+        # signals.
         stop_signal=SIGUSR1,
     )
 
@@ -342,7 +353,7 @@ def balancer_unit(
     name: str = "balancer",
     rung: Rung = HORIZONTAL,
 ) -> Unit:
-    """One of a rung's balancers, which customers connect to."""
+    """Return the unit for one public load balancer in front of `members`."""
     place = BalancerPlace(
         ANYWHERE,
         WEB,
@@ -364,7 +375,7 @@ def balancer_unit(
 def database_container(
     size: DatabaseSize, settings: dict[str, object], cores: float | None = None
 ) -> Container:
-    """A PostgreSQL that initialises itself once."""
+    """Return a PostgreSQL container that initializes its data on first use."""
     return Container(
         "postgres",
         (*PROGRAM, f"{FILES}/place.json"),
@@ -379,12 +390,12 @@ def database_container(
 
 
 def database_memory_mb(size: DatabaseSize) -> int:
-    """Shared buffers, sort memory of all sessions, and the processes themselves."""
+    """Estimate the memory for shared buffers, sort memory and the backend processes."""
     return 2 * size.shared_buffers_mb + size.max_connections * (size.work_mem_mb + 4)
 
 
 def node_unit(place: NodePlace, cluster: Cluster, size: DatabaseSize) -> Unit:
-    """A database node: Patroni, which runs PostgreSQL."""
+    """Return the unit for one cluster node: Patroni, which runs PostgreSQL."""
     settings = patroni_config(place, cluster)
     settings["postgresql"]["bin_dir"] = POSTGRES_PROGRAMS
     config = json.dumps(settings, indent=2)
@@ -409,7 +420,7 @@ def node_unit(place: NodePlace, cluster: Cluster, size: DatabaseSize) -> Unit:
 
 
 def node_places(count: int) -> list[NodePlace]:
-    """The nodes of a cluster, each with its own host name."""
+    """Return the addresses of `count` cluster nodes, each with its own host name."""
     return [
         NodePlace(
             name,
@@ -427,11 +438,13 @@ def node_places(count: int) -> list[NodePlace]:
 
 ETCD_CLIENTS, ETCD_PEERS = 2379, 2380
 ETCD_MEMBERS = ("etcd1", "etcd2", "etcd3")
-THIRD_REGION = "ap"  # holds the tie-breaking members of a rung with two regions
+# In a two-region topology, the tie-breaking database and etcd members run in this
+# region.
+THIRD_REGION = "ap"
 
 
 def etcd_unit(name: str) -> Unit:
-    """A member of the etcd cluster that stores Patroni's leader lease."""
+    """Return the unit for a member of the etcd cluster that stores Patroni's lease."""
     peers = ",".join(f"{peer}=http://{peer}:{ETCD_PEERS}" for peer in ETCD_MEMBERS)
     command = (
         "etcd",
@@ -442,7 +455,8 @@ def etcd_unit(name: str) -> Unit:
         f"--listen-peer-urls=http://{ANYWHERE}:{ETCD_PEERS}",
         f"--initial-advertise-peer-urls=http://{name}:{ETCD_PEERS}",
         f"--initial-cluster={peers}",
-        # Patroni writes every second; without compaction etcd would reach its quota.
+        # Patroni writes every second, so etcd would reach its storage quota without
+        # compaction.
         "--auto-compaction-retention=1h",
     )
     probe = Probe("http", ETCD_CLIENTS, "/health")
@@ -451,7 +465,7 @@ def etcd_unit(name: str) -> Unit:
 
 
 def cache_unit(password: str) -> Unit:
-    """Valkey, protected by a password on the private network."""
+    """Return the unit for Valkey, which requires a password."""
     text = f"""\
 port {CACHE}
 bind {ANYWHERE}
@@ -467,13 +481,14 @@ dir {SCRATCH}
         ("valkey-server", f"{FILES}/valkey.conf"),
         Probe("tcp", CACHE),
         (File("valkey.conf", text, secret=True),),
-        memory_mb=128,  # includes Python for the container's health check
+        # The limit leaves room for the Python process of the health check.
+        memory_mb=128,
     )
     return Unit("cache", "cache", (valkey,), (Port("valkey", CACHE),))
 
 
 def edge_unit(region: str, address: str) -> Unit:
-    """An nginx cache near a region's customers."""
+    """Return the unit for one region's nginx edge cache."""
     place = EdgePlace(
         region, ANYWHERE, WEB, f"balancer:{WEB}", Path(SCRATCH), Path("/dev/stdout")
     )
@@ -498,7 +513,7 @@ def edge_unit(region: str, address: str) -> Unit:
 
 
 def name_server_unit(number: int, options: ManifestOptions) -> Unit:
-    """One of the two name servers."""
+    """Return the unit for one of the two name servers."""
     regions, addresses = options.rung.dns_regions, options.addresses
     settings = ZoneSettings(
         options.domain,
@@ -524,12 +539,13 @@ def name_server_unit(number: int, options: ManifestOptions) -> Unit:
     return Unit(f"dns{number}", "dns", (dns,), ports)
 
 
-ADDRESSES = "172.28.7."  # the compose network, where edges need fixed addresses
+# This is the prefix of the Compose network in which edges have fixed addresses.
+ADDRESSES = "172.28.7."
 FIRST_EDGE, ORIGIN_ADDRESS = 11, f"{ADDRESSES}10"
 
 
 def compose_addresses(options: ManifestOptions) -> dict[str, str]:
-    """Fixed addresses of the edges and the origin in a compose network."""
+    """Return the fixed addresses of the edges and the origin in the Compose network."""
     found = {ORIGIN: ORIGIN_ADDRESS} if options.rung.regions else {}
     for number, region in enumerate(options.rung.dns_regions, start=FIRST_EDGE):
         found[region] = f"{ADDRESSES}{number}"
@@ -539,8 +555,9 @@ def compose_addresses(options: ManifestOptions) -> dict[str, str]:
 def draw(
     options: ManifestOptions, secrets: ManifestSecrets, delivery_key: str
 ) -> Blueprint:
-    """The blueprint of a rung; `delivery_key` is that by which pages encrypt
-    addresses."""
+    """Build a topology's blueprint. `delivery_key` is the public key with which the
+    storefront encrypts delivery addresses.
+    """
     return _Builder(options, secrets, delivery_key).whole()
 
 
@@ -579,8 +596,9 @@ class _Builder:
             self._allow([name], apps, WEB)
 
     def _spread_over_regions(self) -> None:
-        """Assign each role's units to the regions in turn. Roles that need a quorum
-        also use a third region, so that no region holds a majority."""
+        """Assign each role's units to the regions round-robin. Roles that need a quorum
+        also use a third region, so that no region holds a majority.
+        """
         regions = self._rung.web_regions
         found: dict[str, str] = {}
         for role in ("balancer", "web", "dns", "database", "etcd"):
@@ -748,7 +766,7 @@ class _Builder:
         return {role: getattr(own, role) for role in ("superuser", "shop", "auditor")}
 
     def _setup(self) -> Unit:
-        """A job that creates roles, database and schema on the primary."""
+        """Return the job that creates the roles, database and schema on the primary."""
         dsn = self._options.database_dsn
         if dsn is None:
             places = [node.postgres for node in self._nodes] or [
@@ -767,6 +785,8 @@ class _Builder:
             "setup",
             (*PROGRAM, f"{FILES}/setup.json"),
             files=(File("setup.json", text, secret=True),),
-            stop_signal=SIGINT,  # the only signal that Python handles
+            # PID 1 ignores unhandled signals, and Python handles only SIGINT by
+            # default.
+            stop_signal=SIGINT,
         )
         return Unit("setup", "setup", (container,), once=True)

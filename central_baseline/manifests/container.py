@@ -1,20 +1,20 @@
-"""What runs in a rung's containers beside the servers:
+"""The helper program of deployed containers: database start, setup and health checks.
 
     python -m chandlery.central_baseline.manifests.container FILE
     python -m chandlery.central_baseline.manifests.container KIND HOST PORT [SUBJECT]
 
-The first runs PostgreSQL, or creates the shop's database, whichever the FILE is for.
+The first form does one of two things, depending on the keys in the JSON file:
 
-- {"folder", "listen", "port", "size": {...}, "passwords": {...}}: initialises the data
-  directory if there is none, writes the rung's configuration, then replaces itself by
-  PostgreSQL, which thereby receives signals.
-- {"dsn": a superuser's, "name"?, "passwords": {"superuser", "shop", "auditor"}}: waits
-  for a server that accepts writes (in a cluster, the primary), then installs the shop
-  there as db/installation.py describes.
+- {"folder", "listen", "port", "size": {...}, "passwords": {...}}: It initializes the
+  data directory if needed, writes the configuration, and execs PostgreSQL, so that
+  PostgreSQL receives the container's signals.
+- {"dsn", "name"?, "passwords": {"superuser", "shop", "auditor"}}: It connects with the
+  superuser URL `dsn`, waits for a server that accepts writes, and installs the shop
+  there (see db/installation.py).
 
-The second is a health check, with exit code 0 if it succeeds: http HOST PORT PATH
-expects status 200, tcp HOST PORT a connection, dns HOST PORT NAME an answer. It is made
-every few seconds, so the rest is imported when it is needed.
+The second form is a health check that exits with code 0 on success. `http HOST PORT
+PATH` expects status 200, `tcp HOST PORT` a connection, and `dns HOST PORT NAME` an
+answer. The check runs every few seconds, so this module defers its expensive imports.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def main(path: Path) -> int:
-    """Do what the file says; returns only where there was a database to create."""
+    """Run the task in a settings file: install the shop, or exec PostgreSQL."""
     try:
         known = read_json(path)
         if "dsn" in known:
@@ -48,7 +48,7 @@ def main(path: Path) -> int:
 
 
 def server_from(path: Path) -> "PostgresServer":
-    """The server described by the file."""
+    """Build the PostgreSQL server that a settings file describes."""
     from chandlery.central_baseline.config import Passwords
     from chandlery.central_baseline.rungs import DatabaseSize
     from chandlery.central_baseline.servers.postgres import (
@@ -64,7 +64,7 @@ def server_from(path: Path) -> "PostgresServer":
 
 
 async def prepare(server: "PostgresServer") -> "Command":
-    """Prepare the data directory; returns the command to execute."""
+    """Prepare the data directory, and return the command that starts PostgreSQL."""
     from chandlery.common.processes.children import Processes
 
     with Processes() as processes:
@@ -73,7 +73,7 @@ async def prepare(server: "PostgresServer") -> "Command":
 
 
 def create_database(known: dict[str, Any]) -> int:
-    """Returns the exit code."""
+    """Install the shop as the settings `known` describe, and return the exit code."""
     from chandlery.central_baseline.addresses import shop_names
     from chandlery.central_baseline.composition.databases import make_ready
     from chandlery.central_baseline.config import Passwords
@@ -96,7 +96,7 @@ def create_database(known: dict[str, Any]) -> int:
 
 
 def works(kind: str, host: str, port: int, subject: str = "") -> bool:
-    """True if the check succeeds."""
+    """Run one health check, and return True if it succeeds."""
     if kind == "http":
         return asyncio.run(http_status(host, port, subject)) == 200
     if kind == "dns":

@@ -1,9 +1,10 @@
-"""Writes a rung's manifests into a folder, and stores its secrets there.
+"""Writes a topology's deployment manifests and secrets into a directory.
 
     write_manifests(options_for("replicated"), "compose", folder)
 
-Writing again keeps the passwords, so that a running shop can be changed. Secrets are
-separate files, listed in `.gitignore`. A folder with other content is refused.
+Writing again keeps the passwords, so that a running shop can be reconfigured. Secrets
+go into separate files, which `.gitignore` lists. A non-empty directory that holds no
+manifests is rejected.
 """
 
 import json
@@ -38,7 +39,9 @@ from chandlery.common.documents import write_file, write_json
 
 HOLDER = Container("address", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
-SHARED = 8000  # added to a port that several units on one machine use
+# This offset is added to a public port that another unit on the same machine already
+# uses.
+SHARED = 8000
 NETWORKS = {
     "setup": ("data",),
     "database": ("data",),
@@ -55,7 +58,8 @@ TEMPLATES = Environment(
     undefined=StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
-    # What a macro gives ends with its line, and the line that calls it has an end, too.
+    # Strip a macro's trailing newline, because the line that calls the macro has its
+    # own.
     finalize=lambda value: value.rstrip("\n") if isinstance(value, str) else value,
 )
 TEMPLATES.filters["json"] = json.dumps
@@ -69,7 +73,7 @@ TEMPLATES.globals |= {
     "STATE": STATE,
     "USER": USER,
 }
-# There is no wheel of etcd; its own image has it as one static program.
+# etcd has no wheel, so its static binary is copied from the official image.
 ETCD_LAYER = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
@@ -96,7 +100,7 @@ WantedBy=multi-user.target
 
 
 def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[Path]:
-    """Write the manifests; returns the files to start with."""
+    """Write the manifests, and return the paths of the main files."""
     check_used(options)
     options = replace(_addressed(options, form), names_move=form == "compose")
     folder.mkdir(parents=True, exist_ok=True)
@@ -112,7 +116,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
 
 
 def fill_in(template: str, blueprint: Blueprint) -> str:
-    """One of the templates beside this file."""
+    """Render one of the Jinja templates in this directory."""
     return TEMPLATES.get_template(f"{template}.yaml.j2").render(
         blueprint=blueprint,
         name=f"chandlery-{blueprint.rung}",
@@ -124,13 +128,13 @@ def fill_in(template: str, blueprint: Blueprint) -> str:
 
 
 def file_path(unit: Unit, container: Container, file: File) -> str:
-    """Where a file of a compose rung lies, below the manifests' folder."""
+    """Return a container file's path relative to the Compose directory."""
     kind = "secrets" if file.secret else "config"
     return f"{kind}/{unit.name}/{container.name}-{file.name}"
 
 
 class ComposeNetworks:
-    """Who is in which network of a compose file, where networks are the firewall."""
+    """Assigns units to Compose networks, which act as the firewall."""
 
     def __init__(self, blueprint: Blueprint) -> None:
         self._blueprint = blueprint
@@ -152,12 +156,13 @@ class ComposeNetworks:
         return [name for name in names if has_balancer or name != "web"]
 
     def is_fixed(self, unit: Unit) -> bool:
-        """True if its address belongs to this machine's own network."""
+        """Return True if the unit has a fixed address in the local Compose network."""
         return unit.address is not None and unit.address.startswith(ADDRESSES)
 
     def published(self, unit: Unit, port: Port) -> int:
-        """The public port; units that share the machine after the first get another
-        one."""
+        """Return the host port for a unit's public port. If several units use the same
+        public port, all but the first get a different one.
+        """
         assert port.public is not None
         names = [
             other.name
@@ -165,13 +170,14 @@ class ComposeNetworks:
             if any(p.public == port.public for p in other.ports)
         ]
         place = names.index(unit.name)
-        # With fixed local addresses, DNS gets another port: many machines run their own
-        # resolver on port 53, and outside clients cannot reach this network anyway.
+        # With fixed local addresses, DNS also gets a different port. Many machines run
+        # their own resolver on port 53, and outside clients cannot reach this network
+        # anyway.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
         return SHARED + port.public + place if place or is_taken else port.public
 
     def needs(self, unit: Unit, container: Container) -> dict[str, str]:
-        """Services that come before this one, each with the condition."""
+        """Return a container's `depends_on` services, each with its condition."""
         found = {}
         if len(unit.containers) > 1:
             found[unit.name] = "service_started"
@@ -190,7 +196,8 @@ def _write_compose(blueprint: Blueprint, folder: Path) -> Path:
                 path = folder / file_path(unit, container, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _write(path, file.text)
-    # Containers read the files as another user; only the folder's mode protects them.
+    # The files are world-readable because containers run as another user, so the
+    # directory's mode must protect them.
     (folder / "secrets").chmod(0o700)
     _write(folder / "compose.yaml", fill_in("compose", blueprint))
     name = f"chandlery-{blueprint.rung}.service"
@@ -217,7 +224,8 @@ def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
             f"name servers answer with public addresses: name those of {missing} "
             "(--address eu=203.0.113.7 ...)"
         )
-    # On one machine: the addresses of the compose network.
+    # Without `--address`, everything runs on one machine at the Compose network's
+    # addresses.
     return replace(options, addresses=compose_addresses(options), edge_port=WEB)
 
 
@@ -237,4 +245,4 @@ def _secrets(folder: Path) -> ManifestSecrets:
 
 def _write(path: Path, text: str, mode: int = 0o644) -> None:
     write_file(path, text, mode)
-    path.chmod(mode)  # whatever the umask, since containers run as another user
+    path.chmod(mode)  # Override the umask, because containers run as another user.

@@ -1,15 +1,15 @@
-"""The caches of a rung: nginx at the edges, Valkey beside the app servers.
+"""The cache servers: nginx at the edges, and Valkey for the app servers.
 
-nginx fetches the shop's static files from the origin at most once a minute, and serves
-them stale if the origin fails, for as long as the origin allows. Everything else is
-forwarded uncached, and requests that write are never retried. The header X-Cache-Status
-shows whether the cache was used.
+nginx fetches each static file from the origin at most once a minute. If the origin
+fails, nginx serves stale copies for as long as the origin's Cache-Control header
+allows. API requests are forwarded uncached and are never retried. The X-Cache-Status
+header shows whether the cache was used.
 
-Valkey keeps all in memory, and listens on a Unix socket. It may fail at any time; its
-clients then use the database.
+Valkey keeps everything in memory and listens on a Unix socket. It may fail at any time,
+in which case its clients read from the database.
 
-Source: ngx_http_proxy_module (proxy_cache_path: what is not asked for during `inactive`
-is removed, however fresh it is).
+Source: ngx_http_proxy_module (proxy_cache_path: an entry that is not requested for the
+`inactive` time is removed, even if it is still fresh).
 """
 
 import signal
@@ -22,7 +22,9 @@ from chandlery.central_baseline.shop.catalogue_view import Cache
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.processes.children import Command
 
-KEPT_S = 86400  # also in a region where nobody asks; at least the pages' stale-if-error
+# An edge keeps unrequested files for this long, which must be at least the pages'
+# stale-if-error time.
+KEPT_S = 86400
 
 
 @dataclass(frozen=True)
@@ -32,17 +34,17 @@ class EdgePlace:
     region: str
     host: str
     port: int
-    origin: str  # host:port
+    origin: str  # The origin's address has the form host:port.
     folder: Path
     log: Path
 
 
 class EdgeServer(InstalledServer):
-    """nginx with a cache on disk."""
+    """An nginx edge server with an on-disk cache."""
 
     name = "nginx"
     program = NGINX
-    stop_signal = signal.SIGQUIT  # graceful shutdown
+    stop_signal = signal.SIGQUIT  # SIGQUIT shuts nginx down gracefully.
 
     def __init__(self, place: EdgePlace) -> None:
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
@@ -67,7 +69,7 @@ class EdgeServer(InstalledServer):
 
 
 def edge_config(place: EdgePlace) -> str:
-    """nginx.conf of an edge."""
+    """Return the content of an edge's nginx.conf."""
     temp = "".join(
         f"    {kind}_temp_path temp/{kind};\n"
         for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -108,7 +110,10 @@ http {{
 
 
 def static_config(place: EdgePlace) -> str:
-    """Directives for cached files. nginx locations with own headers inherit none."""
+    """Return the nginx directives for cached locations.
+
+    X-Edge is repeated here, because a location with its own `add_header` inherits none.
+    """
     return f"{_STATIC}add_header X-Edge {place.region} always;\n"
 
 
@@ -131,7 +136,7 @@ MEMORY = "32mb"
 
 
 class ValkeyServer(InstalledServer):
-    """valkey-server with limited memory and no disk."""
+    """A Valkey server with a memory limit and no persistence."""
 
     name = "valkey"
     program = VALKEY

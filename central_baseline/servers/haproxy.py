@@ -1,16 +1,18 @@
-"""HAProxy as the web tier's load balancer, with its runtime API, and as each app
-server's way to the primary database.
+"""HAProxy in two roles: the web tier's load balancer, and each app server's proxy to
+the primary database.
 
-A failed GET is retried on another server; a purchase never is, since it may have been
-executed. A draining server (404 on /health) gets no new requests. Servers are added and
-removed through the admin socket, so that no reload drops connections.
+The balancer retries a failed GET on another server. It never resends a purchase, which
+may already have been executed. A draining server (404 on /health) gets no new requests.
+Servers are added and removed through the admin socket, because a reload would drop
+connections.
 
-The balancer sheds load. Requests beyond a server's limit wait in a bounded queue, where
-writes go first; beyond that queue they are refused with `Retry-After`, reads first.
+The balancer also sheds load. Requests beyond a server's limit wait in a bounded queue,
+in which writes have priority. When the queue fills, requests are rejected with
+`Retry-After`, starting with reads.
 
-Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry; "timeout check": a
-check's connection has the smaller of "timeout connect" and "inter", only its answer has
-this timeout), management guide (add server, del server).
+Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry, and "timeout
+check", which limits only a check's response, while its connection is limited by the
+smaller of "timeout connect" and "inter"), management guide (add server, del server).
 """
 
 import asyncio
@@ -34,9 +36,9 @@ MAX_CONNECTIONS = 4000
 MAX_REQUESTS_PER_SERVER = 256
 """Maximum number of requests that one balancer has in progress at one app server."""
 MAX_QUEUED_READS = 128
-"""Reads are refused while this many requests wait for an app server."""
+"""Queue length at which the load balancer starts to reject reads."""
 MAX_QUEUED = 512
-"""All requests are refused while this many wait."""
+"""Queue length at which the load balancer rejects all requests."""
 ADMIN_TIMEOUT_S = 2.0
 POLL_S = 0.05
 DRAIN_TIMEOUT_S = 10.0
@@ -44,34 +46,39 @@ JOIN_TIMEOUT_S = 15.0
 
 
 class BalancerDown(StartError):
-    """HAProxy does not answer on its admin socket."""
+    """HAProxy does not respond on its admin socket."""
 
 
 @dataclass(frozen=True)
 class HealthChecks:
-    """Timing of HAProxy's health checks; two unanswered checks remove a server.
+    """The timing of HAProxy's health checks. Two failed checks remove a server.
 
-    A dead server refuses connections and is detected at once. A slow server is
-    overloaded: removing it would move its load to the others, which would then fail in
-    turn.
+    A dead server refuses connections and is detected immediately, so the timeouts can
+    be generous. A slow server is probably overloaded, and removing it would overload
+    the others in turn.
     """
 
     every_ms: int = 500
-    again_ms: int = 200  # interval after an unanswered check
-    patience_ms: int = 2000  # timeout of a check's answer
-    # Timeout of a connection, a customer's or (if shorter than `every_ms`) a check's.
+    again_ms: int = 200  # This shorter interval applies after a failed check.
+    patience_ms: int = 2000  # A check fails if its response takes longer than this.
+    # This is the connect timeout for client requests. It also applies to checks, if it
+    # is shorter than `every_ms`.
     connect_ms: int = 1000
 
     @classmethod
     def within(cls, seconds: float, parts: int) -> "HealthChecks":
-        """Timing that detects a silent failure after `seconds`, in `parts` equal
-        waits. Customers' failed connections do not reveal it sooner."""
+        """Return a timing that detects a silent failure after `seconds`, split into
+        `parts` equal waits.
+
+        The connect timeout is the full `seconds`, so that failed client connections do
+        not reveal the failure sooner.
+        """
         part_ms = max(1, int(seconds * 1000 / parts))
         return cls(part_ms, part_ms, part_ms, part_ms * parts)
 
     @property
     def words(self) -> str:
-        """As options of a `server` line."""
+        """The timing as options for an HAProxy `server` line."""
         return f"check inter {self.every_ms}ms fastinter {self.again_ms}ms fall 2"
 
 
@@ -79,7 +86,9 @@ APP_CHECKS = HealthChecks()
 
 
 def server_options(checks: HealthChecks) -> str:
-    """Options of an app server, where failed requests count as failed checks."""
+    """Return an app server's HAProxy options. Failed client connections also count
+    against its health.
+    """
     return (
         f"{checks.words} downinter 500ms rise 2 observe layer4 error-limit 3 "
         "on-error mark-down on-marked-down shutdown-sessions "
@@ -88,7 +97,7 @@ def server_options(checks: HealthChecks) -> str:
 
 
 def _refusal(reason: str, message: str) -> str:
-    """A 503 response in the web API's format, as arguments of an HAProxy directive."""
+    """Return HAProxy directive arguments for a 503 response in the web API's format."""
     body = json.dumps({"error": {"reason": reason, "message": message}})
     return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
 
@@ -101,8 +110,8 @@ def _never(_: str) -> bool:
     return False
 
 
-# Names are resolved repeatedly, so that address changes are followed and missing
-# servers do not prevent the start.
+# HAProxy resolves host names at run time, so that it follows address changes and can
+# start while a server is missing.
 RESOLVERS = """\
 resolvers system
     parse-resolv-conf
@@ -114,33 +123,38 @@ RESOLVED = " resolvers system init-addr none"
 
 @dataclass(frozen=True)
 class BalancerPlace:
-    """Where the balancer listens, and its files."""
+    """A load balancer's listen address, files and health checks."""
 
     host: str
     port: int
     folder: Path
     log: Path
     checks: HealthChecks = APP_CHECKS
-    # True for app servers in another region, used only while no local one is healthy.
+    # This returns True for an app server in another region, which is used only while no
+    # local one is healthy.
     is_backup: Callable[[str], bool] = _never
 
     @property
     def socket(self) -> Path:
-        # HAProxy first binds a longer temporary name; 97 bytes are allowed in all.
+        # The name is short because HAProxy first binds a longer temporary name, which
+        # limits the path to 97 bytes.
         return self.folder / "ha.sock"
 
 
 class BalancerServer(InstalledServer):
-    """HAProxy in front of the servers in `members`, read at each start."""
+    """An HAProxy load balancer in front of the app servers."""
 
     name = "haproxy"
     program = HAPROXY
-    stop_signal = signal.SIGUSR1  # graceful shutdown, limited by hard-stop-after
+    # SIGUSR1 shuts HAProxy down gracefully, within `hard-stop-after`.
+    stop_signal = signal.SIGUSR1
 
     def __init__(self, place: BalancerPlace, members: Mapping[str, str]) -> None:
-        """`members` maps server names to host:port and may change while it runs."""
-        # HAProxy needs its own log file: it makes its output non-blocking, and so
-        # overwrites what others append.
+        """Create the balancer. `members` maps server names to host:port, and is read
+        again at each start.
+        """
+        # HAProxy needs its own log file. When it makes its output non-blocking, it
+        # stops appending and would overwrite other processes' lines.
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
         self._place = place
         self._members = members
@@ -153,7 +167,7 @@ class BalancerServer(InstalledServer):
         return self.started("-db", "-f", str(self.folder / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
-        """True if an app server answers, not HAProxy's own 503."""
+        """Return True once an app server responds through the balancer."""
         return await http_status(self._place.host, self._place.port, "/health") == 200
 
 
@@ -170,8 +184,9 @@ def _shedding_rules() -> str:
 def balancer_config(
     place: BalancerPlace, members: Mapping[str, str], names_move: bool = False
 ) -> str:
-    """The haproxy.cfg for these members; `names_move` if the addresses of their host
-    names can change."""
+    """Return the load balancer's haproxy.cfg. Set `names_move` if the IP addresses of
+    the members' host names can change.
+    """
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
     servers = "".join(
         f"    server {name} {address}{' backup' if place.is_backup(name) else ''}\n"
@@ -231,13 +246,13 @@ class Runtime:
         checks: HealthChecks = APP_CHECKS,
         is_backup: Callable[[str], bool] = _never,
     ) -> None:
-        """`checks` and `is_backup` apply to servers that are added."""
+        """Create a client. `checks` and `is_backup` apply to servers that it adds."""
         self._is_backup = is_backup
         self._socket = socket
         self._checks = checks
 
     async def ask(self, command: str) -> str:
-        """Send one command; StartError if there is no answer."""
+        """Send one command and return the response. Raises BalancerDown."""
         try:
             async with asyncio.timeout(ADMIN_TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(str(self._socket))
@@ -250,7 +265,7 @@ class Runtime:
             raise BalancerDown(f"HAProxy does not answer at {self._socket}") from error
 
     async def stats(self) -> list[dict[str, str]]:
-        """HAProxy's statistics, one row per frontend, backend and server."""
+        """Return HAProxy's statistics: one row per frontend, backend and server."""
         lines = (await self.ask("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
             raise BalancerDown(f"HAProxy hung up at {self._socket}")
@@ -258,7 +273,7 @@ class Runtime:
         return [dict(zip(names, line.split(","), strict=False)) for line in lines[1:]]
 
     async def add_server(self, name: str, address: str) -> None:
-        """Add a server; it gets requests once its health check passes."""
+        """Add a server, which receives requests once its health check passes."""
         server = f"{BACKEND}/{name}"
         options = server_options(self._checks) + " backup" * self._is_backup(name)
         said = await self.ask(f"add server {server} {address} {options}")
@@ -268,8 +283,10 @@ class Runtime:
         await self.ask(f"enable server {server}")
 
     async def until_in_rotation(self, name: str) -> None:
-        """Return once the server gets requests; at once if it is not a member or
-        HAProxy does not answer, and after `JOIN_TIMEOUT_S` at the latest."""
+        """Wait up to `JOIN_TIMEOUT_S` until the server receives requests.
+
+        Return immediately if the server is not a member or HAProxy does not respond.
+        """
         with contextlib.suppress(StartError):
             for _ in range(int(JOIN_TIMEOUT_S / POLL_S)):
                 if await self._is_in_rotation(name):
@@ -279,8 +296,9 @@ class Runtime:
     async def remove_server(self, name: str) -> None:
         """Drain a server, then remove it.
 
-        `state maint` only schedules the end of its connections, and HAProxy 2.8 has no
-        command that waits for that (github.com/haproxy/haproxy/issues/2323).
+        The removal is retried because `state maint` only schedules the closing of
+        connections, and HAProxy 2.8 has no command that waits for it
+        (github.com/haproxy/haproxy/issues/2323).
         """
         server = f"{BACKEND}/{name}"
         await self.ask(f"set server {server} state drain")
@@ -295,8 +313,7 @@ class Runtime:
             raise StartError(f"HAProxy kept {name}: {said.strip()}")
 
     async def _wait_until_idle(self, name: str) -> None:
-        """Wait at most `DRAIN_TIMEOUT_S`; then `state maint` closes remaining
-        connections."""
+        """Wait up to `DRAIN_TIMEOUT_S` until the server has no active sessions."""
         for _ in range(int(DRAIN_TIMEOUT_S / POLL_S)):
             row = await self._row(name)
             if row is None or int(row["scur"] or 0) == 0:
@@ -320,9 +337,9 @@ PRIMARY_CHECKS = HealthChecks(patience_ms=1000, connect_ms=300)
 class DatabaseProxy(InstalledServer):
     """HAProxy in TCP mode, which forwards connections to the current primary.
 
-    Each app server has its own, so that it is not a single point of failure. It asks
-    every node's Patroni agent whether it is the primary, sends new connections there,
-    and closes connections to a node that no longer is.
+    Each app server has its own proxy, so the proxy is not a single point of failure.
+    The proxy polls each node's Patroni API to find the primary, sends new connections
+    there, and closes connections to a demoted node.
     """
 
     name = "database-proxy"
@@ -336,7 +353,7 @@ class DatabaseProxy(InstalledServer):
         nodes: Sequence[NodePlace],
         checks: HealthChecks = PRIMARY_CHECKS,
     ) -> None:
-        """`ports` are that of the primary and that of the proxy's own health check."""
+        """Create the proxy. `ports` is (database port, health check port)."""
         super().__init__(folder, log, f"{LOOPBACK}:{ports[0]}")
         self._ports = ports
         self._nodes = nodes
@@ -349,7 +366,7 @@ class DatabaseProxy(InstalledServer):
         return self.started("-db", "-f", str(self.folder / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
-        """True if the proxy runs, even if there is no primary."""
+        """Return True if the proxy is running, even if there is no primary."""
         return await http_status(LOOPBACK, self._ports[1], "/health") == 200
 
 
@@ -360,10 +377,10 @@ def proxy_config(
     names_move: bool = False,
     health_host: str = LOOPBACK,
 ) -> str:
-    """The haproxy.cfg that leads to the primary.
+    """Return the haproxy.cfg of a proxy to the primary database.
 
-    `names_move` if the addresses of host names can change; the proxy's own health check
-    is answered at `health_host`.
+    Set `names_move` if the IP addresses of the nodes' host names can change. The
+    proxy's own health endpoint listens on `health_host`.
     """
     port, health_port = ports
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")

@@ -2,11 +2,13 @@
 primary.
 
 A write is acknowledged once the primary and one standby have it on disk
-(`synchronous_mode: quorum`, strict: without a standby, writes wait). Only Patroni
-starts, promotes and rewinds PostgreSQL; the supervisor keeps Patroni running. The
-leader lease is stored by Raft among the nodes (no further server, but deprecated
-upstream) or in an existing etcd. Every agent tells who is primary and which standbys
-are synchronous.
+(`synchronous_mode: quorum`). The mode is strict, so writes wait while there is no
+standby. Only Patroni starts, promotes and rewinds PostgreSQL, and the supervisor keeps
+Patroni running.
+
+The leader lease is stored either in etcd or in Patroni's built-in Raft, which needs no
+extra server but is deprecated upstream. Each node's Patroni process (its "agent")
+reports the primary and the synchronous standbys.
 
 Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "REST API"
 (/cluster).
@@ -39,9 +41,10 @@ from chandlery.common.installed import PYTHON_MODULE
 from chandlery.common.processes.children import Command
 
 SCOPE = "shop"
-# Patroni's minimum. A primary whose machine fails is replaced when its lease expires.
+# This is the shortest leader lease that Patroni allows. A primary whose machine fails
+# is replaced when its lease expires.
 LEASE_S = 20
-SILENCE_S = 5.0  # replication timeout between primary and standby
+SILENCE_S = 5.0  # This is the replication timeout between the primary and a standby.
 LOOP_S = 1
 RETRY_S = 3
 PATCH_TIMEOUT_S = 5.0
@@ -54,7 +57,7 @@ AGENT = (*PYTHON_MODULE, "chandlery.central_baseline.servers.patroni_patches")
 
 @dataclass(frozen=True)
 class NodePlace:
-    """The addresses and folder of one node."""
+    """The addresses and directory of one cluster node."""
 
     name: str
     folder: Path
@@ -63,7 +66,8 @@ class NodePlace:
     postgres_port: int
     rest_port: int
     raft_port: int
-    listen: str = ""  # the local address, if `host` is a name for others
+    # This is the bind address, if it differs from the advertised `host`.
+    listen: str = ""
 
     @property
     def raft(self) -> str:
@@ -85,18 +89,22 @@ class Cluster:
     nodes: Sequence[NodePlace]
     secrets: Secrets
     size: DatabaseSize
-    etcd_hosts: tuple[str, ...] = ()  # empty: Raft among the nodes
-    # Encrypts the agents' Raft traffic; empty on loopback.
+    # Without etcd hosts, the nodes use Patroni's built-in Raft.
+    etcd_hosts: tuple[str, ...] = ()
+    # This password encrypts Patroni's Raft traffic. It is empty on loopback.
     raft_password: str = field(default="", repr=False)
     clients: str = (
-        "127.0.0.0/8"  # allowed client addresses, in the syntax of pg_hba.conf
+        # Clients may connect from these addresses (in pg_hba.conf syntax).
+        "127.0.0.0/8"
     )
     lease_s: int = LEASE_S
     silence_s: float = SILENCE_S
 
     @property
     def data_folders(self) -> list[Path]:
-        """A new standby needs the PostgreSQL version that created any of these."""
+        """The data directories of all nodes. A new standby must use the PostgreSQL
+        version that created them.
+        """
         return [node.folder / "data" for node in self.nodes]
 
 
@@ -104,7 +112,7 @@ OnFormed = Callable[[], Awaitable[None]]
 
 
 async def find_primary(nodes: Sequence[NodePlace]) -> NodePlace | None:
-    """The node whose agent reports that it is the primary."""
+    """Return the node that Patroni reports as the primary, or None."""
     for node in nodes:
         if await http_status(node.host, node.rest_port, "/primary") == 200:
             return node
@@ -112,8 +120,9 @@ async def find_primary(nodes: Sequence[NodePlace]) -> NodePlace | None:
 
 
 async def hold_to_settings(node: NodePlace, cluster: Cluster) -> None:
-    """Update the cluster's stored settings to those of `cluster`; OSError if the agent
-    rejects them."""
+    """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
+    if Patroni rejects them.
+    """
     await asyncio.to_thread(_patch_config, node, cluster)
 
 
@@ -135,17 +144,17 @@ def _patch_config(node: NodePlace, cluster: Cluster) -> None:
 
 
 class PatroniServer(InstalledServer):
-    """Patroni and PostgreSQL of one node."""
+    """The Patroni process of one node, which runs its PostgreSQL server."""
 
     name = "patroni"
     program = POSTGRES
-    # SIGTERM stops PostgreSQL and releases the lease; SIGQUIT is for the end of all
-    # nodes, see servers/patroni_patches.py.
+    # SIGTERM stops PostgreSQL and releases the lease. SIGQUIT skips the handover when
+    # all nodes stop together (see servers/patroni_patches.py).
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
 
     def __init__(self, place: NodePlace, cluster: Cluster, on_formed: OnFormed):
-        """`on_formed` is awaited each time the node has started."""
+        """Create the server. `on_formed` is awaited each time the node has started."""
         super().__init__(place.folder, place.log, place.postgres, cluster.data_folders)
         self._place = place
         self._cluster = cluster
@@ -166,14 +175,15 @@ class PatroniServer(InstalledServer):
         )
 
     async def is_ready(self) -> bool:
-        """At the first start: the node has its role in the cluster. Later: the agent
-        answers.
+        """Return True once the node has joined the cluster or, after a restart, once
+        Patroni responds.
 
-        A returning node may have to wait for an election or a rewind, which Patroni
-        handles; a restart would not help.
+        A returning node may have to wait for an election or a rewind. Patroni handles
+        both, and another restart would not help.
         """
         if not self._formed:
-            # One request for both roles, because answering slows a starting node.
+            # /readiness covers both primary and standby in one request, which matters
+            # because each request slows a starting node.
             self._formed = await self._says("/readiness")
             return self._formed
         return await self._says("/liveness")
@@ -187,7 +197,9 @@ class PatroniServer(InstalledServer):
 
 
 def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
-    """Patroni's configuration of one node, as JSON, which is valid YAML."""
+    """Return one node's Patroni configuration. It is saved as JSON, which is valid
+    YAML.
+    """
     secrets = cluster.secrets
     return {
         "scope": SCOPE,
@@ -196,7 +208,7 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
         "restapi": {
             "listen": f"{place.bind}:{place.rest_port}",
             "connect_address": f"{place.host}:{place.rest_port}",
-            # Reading is open; changes need the operator's password.
+            # Anyone may read the API, but changes need the operator's password.
             "authentication": {
                 "username": OPERATOR,
                 "password": secrets.admin_token,
@@ -233,8 +245,9 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
                 "wal_retrieve_retry_interval": "100ms",
                 "wal_sender_timeout": f"{cluster.silence_s * 1000:.0f}ms",
                 "wal_receiver_timeout": f"{cluster.silence_s * 1000:.0f}ms",
-                # Waiting commits are released by a standby's next status message, also
-                # if another standby is the synchronous one now.
+                # Waiting commits are released by a standby's next status message. A
+                # short interval releases them quickly after the synchronous standby has
+                # changed.
                 "wal_receiver_status_interval": "1s",
                 "recovery_target_timeline": "latest",
             },
@@ -262,17 +275,18 @@ def _lease_store(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
 
 
 def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
-    """The settings that the cluster stores for all nodes."""
+    """Return Patroni's dynamic configuration, which is shared by all nodes."""
     return {
         "ttl": cluster.lease_s,
         "loop_wait": LOOP_S,
         "retry_timeout": RETRY_S,
         "maximum_lag_on_failover": 16 * 2**20,
-        # If the successor of a failed primary fails too, the old one must not become
-        # primary again, even with a longer log: it lacks the writes acknowledged
-        # in between.
+        # If a failed primary's successor also fails, the old primary must not be
+        # elected again, even if it has a longer WAL. It lacks the writes that the
+        # successor acknowledged.
         "check_timeline": True,
-        "primary_start_timeout": 0,  # do not wait for a failed primary
+        # Fail over immediately instead of waiting for a crashed primary to restart.
+        "primary_start_timeout": 0,
         "synchronous_mode": "quorum",
         "synchronous_mode_strict": True,
         "synchronous_node_count": 1,
@@ -303,16 +317,18 @@ Member = dict[str, Any]
 
 @dataclass(frozen=True)
 class Copies:
-    """The cluster's primary, and the standbys with every acknowledged order (one of
-    them is enough to acknowledge the next)."""
+    """A cluster's primary and its synchronous standbys. Any one of these standbys is
+    enough to acknowledge a write.
+    """
 
     primary: str | None
     synchronous: tuple[str, ...]
 
 
 async def copies_of(agents: Mapping[str, str]) -> Copies | None:
-    """Primary and synchronous standbys, from the first agent that knows a primary; None
-    if none does."""
+    """Return the primary and synchronous standbys as reported by the first Patroni
+    agent that knows a primary, or None.
+    """
     timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as http:
         for agent in agents.values():
@@ -328,7 +344,7 @@ async def copies_of(agents: Mapping[str, str]) -> Copies | None:
 
 
 async def members_seen_by(http: aiohttp.ClientSession, agent: str) -> list[Member]:
-    """The running members, as seen by one agent."""
+    """Return the running cluster members that one Patroni agent reports."""
     async with http.get(f"{agent}/cluster") as reply:
         text = bytearray()
         async for part in reply.content.iter_any():

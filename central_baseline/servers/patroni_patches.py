@@ -1,36 +1,36 @@
-"""`python -m chandlery.central_baseline.servers.patroni_patches FILE`: Patroni with
-five fixes.
+"""Runs Patroni with five patches: `python -m
+chandlery.central_baseline.servers.patroni_patches FILE`.
 
-Rewind: if the new primary dies while an old primary's data is being rewound from it,
-the data belongs to neither, and PostgreSQL's manual says to discard it. Patroni keeps
-it and starts a server that waits forever, so that the node never follows a later
-primary. Here such data is marked as damaged; Patroni then removes it
-(`remove_data_directory_on_rewind_failure`) and copies the next primary.
+Rewind: If the new primary fails while an old primary is being rewound from it, the old
+primary's data is inconsistent, and PostgreSQL's manual says to discard it. Patroni
+keeps it and starts a server that waits forever, so the node never follows a later
+primary. The patch marks the data as damaged. Patroni then removes it
+(`remove_data_directory_on_rewind_failure`) and clones the next primary.
 
-Election: the node with the longest log becomes primary. But a returning old primary has
-a longer log than its successor's standbys (its recovery ends with a new segment) and
-lacks the writes they acknowledged. If the successor dies before its timeline is
-recorded, Patroni would elect the old primary and lose those orders. Here timelines are
-compared before lengths.
+Election: Patroni elects the node with the longest WAL. A returning old primary has a
+longer WAL than its successor's standbys, because its recovery starts a new segment, but
+it lacks the writes that they acknowledged. If the successor fails before its timeline
+is recorded, Patroni would elect the old primary and lose those orders. The patch
+compares timelines before WAL positions.
 
-Start: a new cluster should be strict from the beginning, but Patroni writes "ANY None
-(*)", which PostgreSQL rejects, so that orders are acknowledged with one copy until a
-standby is known. Here it is "ANY 1 (*)", and they wait.
+Start: A new cluster should replicate synchronously from its first write. Patroni writes
+"ANY None (*)", which PostgreSQL rejects, so orders would be acknowledged by the primary
+alone until a standby joins. The patch writes "ANY 1 (*)", which makes them wait.
 
-Shutdown: on SIGTERM, a standby waits until it is no longer a synchronous copy, and a
-primary until another can take over; both need a majority. If all nodes stop at once,
-this only times out. SIGQUIT is for that case: PostgreSQL is stopped as by SIGTERM, and
-the lease is left to expire.
+Shutdown: On SIGTERM, a standby waits until it is no longer synchronous, and a primary
+waits until another node can take over. Both need a majority, so the wait can only time
+out if all nodes stop together. The patch adds SIGQUIT for that case: it stops
+PostgreSQL and lets the lease expire.
 
-Leases: Patroni stores the time at which a lease ends by the clock of the node that
-holds it, and the Raft leader compares it with its own: if that is 20 s ahead, it ends
-every lease at once, and the cluster has no primary for long. Here each node notes when
-it first saw a value, and a lease is over when the leader has seen nothing newer for its
-whole duration. Clocks then need to agree about the length of a second only.
+Leases: Patroni stores a lease's expiry time by the holder's clock, and the Raft leader
+compares it with its own clock. If the leader's clock is 20 s ahead, every lease expires
+immediately and the cluster cannot keep a primary. With the patch, each node records
+when it first saw a value, and a lease expires when the leader has seen no renewal for
+its whole duration. The clocks then only need to run at the same rate.
 
-Everything else is Patroni's own program. Source: patroni/postgresql/rewind.py
-(execute), patroni/ha.py (_is_healthiest_node, shutdown), patroni/dcs/raft.py
-(KVStoreTTL.set, __expire_keys), PostgreSQL manual, pg_rewind ("Warning").
+The rest of Patroni is unchanged. Source: patroni/postgresql/rewind.py (execute),
+patroni/ha.py (_is_healthiest_node, shutdown), patroni/dcs/raft.py (KVStoreTTL.set,
+__expire_keys), PostgreSQL manual, pg_rewind ("Warning").
 """
 
 import _socket
@@ -49,23 +49,27 @@ from patroni.dcs.raft import KVStoreTTL
 from patroni.ha import Ha
 from patroni.postgresql.sync import SyncHandler
 
-# pysyncobj, which Patroni imports, puts a function for Windows there.
+# Restore `inet_ntop`, which pysyncobj (imported by Patroni) replaces with a Windows
+# version.
 socket.inet_ntop = _socket.inet_ntop
 
 Rewind = patroni.postgresql.rewind.Rewind
-CLOCK_S = 0.05  # tolerance between file times and the clock
+CLOCK_S = 0.05  # File timestamps may lag the system clock by up to this much.
 
 _REWIND = Rewind.pg_rewind
 _STATUSES = Ha.fetch_nodes_statuses
 _NAME = SyncHandler.set_synchronous_standby_names
 _TICK = KVStoreTTL._onTick
 LEADING = {"primary", "promoted"}
-BEHIND, AHEAD = 1, 2**63  # below and above all log positions; 0 would mean not running
+# These values sort below and above all real WAL positions. 0 would mean that the node
+# is not running.
+BEHIND, AHEAD = 1, 2**63
 
 
 def rewind(patronis: Any, connection: Any) -> bool:
-    """Replaces Patroni's method: after an incomplete rewind, remove the control file,
-    so that Patroni recognises the data as damaged."""
+    """Run Patroni's rewind. If it fails partway, remove the control file so that
+    Patroni treats the data as damaged.
+    """
     began_s = time.time() - CLOCK_S
     if _REWIND(patronis, connection):
         return True
@@ -76,15 +80,16 @@ def rewind(patronis: Any, connection: Any) -> bool:
 
 
 def has_changed(folder: Path, since_s: float) -> bool:
-    """True if anything below the folder was written or removed since."""
+    """Return True if anything in `folder` was written or removed since `since_s`."""
     return any(
         path.lstat().st_ctime >= since_s for path in (folder, *folder.rglob("*"))
     )
 
 
 def statuses(ha: Any, members: Any) -> list[Any]:
-    """Replaces Patroni's method: adjusts the reported log positions so that comparing
-    them compares timelines first."""
+    """Fetch the nodes' statuses as Patroni does, but adjust their WAL positions so that
+    timelines are compared first.
+    """
     found = _STATUSES(ha, members)
     if str(ha.state_handler.role) in LEADING:
         return list(found)
@@ -93,7 +98,9 @@ def statuses(ha: Any, members: Any) -> list[Any]:
 
 
 def compared(status: Any, own: int | None) -> Any:
-    """The status of a standby, as seen from one on the timeline `own`."""
+    """Return a standby's status with its WAL position set to BEHIND or AHEAD if its
+    timeline differs from `own`.
+    """
     if not (own and status.timeline and status.in_recovery and status.wal_position):
         return status
     if status.timeline == own:
@@ -103,19 +110,20 @@ def compared(status: Any, own: int | None) -> Any:
 
 
 def name_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
-    """Replaces Patroni's method: at least one of all candidates must be a synchronous
-    standby."""
+    """Set the synchronous standby names as Patroni does, but require one standby when
+    the list is "*".
+    """
     return _NAME(handler, names, 1 if count is None and "*" in names else count)
 
 
 def end_with_all(*_: object) -> None:
-    """On SIGQUIT: shut down without a handover."""
+    """Handle SIGQUIT by shutting down without a handover."""
     Ha.shutdown = shutdown
     os.kill(os.getpid(), signal.SIGTERM)
 
 
 def shutdown(ha: Any) -> None:
-    """In place of Patroni's own: stop PostgreSQL, and ask nobody."""
+    """Stop PostgreSQL without contacting other nodes. This replaces `Ha.shutdown`."""
     ha._async_executor.cancel()
     ha.state_handler.stop(checkpoint=False, stop_timeout=ha.primary_stop_timeout())
 
@@ -124,13 +132,15 @@ Value = dict[str, Any]
 
 
 class Sightings:
-    """When this node first saw each value, by its own monotonic clock."""
+    """Records when this node first saw each Raft value, by its own monotonic clock."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[Value, float]] = {}
 
     def note(self, data: dict[str, Value]) -> None:
-        """A value that was written again is a new object, even if it is equal."""
+        """Record the time of each new value. Values are compared by identity, because a
+        renewed value may be equal to the old one.
+        """
         now = time.monotonic()
         for key in self._seen.keys() - data.keys():
             del self._seen[key]
@@ -139,7 +149,7 @@ class Sightings:
                 self._seen[key] = (value, now)
 
     def over(self) -> list[tuple[str, Value]]:
-        """The values that lasted their time."""
+        """Return the keys and values whose TTL has elapsed."""
         now = time.monotonic()
         return [
             (key, value)
@@ -152,15 +162,19 @@ SIGHTINGS = Sightings()
 
 
 def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
-    """Replaces Patroni's method: followers note what they see too, because any of them
-    may be the next leader."""
+    """Record new values, then run Patroni's Raft tick. Followers record them too,
+    because any follower may become the leader.
+    """
     SIGHTINGS.note(store._KVStoreTTL__data)
     _TICK(store, time_to_wait)
 
 
 def expire_keys(store: Any) -> None:
-    """Replaces Patroni's method, which compares two machines' clocks."""
-    asked = store._KVStoreTTL__limb  # values whose end is being agreed on
+    """Expire keys by this node's clock alone. This replaces Patroni's method, which
+    compares the clocks of two machines.
+    """
+    # This holds the values whose expiry is waiting for Raft consensus.
+    asked = store._KVStoreTTL__limb
 
     def agreed(key: str, value: Value, *_: object) -> None:
         if asked.get(key) is value:
@@ -173,13 +187,13 @@ def expire_keys(store: Any) -> None:
 
 
 def mend_leases() -> None:
-    """Apply it to Patroni in this process, which has one store."""
+    """Apply the lease patch. It assumes that the process has only one Raft store."""
     KVStoreTTL._onTick = on_tick
     KVStoreTTL._KVStoreTTL__expire_keys = expire_keys
 
 
 def mend() -> None:
-    """Apply the fixes to Patroni in this process."""
+    """Apply all patches to Patroni in this process."""
     signal.signal(signal.SIGQUIT, end_with_all)
     Rewind.pg_rewind = rewind
     Ha.fetch_nodes_statuses = statuses

@@ -28,8 +28,8 @@ SUPERUSER = "chandlery"
 DATABASE = "shop"
 ROLES = ("shop", "auditor")
 PROBE_TIMEOUT_S = 2.0
-# How new, copied or crashed data directories are flushed: one call for the file system
-# instead of one per file (Linux reports its errors since 5.8).
+# New, copied or crashed data directories are flushed with one syncfs call instead of
+# one fsync per file. Linux reports syncfs errors since version 5.8.
 SYNC_METHOD = "syncfs"
 
 
@@ -41,21 +41,24 @@ class PostgresPlace:
     log: Path
     host: str
     port: int
-    listen: str = ""  # the local address, if `host` is a name for others
-    clients: str = "127.0.0.0/8"  # allowed client addresses
+    # This is the bind address, if it differs from the advertised `host`.
+    listen: str = ""
+    clients: str = "127.0.0.0/8"  # Clients may connect from these addresses.
 
     def dsn(self, role: str, password: str, database: str = DATABASE) -> str:
-        """A connection string; passwords are always URL-safe."""
+        """Return a connection URL. The password must already be URL-safe."""
         return f"postgresql://{role}:{password}@{self.host}:{self.port}/{database}"
 
 
 class PostgresServer(InstalledServer):
-    """The database of a rung without a cluster."""
+    """A standalone PostgreSQL server, for topologies without a cluster."""
 
     name = "postgres"
     program = POSTGRES
-    stop_signal = signal.SIGINT  # "fast" shutdown: ends sessions, writes a checkpoint
-    start_timeout_s = 120.0  # recovery can take long
+    # SIGINT is PostgreSQL's "fast" shutdown, which ends sessions and writes a
+    # checkpoint.
+    stop_signal = signal.SIGINT
+    start_timeout_s = 120.0  # Crash recovery can take a long time.
 
     def __init__(
         self,
@@ -73,7 +76,7 @@ class PostgresServer(InstalledServer):
         self._cores = cores
 
     async def prepare(self, run: RunJob) -> None:
-        """Initialise the data directory once; write the configuration each time."""
+        """Write the configuration, and initialise the data directory if it is new."""
         await super().prepare(run)
         if not (self._data / "PG_VERSION").exists():
             await self._initialise(run)
@@ -90,7 +93,7 @@ class PostgresServer(InstalledServer):
         return replace(command, cwd=self.folder, env={"HOME": str(self.folder)})
 
     async def is_ready(self) -> bool:
-        """True if it accepts a connection and answers (recovery has ended)."""
+        """Return True once recovery has ended and the server accepts connections."""
         try:
             connection = await asyncpg.connect(
                 self._dsn_of_superuser("postgres"), timeout=PROBE_TIMEOUT_S
@@ -128,8 +131,7 @@ class PostgresServer(InstalledServer):
 
 
 def host_rules(place: PostgresPlace) -> str:
-    """The content of pg_hba.conf: passwords for everybody, from the allowed
-    addresses."""
+    """Return a pg_hba.conf that admits only the allowed addresses, with a password."""
     return f"""\
 # TYPE DATABASE USER ADDRESS METHOD
 host all all {place.clients} scram-sha-256
@@ -138,14 +140,14 @@ host replication all {place.clients} scram-sha-256
 
 
 def settings_text(place: PostgresPlace, size: DatabaseSize) -> str:
-    """The content of postgresql.conf."""
+    """Return the content of postgresql.conf."""
     return "".join(
         f"{name} = '{value}'\n" for name, value in settings(place, size).items()
     )
 
 
 def settings(place: PostgresPlace, size: DatabaseSize) -> dict[str, str]:
-    """Every setting that differs from PostgreSQL's own choice."""
+    """Return all settings that the shop sets explicitly on a standalone server."""
     return {
         "listen_addresses": place.listen or place.host,
         "port": str(place.port),
@@ -157,7 +159,7 @@ def settings(place: PostgresPlace, size: DatabaseSize) -> dict[str, str]:
 
 
 def common_settings(size: DatabaseSize) -> dict[str, str]:
-    """Settings of every PostgreSQL on the ladder, local or deployed."""
+    """Return the PostgreSQL settings shared by all topologies, local or deployed."""
     return {
         "fsync": "on",
         "synchronous_commit": "on",
@@ -171,10 +173,12 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
         "checkpoint_timeout": "5min",
         "log_min_messages": "warning",
         "log_line_prefix": "%m [%p] %q%u@%d ",
-        "lc_messages": "C",  # one warning is recognised by its text
+        # The shop recognises a replication warning by its English text.
+        "lc_messages": "C",
         "timezone": "UTC",
         "password_encryption": "scram-sha-256",
-        # With the default, each login would cost as much as several orders.
+        # With the default iteration count, each login would cost as much CPU time as
+        # several orders.
         "scram_iterations": str(SCRAM_ITERATIONS),
         "tcp_keepalives_idle": "10",
         "tcp_keepalives_interval": "3",
@@ -183,9 +187,9 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
 
 
 async def create_database(dsn: str, passwords: Passwords) -> None:
-    """Create the shop's database and roles on a server that the rung itself runs.
+    """Create the shop's database and roles on a server that the topology itself runs.
 
-    This resets the roles' passwords. For any other server use `db.installation`.
+    This resets the roles' passwords. For any other server, use `db.installation`.
     """
     connection = await asyncpg.connect(dsn)
     try:

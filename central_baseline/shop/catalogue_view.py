@@ -1,26 +1,25 @@
-"""Serves the catalogue, also while no primary database is available.
+"""Serves the catalogue, even while no primary database is available.
 
-While there is a primary, a customer sees what db/database.py and `Cache` guarantee. On
-rungs with standbys, any replica can serve the catalogue during failover: a node with
-everything that the last primary was seen to write (possibly that primary itself,
-restarted read-only), else a copy that each server takes every `KEEP_EVERY_S`. The
-answer then states its maximum age, up to `LAST_RESORT_S`. Customers never see a copy
-from before their own last write: for them the server waits for a node, up to `WAIT_S`.
+While there is a primary, the catalogue is as fresh as db/database.py and `Cache`
+guarantee. During a failover, it is read from a node that has reached the primary's last
+recorded position, which may be the old primary restarted read-only. If there is no such
+node, the server uses the copy that it takes every `KEEP_EVERY_S`. The response then
+states its maximum age, which is at most `LAST_RESORT_S`. A customer never gets a copy
+that predates their own last write. The server instead waits up to `WAIT_S` for a node.
 
-With `shared`, one read serves all customers of a moment (`MOMENT_S`). Still, nobody is
-shown the catalogue from before their own last write, nor, without standbys, from before
-any write that this server has acknowledged. A purchase does not cause a new read for
-that: its quantity is subtracted from the encoded copy.
+This fallback exists only in topologies with standbys. It is never used for orders,
+because writes without a quorum may be rolled back.
 
-Orders are never served this way, because writes without a majority may be rolled back.
-Nor does it hide the failure of a rung's only database.
+With `shared`, one database read serves all requests for `MOMENT_S`. Customers still see
+their own writes. Without standbys, they also see every write that this server has
+acknowledged. A purchase does not force a new read, because its quantity is subtracted
+from the encoded copy.
 
-A cache, where there is one, never makes it staler than it says: what `fetch` gives was
-read from the database at most `ttl_s` ago, whatever races occur, as an entry's lifetime
-counts from before the read that filled it, and the cache server expires it. Writers
-also delete the entry, so that stale results are rare. Of several concurrent misses, one
-per server reads the database. A cache that is down or stalls delays requests by at most
-`CACHE_PATIENCE_S` once in `BYPASS_S`; in between it is bypassed.
+A result of `Cache.fetch` was read from the database at most `ttl_s` ago, regardless of
+races. An entry's lifetime counts from the start of the read that filled it, and the
+cache server enforces it. Writers also delete the entry, so stale results are rare.
+Concurrent misses on one server share one database read. If the cache is down or stalls,
+it delays requests by at most `CACHE_PATIENCE_S` and is then bypassed for `BYPASS_S`.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -63,11 +62,12 @@ Fill = Callable[[], Awaitable[bytes]]
 
 
 class Cache:
-    """Cached bytes by key, filled by a function."""
+    """A read-through cache of bytes, stored in Valkey."""
 
     def __init__(self, address: str | None) -> None:
-        """`address` is the path of a Unix socket, or `valkey://:PASSWORD@HOST:PORT`.
-        Without one, every `fetch` reads anew."""
+        """Create a client for `address`, which is the path of a Unix socket or
+        `valkey://:PASSWORD@HOST:PORT`. With None, nothing is cached.
+        """
         self._client: Valkey | None = None
         if address is not None:
             self._client = Valkey.from_url(
@@ -84,24 +84,24 @@ class Cache:
 
     @property
     def is_used(self) -> bool:
-        """True if the rung has a cache server."""
+        """True if the topology has a cache server."""
         return self._client is not None
 
     async def is_alive(self) -> bool:
-        """True if the cache server answers."""
+        """Return True if the cache server responds to a ping."""
         try:
             return self._client is not None and bool(await self._client.ping())
         except (ValkeyError, OSError, TimeoutError):
             return False
 
     async def close(self) -> None:
-        """Never fails: what does not end in time is left behind."""
+        """Close the connections to the cache server, ignoring any errors."""
         if self._client is not None:
             with suppress(ValkeyError):
                 await self._client.aclose()
 
     async def fetch(self, name: str, ttl_s: float, fill: Fill) -> bytes:
-        """The cached bytes, or the result of `fill`; at most `ttl_s` old."""
+        """Return the cached value, or call `fill` and cache its result for `ttl_s`."""
         if self._client is None:
             return await fill()
         if name in self._flights:
@@ -126,7 +126,9 @@ class Cache:
             value = await fill()
         except BaseException as error:
             flight.set_exception(error)
-            flight.exception()  # marks the exception as retrieved
+            # Retrieve the exception so that asyncio does not log it if nobody is
+            # waiting.
+            flight.exception()
             raise
         else:
             flight.set_result(value)
@@ -146,10 +148,12 @@ class Cache:
             await self._ask(lambda client: client.set(PREFIX + name, value, px=life_ms))
 
     async def _ask(self, command: Callable[[Valkey], Awaitable[Any]]) -> Any:
-        """The cache's answer; None while it is bypassed.
+        """Run a cache command and return its result, or None while the cache is
+        bypassed.
 
-        Who comes when all connections are in use waits for one. The client's own pool
-        would refuse, as if the cache were down, at the moment it is needed most.
+        If all connections are in use, the caller waits for one. The client's own pool
+        would raise an error instead, and the cache would be bypassed when it is needed
+        most.
         """
         if self._client is None:
             return None
@@ -172,26 +176,26 @@ class Cache:
 
 
 class SharedRead(Generic[T]):
-    """Shares one result among all readers of a moment.
+    """Coalesces concurrent reads, and reuses the result for a short time.
 
         page: SharedRead[bytes] = SharedRead(0.1)
         text = await page.get(read_page, since=changed_at)
 
-    However many readers come, at most one `read` runs at a time, and its result serves
-    everybody for `length_s`. Who asks for a result from after some event never gets an
-    earlier one. The read belongs to no reader: it goes on when the one who started it
-    hangs up. Failures are not kept.
+    At most one `read` runs at a time, and its result is reused for `length_s`. A caller
+    never gets a result whose read began before its `since`. The read runs in its own
+    task, so it continues if the caller that started it is cancelled. Failures are not
+    cached.
     """
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
-        self._results: list[T] = []  # the newest, if there is one
-        self._read_at = -math.inf  # when its read began
+        self._results: list[T] = []  # The list holds the newest result, if any.
+        self._read_at = -math.inf  # This is when the read of the newest result began.
         self._reading: asyncio.Task[T] | None = None
         self._reading_since = -math.inf
 
     async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
-        """A result whose read began after `since` (by `time.monotonic()`)."""
+        """Return a result whose read began after the monotonic time `since`."""
         while True:
             if self._read_at > max(since, time.monotonic() - self._length_s):
                 return self._results[0]
@@ -199,7 +203,9 @@ class SharedRead(Generic[T]):
                 self._reading_since = time.monotonic()
                 self._reading = asyncio.create_task(self._read(read))
             elif self._reading_since <= since:
-                await asyncio.wait([self._reading])  # too early for this reader
+                # The running read began too early for this caller, so wait and start
+                # another.
+                await asyncio.wait([self._reading])
                 continue
             return await asyncio.shield(self._reading)
 
@@ -215,17 +221,19 @@ class SharedRead(Generic[T]):
 
 CATALOGUE = "catalogue"
 MOMENT_S = 0.1
-# Stock changes with every sale, so it may be this old; changes of prices and options
-# are removed from the cache at once.
+# Stock changes with every sale, so cached stock levels may be this old. Changes to
+# prices and options invalidate the cache immediately.
 CATALOGUE_TTL_S = 2.0
-CLOCK_S = 0.001  # clients report their last write in whole milliseconds
-PATIENCE_S = 2.0  # timeout of one read, before a copy is used
+CLOCK_S = 0.001  # Clients report the time of their last write in whole milliseconds.
+PATIENCE_S = 2.0  # A read falls back to a stale copy after this timeout.
 KEEP_EVERY_S = 1.0
-WAIT_S = 8.0  # a demoted primary is back, read-only, in less
+WAIT_S = 8.0  # A demoted primary normally returns, read-only, within this time.
 RETRY_S = 0.2
 
-Draw = Callable[[Catalogue, bool], bytes]  # the second: whether the shop is paused
-TakeStock = Callable[[bytes, Design, int], bytes]  # edits the result of a `Draw`
+# A Draw encodes a catalogue. Its second argument says whether the shop is paused.
+Draw = Callable[[Catalogue, bool], bytes]
+# A TakeStock subtracts a sale from an encoded catalogue.
+TakeStock = Callable[[bytes, Design, int], bytes]
 MAX_SALES = 1024
 """Maximum number of recent sales that are kept for subtraction from a copy."""
 
@@ -240,29 +248,33 @@ class Sale(NamedTuple):
 
 @dataclass
 class _Copy:
-    """The encoded catalogue of one database snapshot, less the later sales."""
+    """The encoded catalogue from one database snapshot, minus the sales made since."""
 
     document: bytes
-    sales: int  # how many of the server's sales `document` reflects
-    newest_orders: Sequence[int]  # in the snapshot, highest first
+    sales: int  # `document` reflects this many of the server's sales.
+    # These are the ids of the snapshot's latest orders, highest first.
+    newest_orders: Sequence[int]
 
     def may_hide(self, order_id: int) -> bool:
-        """True if the order is too old for `newest_orders` to say if it was seen."""
+        """Return True if the order is older than all of `newest_orders`, so that it is
+        unknown whether the snapshot includes it.
+        """
         newest = self.newest_orders
         return len(newest) == NEWEST_ORDERS and order_id < newest[-1]
 
 
 @dataclass(frozen=True)
 class CatalogueAnswer:
-    """The encoded catalogue; `age_s` is its maximum age, None if it is as fresh as
-    usual."""
+    """The encoded catalogue. `age_s` is its maximum age if it comes from a fallback,
+    and None otherwise.
+    """
 
     document: bytes
     age_s: float | None = None
 
 
 class CatalogueView:
-    """The catalogue for one web server's customers."""
+    """Provides the encoded catalogue for the requests of one web server."""
 
     def __init__(
         self,
@@ -271,7 +283,7 @@ class CatalogueView:
         draw: Draw,
         take_stock: TakeStock | None = None,
     ) -> None:
-        """Without `take_stock`, each sale causes a new read."""
+        """Create the view. Without `take_stock`, each sale forces a new read."""
         self._take_stock = take_stock
         is_direct = not (reads.has_replicas or cache.is_used)
         self._subtracts_sales = is_direct and take_stock is not None
@@ -282,26 +294,29 @@ class CatalogueView:
         self._draw = draw
         self._copy: bytes | None = None
         self._copied_at = 0.0
-        self._changed_at = -math.inf  # by a write through this server
-        # Standbys may be older than the primary, so each has its own.
+        # This is when a write through this server last invalidated the shared reads.
+        self._changed_at = -math.inf
+        # Standbys may lag behind the primary, so their reads are shared separately.
         self._of_primary = SharedRead[_Copy](MOMENT_S)
         self._of_others = SharedRead[_Copy](MOMENT_S)
 
     async def show(
         self, reader: Readable, written_ago_s: float | None
     ) -> CatalogueAnswer:
-        """The catalogue through `reader`, or from a replica or copy as described above;
-        DatabaseUnavailable or Overloaded if there is none.
+        """Read the catalogue through `reader`, falling back to another node or a stale
+        copy.
 
-        `written_ago_s` is the time since the customer's last write, None if there was
-        none.
+        `written_ago_s` is the time since the customer's last write, or None. Raises
+        DatabaseUnavailable or Overloaded if no source is available.
         """
         return await self._show(lambda: self._fresh(reader), _wrote_at(written_ago_s))
 
     async def shared(
         self, reader: Readable, written_ago_s: float | None
     ) -> CatalogueAnswer:
-        """As `show`, but one read serves all customers of a moment."""
+        """Return the catalogue as `show` does, but share one read among all requests
+        for `MOMENT_S`.
+        """
         wrote_at = _wrote_at(written_ago_s)
         return await self._show(lambda: self._shared(reader, wrote_at), wrote_at)
 
@@ -324,8 +339,12 @@ class CatalogueView:
         return _Copy(self._draw(found, paused), sales, newest_orders)
 
     def _after_sales(self, copy: _Copy) -> bytes | None:
-        """Subtract the sales that were acknowledged since the copy's read began, unless
-        the read saw them. None if that cannot be decided: the copy is then outdated."""
+        """Return the copy's document after subtracting the sales that its snapshot
+        missed.
+
+        Return None, and invalidate the copy, if it is unknown whether the snapshot
+        includes a sale.
+        """
         while (behind := self._sales_count - copy.sales) and self._take_stock:
             sale = self._sales[-behind] if behind <= len(self._sales) else None
             if sale is None or copy.may_hide(sale.order_id):
@@ -354,7 +373,9 @@ class CatalogueView:
             await asyncio.sleep(RETRY_S)
 
     def sold(self, sale: Sale) -> None:
-        """As `stock_changed` for a new order, without causing a read."""
+        """Record a sale, so that it can be subtracted from the stock without a new
+        read.
+        """
         if self._subtracts_sales:
             self._sales.append(sale)
             self._sales_count += 1
@@ -362,24 +383,27 @@ class CatalogueView:
             self.stock_changed()
 
     def stock_changed(self) -> None:
-        """A write has changed a stock. With standbys, only its author sees that
-        immediately, through `written_ago_s`."""
+        """Record that a write has changed the stock.
+
+        With standbys, only the writer sees the change immediately, through
+        `written_ago_s`.
+        """
         if not self._reads.has_replicas:
             self._changed_at = time.monotonic()
 
     async def forget(self) -> None:
-        """The catalogue has changed: remove it from the cache."""
+        """Invalidate all cached versions of the catalogue after a change."""
         await self._cache.forget(CATALOGUE)
         self._changed_at = time.monotonic()
 
     async def keep(self) -> None:
-        """Copy the primary's catalogue periodically, forever."""
+        """Refresh the fallback copy from the primary every `KEEP_EVERY_S`."""
         while self._reads.has_replicas:
             await self.copy()
             await asyncio.sleep(KEEP_EVERY_S)
 
     async def copy(self) -> None:
-        """Take one copy, if the primary answers."""
+        """Refresh the fallback copy, if the primary responds."""
         began = time.monotonic()
         with suppress(DatabaseUnavailable, Overloaded):
             self._copy = await self._read(self._reads.primary)

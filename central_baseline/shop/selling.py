@@ -1,11 +1,11 @@
-"""Places orders and moves them through their steps, applying the shop's rules.
+"""Places orders and changes their status, applying the shop's rules.
 
-Every write was allowed by the rules on data that still held when it was written. A
-request is acknowledged once its commit is durable. A retry with the same reference gets
-the first answer, after a durable write of its own. A request is refused only when no
-earlier request for the same thing is in progress that might still succeed.
+A write succeeds only if the data that the rules checked is still current. A request is
+acknowledged once its commit is durable. A retry with the same reference gets the
+original response, after a durable write of its own. A request is rejected only when no
+earlier request for the same change could still succeed.
 
-Purchases that arrive during a commit share the next one (`GroupCommit`).
+Purchases that arrive during a commit are batched into the next one (`GroupCommit`).
 """
 
 import asyncio
@@ -44,32 +44,34 @@ from chandlery.shop_contract.rules import (
 )
 from chandlery.shop_contract.rules.reasons import MAX_STOCK
 
-PARALLEL = 8  # groups on their way
+PARALLEL = 8  # At most this many groups are committed concurrently.
 OVERTAKE_S = 0.1
-LARGEST = 16  # entries in a group
-ENOUGH = LARGEST  # entries that are worth a commit of their own
+LARGEST = 16  # A group has at most this many entries.
+# When this many entries are waiting, a group starts even during another commit.
+ENOUGH = LARGEST
 BUSY = 4
 LINGER_S = 0.01
-WAIT_S = 2.0  # for a place in a group, as for a connection
+# An entry waits at most this long to join a group, the same as for a connection.
+WAIT_S = 2.0
 
 Entry = TypeVar("Entry")
 Result = TypeVar("Result")
 
 
 class GroupCommit(Generic[Entry, Result]):
-    """Sends entries in groups: who comes while a group is on its way waits for others.
+    """Batches the entries that arrive during a commit into the next commit.
 
         purchases: GroupCommit[Purchase, StoredOrder] = GroupCommit(place_together)
         stored = await purchases.send(purchase)
 
-    A commit costs a database more than the order in it: flushes on several disks,
-    messages to standbys. So a database with much to do gets fewer commits, not longer
-    queues. The next group starts when a commit has ended, which takes a few
-    milliseconds, or when `ENOUGH` wait. A commit that takes longer than `OVERTAKE_S`,
-    such as one that waits for a lock or for a standby, is not waited for.
+    A commit costs the database more than the order in it, because of disk flushes and
+    messages to standbys. Batching gives a busy database fewer commits instead of longer
+    queues. The next group starts when a commit ends, which takes a few milliseconds, or
+    when `ENOUGH` entries are waiting. It also starts after `OVERTAKE_S`, so that a
+    commit that waits for a lock or a standby does not hold up other entries.
 
-    Where `BUSY` entries were under way at once, the next group waits for as many, at
-    most `LINGER_S`: they share one commit instead of two.
+    If at least `BUSY` entries were in progress together, the next group waits up to
+    `LINGER_S` to reach the same size, so that they share one commit instead of two.
 
     Source: PostgreSQL manual, "WAL Configuration" (commit_delay and commit_siblings
     have the same purpose, but share only the flush).
@@ -81,18 +83,25 @@ class GroupCommit(Generic[Entry, Result]):
             [Sequence[Entry]], Awaitable[Sequence[Result | BaseException]]
         ],
     ) -> None:
-        """`send_all` returns a result or an exception for each entry; if it raises,
-        that applies to all of them."""
+        """Create the batcher. `send_all` commits a group and returns a result or an
+        exception for each entry. If it raises, the whole group fails.
+        """
         self._send_all = send_all
-        # In the sequence of their arrival, with its time.
+        # The waiting entries are kept in arrival order, each with its arrival time.
         self._waiting: dict[asyncio.Future[Result], tuple[Entry, float]] = {}
         self._groups: set[asyncio.Task[None]] = set()
-        self._expected = 1  # entries, when no group is on its way
-        self._starts = False  # as soon as everybody who is here has been heard
-        self._timer: asyncio.TimerHandle | None = None  # while somebody waits
+        # When no commit is running, a group starts once this many entries wait.
+        self._expected = 1
+        # True if a group is scheduled to start in the next event loop iteration.
+        self._starts = False
+        # The timer limits how long entries wait for a fuller group.
+        self._timer: asyncio.TimerHandle | None = None
 
     async def send(self, entry: Entry) -> Result:
-        """The entry's own result; Overloaded if it was not sent within `WAIT_S`."""
+        """Commit an entry as part of a group, and return its result.
+
+        Raises Overloaded if the entry could not join a group within `WAIT_S`.
+        """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()
         self._waiting[future] = entry, loop.time()
@@ -100,7 +109,9 @@ class GroupCommit(Generic[Entry, Result]):
         return await future
 
     def _plan(self, enough: int) -> None:
-        """Start the next group as soon as so many wait, or after a while."""
+        """Schedule the next group if `enough` entries are waiting, or else set the
+        timer.
+        """
         if not self._waiting or self._starts:
             return
         loop = asyncio.get_running_loop()
@@ -113,7 +124,9 @@ class GroupCommit(Generic[Entry, Result]):
             self._timer = loop.call_later(wait_s, self._on_time)
 
     def _on_time(self) -> None:
-        """They have waited long enough for others."""
+        """Start a group when the timer fires, or reject overdue entries if too many
+        commits are running.
+        """
         self._timer = None
         if len(self._groups) < PARALLEL:
             self._start()
@@ -122,7 +135,7 @@ class GroupCommit(Generic[Entry, Result]):
             self._plan(ENOUGH)
 
     def _refuse(self, before: float) -> None:
-        """Refuse who came before then and has found no place in a group since."""
+        """Raise Overloaded for the waiting entries that arrived by `before`."""
         late = [future for future, (_, at) in self._waiting.items() if at <= before]
         for future in late:
             del self._waiting[future]
@@ -141,7 +154,8 @@ class GroupCommit(Generic[Entry, Result]):
     def _end(self, task: asyncio.Task[None]) -> None:
         self._groups.discard(task)
         if not self._groups:
-            self._stop_timer()  # it was set for a slow commit
+            # The timer was set to OVERTAKE_S for the commit that has now ended.
+            self._stop_timer()
         self._plan(1 if self._groups else self._expected)
 
     def _stop_timer(self) -> None:
@@ -157,7 +171,7 @@ class GroupCommit(Generic[Entry, Result]):
             results = [error] * len(group)
         for (future, _), result in zip(group, results, strict=True):
             if future.done():
-                pass  # the one who asked is gone
+                pass  # The caller was cancelled.
             elif isinstance(result, BaseException):
                 future.set_exception(result)
             else:
@@ -166,15 +180,19 @@ class GroupCommit(Generic[Entry, Result]):
         self._expected = min(under_way, LARGEST) if under_way >= BUSY else 1
 
 
-ATTEMPTS = 4  # at a decision whose data change concurrently
-MAX_REMEMBERED_PRICES = 4096  # 16 options of each kind
-# Refusals that may be caused by an earlier request for the same step.
+# A write is attempted at most this often if its data keeps changing concurrently.
+ATTEMPTS = 4
+# This covers every design, with 16 options of each of the three kinds.
+MAX_REMEMBERED_PRICES = 4096
+# These rejections may be caused by an earlier request for the same action.
 _IN_DOUBT = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
 
 
 @dataclass(frozen=True)
 class Sold:
-    """An acknowledged order; `order` is the first answer, also on a retry."""
+    """An acknowledged order. `order` is its state in the first response, even when the
+    request is a retry.
+    """
 
     stored: StoredOrder
     replayed: bool
@@ -189,15 +207,16 @@ class Sold:
 
 @dataclass(frozen=True)
 class StepWith:
-    """Data that come with a step: money with `pay`, an encrypted address with
-    `redirect`."""
+    """The arguments of an action: an amount for `pay`, or an encrypted address for
+    `redirect`.
+    """
 
     amount: int = 0
     delivery: bytes = b""
 
 
 class Seller:
-    """Places and moves orders on one primary database."""
+    """Places orders and changes their status on the primary database."""
 
     def __init__(self, primary: Database) -> None:
         self._primary = primary
@@ -217,7 +236,7 @@ class Seller:
                     try:
                         stored = await self._purchases.send(decided)
                     except PremiseFailed:
-                        pass  # the remembered or read data are outdated
+                        pass  # The snapshot was stale, so read a new one.
                     else:
                         return _sold(request, stored)
             attempt = await orders.snapshot(
@@ -234,8 +253,9 @@ class Seller:
     async def sell_batch(
         self, account: Account, requests: Sequence[OrderRequest], payment: int
     ) -> list[Sold] | Rejected:
-        """Place and pay several orders, all or none; answers in the order of the
-        requests."""
+        """Place and pay for several orders atomically, and return them in request
+        order.
+        """
         for _ in range(ATTEMPTS):
             seen = await orders.batch_premises(self._primary, account.id, requests)
             decided = purchase(requests, str(account.id), seen, payment, now_s=0)
@@ -250,7 +270,7 @@ class Seller:
                     self._primary, account.id, decided, envelopes
                 )
             except PremiseFailed:
-                continue  # the data read are outdated
+                continue  # The snapshot was stale, so read a new one.
             return _all_sold(requests, stored)
         raise Overloaded("prices or stock kept changing; try again")
 
@@ -261,7 +281,7 @@ class Seller:
         action: Action,
         brought: StepWith | None = None,
     ) -> StoredOrder | Rejected:
-        """Move one order to its next status; refusals have the rules' reason."""
+        """Apply an action to an order. Return the updated order or the rejection."""
         carried = brought or StepWith()
         actor = actor_of(account)
         is_settled = False
@@ -274,7 +294,8 @@ class Seller:
             if isinstance(moved, Rejected):
                 if is_settled or moved.reason not in _IN_DOUBT:
                     return moved
-                is_settled = True  # decide again once no other step is in progress
+                # Check again after any concurrent action on the order has finished.
+                is_settled = True
                 continue
             assert before is not None, "the rules reject an order that is not there"
             envelope = carried.delivery or None
@@ -283,14 +304,16 @@ class Seller:
                     self._primary, before, moved, action, account.id, envelope
                 )
             except PremiseFailed:
-                continue  # another step came first: decide again on its result
+                # Another action came first, so check again against its result.
+                continue
         raise Overloaded("the order kept changing; try again")
 
     async def _place(
         self, purchases: Sequence[Purchase]
     ) -> Sequence[StoredOrder | BaseException]:
-        """Place purchases of several customers in one transaction; if that cannot be
-        done for one of them, each in its own."""
+        """Place several customers' purchases in one transaction. Purchases that cannot
+        be placed together are retried in separate transactions.
+        """
         if len(purchases) == 1:
             return [await orders.place(self._primary, purchases[0])]
         try:
@@ -311,8 +334,12 @@ class Seller:
     async def _refused(
         self, account: Account, request: OrderRequest, refusal: Rejected
     ) -> Sold | Rejected | None:
-        """The refusal, or the first answer to a retry; None if an earlier request, or a
-        new primary, has changed the data it was decided on."""
+        """Confirm a rejection, or return the original response if the request is a
+        retry.
+
+        Return None if the caller must check again, because an earlier request or a
+        failover has changed the data.
+        """
         if refusal.reason is Reason.ALREADY_PLACED:
             stored = await orders.replay(self._primary, account.id, request.reference)
             return _sold(request, stored) if stored else None
@@ -325,7 +352,7 @@ class Seller:
         refusal: Rejected,
         seen: Premises,
     ) -> list[Sold] | Rejected | None:
-        """As `_refused`."""
+        """Confirm the rejection of a batch, as `_refused` does for a single order."""
         if refusal.reason is not Reason.ALREADY_PLACED:
             return await self._if_certain(account, requests, refusal)
         references = [request.reference for request in requests]
@@ -342,16 +369,18 @@ class Seller:
         return None if placed else refusal
 
     def _remember(self, design: Design, seen: Snapshot) -> None:
-        """Keep the price as an optimistic snapshot, with everything else in favour.
+        """Cache an optimistic snapshot of a design, which has the current price and
+        assumes that all other checks pass.
 
-        The write checks each of these premises, so a right guess saves a round trip,
-        and a wrong one costs only a retry.
+        The write verifies each assumption, so a correct guess saves a round trip and a
+        wrong one costs only a retry.
         """
         if seen.catalogue_version != self._version or seen.paused:
             self._remembered.clear()
             self._version = seen.catalogue_version
         if seen.paused or seen.sku is None or not seen.sku.stock:
-            # A wrong guess would also cost those whose purchases are written with it.
+            # Do not guess here, because a wrong guess would also force a retry of the
+            # other purchases in its group.
             self._remembered.pop(design, None)
         elif len(self._remembered) < MAX_REMEMBERED_PRICES:
             sku = Sku(design, seen.sku.price, MAX_STOCK)
@@ -359,12 +388,12 @@ class Seller:
 
 
 def actor_of(account: Account) -> Actor:
-    """The account as an actor of the rules."""
+    """Convert an account to the Actor that the shop's rules expect."""
     return Actor(str(account.id), account.roles)
 
 
 def may_read(account: Account, order: Order) -> bool:
-    """True for the order's buyer and for staff."""
+    """Return True if the account is the order's buyer or a member of staff."""
     actor = actor_of(account)
     return any(actor.is_party(party, order) for party in Party)
 
@@ -372,7 +401,7 @@ def may_read(account: Account, order: Order) -> bool:
 def decide(
     account: Account, request: OrderRequest, payment: int | None, seen: Snapshot
 ) -> Purchase | Rejected:
-    """Apply the rules to a snapshot; without a payment, the order waits for it."""
+    """Apply the shop's rules to a snapshot. Without a payment, the order is unpaid."""
     situation = Situation(
         seen.catalogue_version, seen.paused, seen.already_placed, seen.has_profile
     )
@@ -398,8 +427,9 @@ def _moved(
 
 
 def _sold(request: OrderRequest, stored: StoredOrder) -> Sold | Rejected:
-    """The answer to this request, unless its reference was used for another
-    purchase."""
+    """Return the stored order as the result of this request, or a rejection if its
+    reference was used for a different purchase.
+    """
     same = (
         stored.order.design == request.design
         and stored.order.quantity == request.quantity

@@ -1,4 +1,4 @@
-"""`python -m chandlery.central_baseline.web SETTINGS.json`: one web server process."""
+"""Runs one web server: `python -m chandlery.central_baseline.web SETTINGS.json`."""
 
 import sys
 from pathlib import Path
@@ -10,7 +10,7 @@ from chandlery.common.documents import Unreadable
 
 
 def main(path: Path) -> int:
-    """Serve until told to end; exit code 2 for invalid settings."""
+    """Run the web server and return its exit code, which is 2 for invalid settings."""
     try:
         settings = load_settings(path)
     except (Unreadable, UsageError) as error:

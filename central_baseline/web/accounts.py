@@ -1,5 +1,5 @@
-"""Routes for accounts: registration, sessions, profile, balance; staff roles, and who
-owns the shop.
+"""Routes for accounts: registration, sessions, profiles, balances, staff roles and shop
+ownership.
 """
 
 import re
@@ -44,10 +44,12 @@ from chandlery.central_baseline.web.sessions import (
 from chandlery.shop_contract.rules import Party, Reason, Rejected
 from chandlery.shop_contract.rules.orders import delivery_refusal
 
-LONGEST_NAME = 254  # as a mail address
-# Letters and digits of any script, and the signs of names and mail addresses.
+LONGEST_NAME = 254  # This is the maximum length of an email address.
+# A name may contain letters and digits of any script, and the punctuation used in
+# personal names and email addresses.
 NAME = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
-TYPED_NAME = text(2 * LONGEST_NAME)  # an accent may be a sign of its own
+# Before normalization, an accent may be a separate code point.
+TYPED_NAME = text(2 * LONGEST_NAME)
 PASSWORD = text(sessions.MAX_SIGNS)
 CREDENTIALS = {"name": TYPED_NAME, "password": PASSWORD}
 NEW_PASSWORD = {**CREDENTIALS, "new_password": PASSWORD}
@@ -65,14 +67,15 @@ async def register(request: web.Request) -> web.Response:
     try:
         account, token = await accounts.register(services.primary, name, encoded)
     except NameTaken as error:
-        # Possibly taken by this client itself, whose first answer was lost.
+        # This client may have taken the name itself, in a request whose response was
+        # lost.
         message = "choose another name, or sign in if you have just chosen it"
         raise Refusal(409, "name_taken", message) from error
     return _signed_in(account, token, 201)
 
 
 async def log_in(request: web.Request) -> web.Response:
-    """Open a session; the answer does not reveal whether name or password was wrong."""
+    """Open a session. A failure does not reveal whether the name exists."""
     services = services_of(request)
     account = await _whose(services, **await read_body(request, CREDENTIALS))
     if account is None:
@@ -88,8 +91,9 @@ async def log_out(request: web.Request) -> web.Response:
 
 
 async def change_password(request: web.Request) -> web.Response:
-    """Choose a new password, by the present one or by a code from the shop; all other
-    sessions of the account end."""
+    """Set a new password, given the current password or a reset code, and end all other
+    sessions of the account.
+    """
     services = services_of(request)
     body = await read_body(request, NEW_PASSWORD)
     chosen = _new_password(body, "new_password")
@@ -105,7 +109,7 @@ async def change_password(request: web.Request) -> web.Response:
 
 
 async def close_account(request: web.Request) -> web.Response:
-    """Close the caller's account for good."""
+    """Close the caller's account permanently."""
     services, caller = await asked_by(request)
     body = await read_body(request, {"password": PASSWORD})
     if await _whose(services, caller.name, body["password"]) is None:
@@ -155,7 +159,7 @@ async def withdraw(request: web.Request) -> web.Response:
 
 
 async def _whose(services: Services, name: str, password: str) -> Account | None:
-    """The account that name and password open. Nobody learns which of them is wrong."""
+    """Return the account if both name and password are correct, or else None."""
     found = await accounts.by_name(services.reads.primary, name)
     account, encoded = found or (None, None)
     right = await services.passwords.matches(login_of(name), password, encoded)
@@ -167,8 +171,10 @@ def _wrong_password() -> Refusal:
 
 
 def _new_name(typed: str) -> str:
-    """A name for a new account. Keyboards add a blank, or use other signs for the same
-    letters."""
+    """Normalize and validate the name of a new account.
+
+    Keyboards may add a trailing space, or encode the same letter in different ways.
+    """
     name = unicodedata.normalize("NFKC", typed).strip()
     if not NAME.fullmatch(name) or not name.isprintable():
         raise malformed(
@@ -214,7 +220,7 @@ async def set_role(request: web.Request) -> web.Response:
 
 
 async def offer_shop(request: web.Request) -> web.Response:
-    """Offer the shop to an account, which must accept; null withdraws the offer."""
+    """Offer the shop's ownership to an account, or withdraw the offer with null."""
     services, account = await asked_by(request)
     name = (await read_body(request, OFFER))["name"]
     refused = await accounts.offer_shop(services.primary, account, name)
@@ -224,7 +230,7 @@ async def offer_shop(request: web.Request) -> web.Response:
 
 
 async def accept_shop(request: web.Request) -> web.Response:
-    """Accept the offered shop."""
+    """Accept an offer of the shop's ownership."""
     services, account = await asked_by(request)
     accepted = await accounts.accept_shop(services.primary, account)
     if isinstance(accepted, Rejected):
@@ -236,7 +242,7 @@ async def accept_shop(request: web.Request) -> web.Response:
 
 
 async def owners_of(request: web.Request) -> Services:
-    """The services, for an owner only."""
+    """Return the services if the caller is an owner, and raise a Refusal otherwise."""
     services, account = await asked_by(request)
     if Party.OWNER not in account.roles:
         raise shop_refusal(Reason.NOT_AUTHORIZED)

@@ -1,19 +1,20 @@
-"""The web server process: its two listeners, the storefront's files, and its graceful
-shutdown.
+"""The web server process: its two listeners, the storefront's files, and its shutdown.
 
-The public listener is for customers (behind a balancer, if there is one); the private
-one has metrics, provisioning and audit. On SIGTERM, /health answers 404 for `drain_s`,
-then no new connections are accepted and running requests are completed. SIGINT skips
-the wait, for servers without a balancer.
+The public listener serves customers, possibly through a load balancer. The private one
+serves metrics, provisioning and audits. On SIGTERM, /health returns 404 for `drain_s`.
+The server then stops accepting connections and completes the running requests. SIGINT
+skips the drain.
 
-Files are fresh for a minute and may be served stale while the shop is unreachable.
-`/static/config.json` tells the page which world and rung this is. An edge or balancer
-may fall silent: then the page asks another. In a web server's settings,
+Static files may be cached for a minute, and served stale while the shop is unreachable.
+`/static/config.json` tells the storefront which backend and topology it is using.
+
+If an edge or load balancer stops responding, the storefront fails over to another of
+the public origins listed in the web server's settings:
 
     "page": {"entrances": ["https://eu.shop.example", "https://us.shop.example"], ...}
 
-names the public origins of the shop. Browsers send no cookies from one to another: the
-page adds its session's token.
+Browsers do not share cookies between these origins, so the storefront sends its session
+token in a header.
 """
 
 import asyncio
@@ -63,7 +64,7 @@ SCHEMA_POLL_S = 0.5
 
 
 def public_app(services: Services) -> web.Application:
-    """The routes for customers."""
+    """Build the application with the public routes."""
     app = web.Application(middlewares=[around], client_max_size=MAX_BATCH_BODY)
     app[SERVICES] = services
     openapi.add_routes(app.router)
@@ -74,7 +75,7 @@ def public_app(services: Services) -> web.Application:
 
 
 def admin_app(services: Services) -> web.Application:
-    """The routes for the operator only."""
+    """Build the application with the operator's private routes."""
     app = web.Application(middlewares=[around], client_max_size=operating.MAX_BODY)
     app[SERVICES] = services
     openapi.add_routes(app.router, api=False)
@@ -83,11 +84,11 @@ def admin_app(services: Services) -> web.Application:
 
 
 def make_services(settings: WebSettings) -> Services:
-    """The services of one server; the caller opens the database."""
+    """Create the services of one web server. Connections are opened on first use."""
     dsn, name = settings.primary_dsn, settings.name
     primary = Database(dsn, settings.connections, name, is_primary=True)
-    # Commits waiting for a standby block their connections, so reads have separate
-    # ones.
+    # Reads have their own pool, because commits that wait for a standby tie up their
+    # connections.
     reading = Database(dsn, settings.reading_connections, name, is_primary=True)
     replicas = [
         Database(replica, settings.connections, name, REPLICA_PATIENCE_S)
@@ -122,7 +123,8 @@ async def serve(settings: WebSettings) -> None:
         ),
         listening(admin_app(services), settings.admin_host, settings.admin_port),
     ):
-        # Otherwise every full collection would scan all imported modules again.
+        # Freeze the startup objects, so that full garbage collections do not rescan all
+        # imported modules.
         gc.freeze()
         drain_s = await _until_told(settings.drain_s, background)
         services.draining = True
@@ -143,10 +145,10 @@ async def _follow_schema(services: Services) -> None:
 
 
 async def join_rotation(services: Services) -> None:
-    """Let the balancer send customers, once the database has this program's schema.
+    """Wait until the database has this program's schema, then let /health succeed.
 
-    In a rolling update new servers start before, or while, the schema is changed; the
-    old ones go on until then.
+    In a rolling update, new servers may start before the migration has finished. The
+    old servers keep serving until then.
     """
     while services.is_behind:
         services.is_behind = await is_behind(services.reads.primary)
@@ -154,9 +156,11 @@ async def join_rotation(services: Services) -> None:
 
 
 async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
-    """Wait for a shutdown signal; returns how long to drain. A failed periodic task
-    also shuts the server down: the supervisor restarts it, instead of it serving
-    outdated data."""
+    """Wait for a shutdown signal, and return the number of seconds to drain.
+
+    A failed background task also causes a shutdown, so that the supervisor restarts the
+    server and it does not serve stale data.
+    """
     loop = asyncio.get_running_loop()
     told: asyncio.Queue[float] = asyncio.Queue()
 
@@ -174,7 +178,7 @@ async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
 async def listening(
     app: web.Application, host: str, port: int, share_port: bool = False
 ) -> AsyncIterator[None]:
-    """Serve an application; on exit, complete the requests in progress."""
+    """Serve an application during the block. On exit, finish requests in progress."""
     runner = web.AppRunner(
         app,
         access_log=None,
@@ -192,7 +196,7 @@ async def listening(
 
 
 def run(settings: WebSettings) -> None:
-    """The whole life of a web server process."""
+    """Run a web server in this process until it shuts down."""
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(message)s")
     uvloop.run(serve(settings))
 
@@ -209,7 +213,7 @@ PAGES = web.AppKey("pages", Mapping[str, File])
 
 
 def add_pages(app: web.Application) -> None:
-    """`/`, `/worker.js` and `/static/PATH`."""
+    """Add the storefront's routes: `/`, `/worker.js` and `/static/PATH`."""
     app[PAGES] = published_page("shop")
     app.router.add_get("/", front_page)
     app.router.add_get("/worker.js", page_worker)
@@ -230,7 +234,9 @@ async def static_file(request: web.Request) -> web.Response:
 
 
 async def page_config(request: web.Request) -> web.Response:
-    """The same for all clients and servers of a rung, so that edges may cache it."""
+    """Serve config.json. It is the same for all clients and servers of a topology, so
+    edges may cache it.
+    """
     return web.Response(
         body=orjson.dumps(services_of(request).settings.page),
         content_type="application/json",
@@ -246,8 +252,9 @@ def _page(request: web.Request, name: str) -> web.Response:
 
 
 def headers_of(request: web.Request, file: File) -> Mapping[str, str]:
-    """With a policy that lets the page run what is within it, and ask the shop's other
-    entrances."""
+    """Return a static file's headers. Their Content-Security-Policy allows the file's
+    inline code and requests to the shop's other origins.
+    """
     entrances = services_of(request).settings.page.get("entrances")
     asked = f"connect-src 'self' {' '.join(entrances)}" if entrances else ""
     policy = "; ".join(filter(None, (SECURITY[POLICY], file.policy, asked)))
@@ -263,7 +270,7 @@ PREFLIGHT = {
 
 
 def open_to_origins(app: web.Application, origins: Iterable[str]) -> None:
-    """Let pages of these origins use the routes of the web API that the app has now."""
+    """Enable CORS for these origins on the API routes that are already registered."""
     known = frozenset(origins)
 
     async def preflight(request: web.Request) -> web.Response:

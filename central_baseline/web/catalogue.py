@@ -1,4 +1,4 @@
-"""Routes of the catalogue: everybody reads, the owner changes."""
+"""Routes for the catalogue, which anyone can read and only the owner can change."""
 
 import hashlib
 import math
@@ -40,7 +40,7 @@ from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES
 
 QUOTE = {"design": DESIGN, "quantity": WHOLE, "maximum_price": AMOUNT.optional()}
-# The parsing limit; the shop's rules limit the number of changes further.
+# The parser accepts this many entries. The shop's rules apply a lower limit.
 MAX_ENTRIES = 200
 STOCK = {
     "changes": objects({"design": DESIGN, "change": WHOLE}, MAX_ENTRIES, MAX_CHANGES),
@@ -51,12 +51,15 @@ PRICES = {
 }
 OPTION = {"kind": TEXT, "name": TEXT, "reference": REFERENCE.optional()}
 PAUSED = {"paused": FLAG}
-DOCUMENTS = 8  # whose headers and prices are remembered: two are in use at a time
+# Headers and parsed prices are cached for this many catalogue versions, of which two
+# are in use at a time.
+DOCUMENTS = 8
 
 
 async def read_catalogue(request: web.Request) -> web.Response:
-    """Options by name, and price and stock of every design; 304 if the client has
-    them."""
+    """Return the option names and each design's price and stock, or 304 if the client's
+    ETag is current.
+    """
     shown = await _shown(request)
     headers = headers_of(shown.document)
     known = request.if_none_match or ()
@@ -66,7 +69,7 @@ async def read_catalogue(request: web.Request) -> web.Response:
 
 
 async def quote_design(request: web.Request) -> web.Response:
-    """The current price of a design; nothing is reserved."""
+    """Return the current price of a design, without reserving stock."""
     body = await read_body(request, QUOTE)
     shown = await _shown(request)
     sku = _catalogue_in(shown.document).sku(body.pop("design"))
@@ -79,13 +82,14 @@ async def quote_design(request: web.Request) -> web.Response:
 
 @lru_cache(DOCUMENTS)
 def headers_of(document: bytes) -> Mapping[str, str]:
-    """The response headers of an encoded catalogue."""
+    """Return the response headers for an encoded catalogue."""
     etag = hashlib.blake2b(document, digest_size=12).hexdigest()
     return MappingProxyType(
         {
             "Content-Type": "application/json",
             "ETag": f'"{etag}"',
-            "Cache-Control": "no-cache",  # keep it, and ask whether it still holds
+            # Clients may store the catalogue but must revalidate it.
+            "Cache-Control": "no-cache",
         }
     )
 
@@ -96,8 +100,11 @@ def _catalogue_in(document: bytes) -> Catalogue:
 
 
 def reader_for(services: Services, written_ago_s: float | None = None) -> Readable:
-    """The database for the catalogue. With a cache it is the primary (except during an
-    election), so that the cache's staleness does not add to a replica's."""
+    """Choose the database for a catalogue read.
+
+    With a cache, this is the primary (except during an election), so that replica lag
+    does not add to the cache's staleness.
+    """
     if services.cache.is_used:
         return services.reads.newest()
     return services.reads.reader(NOBODY, written_ago_s)
@@ -109,14 +116,14 @@ async def _shown(request: web.Request) -> CatalogueAnswer:
 
 
 def _with_age(response: web.Response, shown: CatalogueAnswer) -> web.Response:
-    """Add the Age header if it is older than the shop usually guarantees."""
+    """Add an Age header if the catalogue came from a stale fallback."""
     if shown.age_s is not None:
         response.headers["Age"] = str(math.ceil(shown.age_s))
     return response
 
 
 async def change_stock(request: web.Request) -> web.Response:
-    """Add to or take from stocks; changes are differences."""
+    """Apply relative changes to stock levels."""
     services = await owners_of(request)
     body = await read_body(request, STOCK)
     changes = [(entry["design"], entry["change"]) for entry in body["changes"]]
@@ -163,5 +170,5 @@ async def set_paused(request: web.Request) -> web.Response:
 
 
 def _once(request: web.Request, reference: bytes | None) -> IdempotencyKey | None:
-    """The idempotency key of a change, if the owner gave one."""
+    """Return the idempotency key of a change, or None if the request has none."""
     return IdempotencyKey(request[ACCOUNT], reference) if reference else None

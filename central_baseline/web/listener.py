@@ -1,8 +1,8 @@
-"""Listens for connections, and accepts all that are waiting in one go.
+"""A TCP listener that accepts all pending connections in one event loop iteration.
 
-uvloop's own server accepts one connection per iteration of the event loop. Under load
-an iteration is long, so new connections would wait for seconds. The balancer's health
-checks are among them, and it would remove a server that is merely busy.
+uvloop's own server accepts only one connection per iteration. Iterations are long under
+load, so new connections would wait for seconds. These include the load balancer's
+health checks, so the balancer would remove a server that is merely busy.
 """
 
 import asyncio
@@ -17,7 +17,9 @@ LOG = logging.getLogger("chandlery.web")
 
 
 class Listener:
-    """Serves every address of a host name until `close`; may raise OSError."""
+    """Listens on every address of a host until `close` is called. Its constructor
+    raises OSError if an address cannot be bound.
+    """
 
     def __init__(
         self,
@@ -75,4 +77,4 @@ class Listener:
         try:
             await self._loop.connect_accepted_socket(self._make_protocol, client)
         except OSError:
-            client.close()  # the client has already left
+            client.close()  # The client has already disconnected.

@@ -1,14 +1,15 @@
-"""What the web API reads and writes: request bodies, JSON answers, refusals.
+"""The web API's message formats: request bodies, JSON responses and errors.
 
-Bodies become typed, bounded values: unknown fields, floats and booleans as numbers are
-rejected. A body has at most `MAX_BODY` bytes; orjson rejects nesting deeper than 1,024,
-and later code only reads as deep as its types say. In answers, amounts are strings and
-bytes are 0x hex.
+Request bodies are parsed into typed, bounded values. Unknown fields are rejected, and
+so are floats and booleans where an integer is expected. A body has at most `MAX_BODY`
+bytes. orjson rejects nesting deeper than 1,024 levels, and the field readers descend
+only as deep as their types require. In responses, amounts are decimal strings and bytes
+are 0x-prefixed hex.
 
-A refusal is a status, a machine-readable reason and a sentence. For purchases,
-`"placed": false` is a certain no: there is no order with this reference, and none is
-being committed. Only the shop's rules give it. Every other refusal applies to its own
-request only, and says nothing about earlier ones with the same reference.
+An error has an HTTP status, a machine-readable reason and a message. For a purchase,
+`"placed": false` guarantees that no order with its reference exists or is being
+committed. Only the shop's rules give this guarantee. Any other error applies to its own
+request only, and says nothing about earlier requests with the same reference.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES, REFERENCE_
 
 RETRY_AFTER_S = "1"
 REFERENCE_CLOSED = "reference_closed"
-# Refusals of a purchase that guarantee that its reference has no order.
+# These rejection reasons guarantee that a purchase's reference has no order.
 CERTAIN_NO: frozenset[str] = frozenset(
     {
         Reason.MISSING_REFERENCE,
@@ -57,7 +58,7 @@ _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
 class Refusal(Exception):
-    """Raised by handlers; becomes {"error": {"reason", "message"}}."""
+    """An error raised by a handler and sent as {"error": {"reason", "message"}}."""
 
     def __init__(
         self,
@@ -71,19 +72,21 @@ class Refusal(Exception):
         self.reason = reason
         self.message = message
         self.headers = headers
-        # For purchases: whether the reference has an order, if that is known.
+        # For a purchase, this says whether its reference has an order. None means
+        # unknown.
         self.placed: bool | None = None
 
     @property
     def document(self) -> dict[str, object]:
-        """The response body."""
+        """The error's JSON response body."""
         error: dict[str, object] = {"reason": self.reason, "message": self.message}
         if self.placed is not None:
             error["placed"] = self.placed
         return {"error": error}
 
 
-# Reasons not listed here are 422: the request can never succeed.
+# Reasons that are not listed here get status 422, because the request can never
+# succeed.
 _STATUS = {
     Reason.UNKNOWN_ORDER: 404,
     Reason.NOT_YOUR_ORDER: 403,
@@ -101,23 +104,25 @@ _STATUS = {
 
 
 def shop_refusal(reason: Reason) -> Refusal:
-    """A rejection by the shop's rules."""
+    """Return the error response for a rejection by the shop's rules."""
     words = reason.value.replace("_", " ")
     return Refusal(_STATUS.get(reason, 422), reason.value, f"the shop refuses: {words}")
 
 
 def purchase_refusal(reason: Reason) -> Refusal:
-    """The same as an answer to a purchase."""
+    """Return the error response for a rejected purchase, with `placed` if known."""
     refusal = shop_refusal(reason)
     if reason in CERTAIN_NO:
         refusal.placed = False
     elif reason is Reason.ALREADY_PLACED:
-        refusal.placed = True  # another purchase
+        refusal.placed = True  # The reference belongs to a different purchase.
     return refusal
 
 
 def closed_refusal() -> Refusal:
-    """The reference was closed, or used for something other than an order."""
+    """Return the error response for a purchase whose reference was closed or used for
+    something other than an order.
+    """
     message = "nothing can be placed under this reference any more"
     refusal = Refusal(409, REFERENCE_CLOSED, message)
     refusal.placed = False
@@ -125,14 +130,14 @@ def closed_refusal() -> Refusal:
 
 
 def malformed(message: str) -> Refusal:
-    """The request cannot be parsed; the message says what was expected."""
+    """Return a 400 error response. `message` should say what was expected."""
     return Refusal(400, "malformed_request", message)
 
 
 def outcome_refusal(
     outcome: OutcomeUnknown | DatabaseUnavailable | Overloaded,
 ) -> Refusal:
-    """The response if the database failed or did not answer clearly."""
+    """Return the 503 response for a database failure, overload or unknown outcome."""
     retry = {"Retry-After": RETRY_AFTER_S}
     if isinstance(outcome, OutcomeUnknown):
         return Refusal(
@@ -148,24 +153,29 @@ def outcome_refusal(
     return Refusal(503, "overloaded", f"too much to do; {_TRY_AGAIN}", retry)
 
 
-_AMOUNT = re.compile(r"[0-9]{1,78}")  # 256 bits; the shop's rules set lower limits
+# 78 digits hold 256 bits. The shop's rules apply lower limits.
+_AMOUNT = re.compile(r"[0-9]{1,78}")
 _WHOLE = re.compile(r"-?[0-9]{1,78}")
 _HEX = re.compile(r"0x[0-9a-fA-F]*")
 MAX_TEXT = 256
-MAX_BODY = 16 * 1024  # bytes, unless a route needs more
-PATIENCE_S = 10.0  # timeout for slow clients, which occupy a request slot
-MAX_BATCH_BODY = 64 * 1024  # the longest batch with the longest envelopes
+MAX_BODY = 16 * 1024  # This is the default size limit of a request body, in bytes.
+# Reading a body has a timeout, because a slow client occupies a request slot.
+PATIENCE_S = 10.0
+# This many bytes hold the largest batch with the longest delivery envelopes.
+MAX_BATCH_BODY = 64 * 1024
 
 Schema = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Kind:
-    """What a field of a body may be; `default` stands for one that is left out or
-    null."""
+    """The type of a request body field. An optional field that is missing or null gets
+    `default`.
+    """
 
-    read: Callable[[str, Any], Any]  # by its name and value; Refusal 400
-    schema: Schema  # as the OpenAPI document describes it
+    # This parses (name, value), and raises a 400 Refusal for an invalid value.
+    read: Callable[[str, Any], Any]
+    schema: Schema  # This JSON Schema describes the field in the OpenAPI document.
     is_optional: bool = False
     default: Any = None
 
@@ -179,7 +189,9 @@ Body = Mapping[str, Kind]
 def read_fields(
     fields: Mapping[str, Any], body: Body, where: str = "the body"
 ) -> dict[str, Any]:
-    """The values of a JSON object; Refusal 400 names the wrong field."""
+    """Parse the fields of a JSON object. Raises a 400 Refusal that names the invalid
+    field.
+    """
     for name in fields:
         if name not in body:
             raise malformed(f"{where} has an unknown field '{name[:40]}'")
@@ -192,7 +204,7 @@ def read_fields(
 
 
 def schema_of(body: Body) -> Schema:
-    """The JSON Schema of such an object."""
+    """Return the JSON Schema of a request body."""
     return {
         "type": "object",
         "properties": {name: kind.schema for name, kind in body.items()},
@@ -212,7 +224,10 @@ def text(longest: int = MAX_TEXT) -> Kind:
 
 
 def objects(body: Body, most: int, described: int | None = None) -> Kind:
-    """A list of objects; the shop's rules may allow fewer, as is `described`."""
+    """Return a field type for a list of at most `most` objects.
+
+    `described` is a lower limit to publish in the schema, if the shop's rules have one.
+    """
 
     def read(name: str, value: Any) -> list[dict[str, Any]]:
         if not isinstance(value, list) or len(value) > most:
@@ -237,9 +252,9 @@ def texts(most: int) -> Kind:
 
 
 def _whole(name: str, value: Any) -> int:
-    if type(value) is int:  # no boolean
+    if type(value) is int:  # `isinstance` would also accept a boolean.
         return value
-    # Strings, too: some clients lose digits of JSON numbers beyond 2**53.
+    # Strings are accepted because some clients round JSON numbers above 2**53.
     if isinstance(value, str) and _WHOLE.fullmatch(value):
         return int(value)
     raise malformed(f"'{name}' must be a whole number")
@@ -281,7 +296,8 @@ FLAG = Kind(_flag, {"type": "boolean"})
 WHOLE = Kind(_whole, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"})
 AMOUNT = Kind(_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
 REFERENCE = Kind(_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"})
-BOUGHT_AS = replace(REFERENCE, read=hex_bytes)  # the shop's rules judge its length
+# A purchase's reference may have any length here, because the shop's rules check it.
+BOUGHT_AS = replace(REFERENCE, read=hex_bytes)
 DELIVERY = Kind(
     hex_bytes,
     {
@@ -297,8 +313,10 @@ DESIGN = Kind(_design, {"$ref": "#/components/schemas/Design"})
 async def read_body(
     request: web.Request, body: Body, most: int = MAX_BODY
 ) -> dict[str, Any]:
-    """The values of a request's JSON object, of at most `most` bytes; Refusal 400, 408
-    or 413."""
+    """Read and parse a JSON request body of at most `most` bytes.
+
+    Raises a Refusal with status 400, 408 or 413.
+    """
     if request.content_type != "application/json":
         raise malformed("send JSON with 'Content-Type: application/json'")
     try:
@@ -322,15 +340,16 @@ async def read_body(
 
 
 async def _received(request: web.Request) -> bytes:
-    """The request's data; TimeoutError if they do not arrive in time."""
-    if request.content.is_eof():  # usually they come with the headers: save the timer
+    """Read the request body. Raises TimeoutError after `PATIENCE_S`."""
+    # The body usually arrives with the headers, and then needs no timer.
+    if request.content.is_eof():
         return await request.read()
     async with asyncio.timeout(PATIENCE_S):
         return await request.read()
 
 
 def query_integer(request: web.Request, name: str, default: int, most: int) -> int:
-    """An integer from the query string, between 0 and `most`."""
+    """Read a non-negative integer from the query string, capped at `most`."""
     text = request.query.get(name)
     if text is None:
         return default
@@ -343,13 +362,15 @@ _JSON = {"Content-Type": "application/json"}
 
 
 def answer(document: object, status: int = 200) -> web.Response:
-    """A JSON response."""
-    # Complete headers save aiohttp the work of building them.
+    """Build a JSON response."""
+    # Passing complete headers saves aiohttp the work of building them.
     return web.Response(body=orjson.dumps(document), status=status, headers=_JSON)
 
 
 def order_document(stored: StoredOrder, order: Order | None = None) -> dict[str, Any]:
-    """An order in its current state, or as in `order` (the first answer)."""
+    """Return an order as JSON. Pass `order` to show an earlier state, such as the one
+    in the first response.
+    """
     shown = order or stored.order
     return {
         "id": stored.id,
@@ -369,7 +390,7 @@ def order_document(stored: StoredOrder, order: Order | None = None) -> dict[str,
 def page_document(
     orders: list[StoredOrder], limit: int, next_name: str = "next_after"
 ) -> dict[str, Any]:
-    """A page of orders, and where the next one starts: null for the last page."""
+    """Return a page of orders as JSON, with a cursor that is null on the last page."""
     return {
         "orders": [order_document(stored) for stored in orders],
         next_name: orders[-1].id if orders and len(orders) == limit else None,
@@ -389,13 +410,15 @@ def sku_document(sku: Sku) -> dict[str, Any]:
 
 
 def draw_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
-    """The encoded catalogue, as it is sent and cached."""
+    """Encode the catalogue as the JSON bytes that are sent and cached."""
     return orjson.dumps(_catalogue_document(catalogue, paused))
 
 
 def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
-    """The output of `draw_catalogue` with less stock of one design. The stock stops at
-    zero, because the document may be older than a delivery of new stock."""
+    """Subtract `quantity` from one design's stock in an encoded catalogue.
+
+    The stock is clamped at zero, because the document may predate a restock.
+    """
     entry = document.find(orjson.dumps(design_document(design)))
     if entry < 0:
         return document

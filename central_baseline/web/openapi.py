@@ -1,6 +1,6 @@
-"""The routes of the web API, and the OpenAPI 3.1 document that describes them.
+"""The web API's route table, and the OpenAPI 3.1 document generated from it.
 
-It is served at /openapi.json.
+The document is served at /openapi.json.
 """
 
 from functools import cache
@@ -120,7 +120,8 @@ async def openapi(_: web.Request) -> web.Response:
     return answer(document())
 
 
-# Method, path, handler, what it does, body, answer, whether a session is needed.
+# A route is (method, path, handler, summary, request body, response schema, whether a
+# session is required).
 Route = tuple[str, str, Handler, str, Body | None, Schema | None, bool]
 _ROUTES: tuple[Route, ...] = (
     ("get", "/api/catalogue", catalogue.read_catalogue,
@@ -223,7 +224,7 @@ _QUERIES = {
 
 
 def add_routes(router: web.UrlDispatcher, api: bool = True) -> None:
-    """All routes of the table; without the `api` those by which servers are checked."""
+    """Register the API's routes. With `api=False`, leave out those under /api."""
     for method, path, handler, *_ in _ROUTES:
         if api or not path.startswith("/api"):
             getattr(router, f"add_{method}")(path, handler)
@@ -231,7 +232,7 @@ def add_routes(router: web.UrlDispatcher, api: bool = True) -> None:
 
 @cache
 def document() -> dict[str, Any]:
-    """The whole document."""
+    """Build the OpenAPI document."""
     paths: dict[str, dict[str, Any]] = {}
     for route in _ROUTES:
         paths.setdefault(route[1], {})[route[0]] = _operation(route)
@@ -309,5 +310,6 @@ _REFUSED: dict[str, Any] = {
 def _version() -> str:
     try:
         return version("chandlery")
-    except PackageNotFoundError:  # running from a checkout without installation
+    # The code is running from a checkout that is not installed.
+    except PackageNotFoundError:
         return "0"

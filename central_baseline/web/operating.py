@@ -1,8 +1,8 @@
-"""Routes for operators: provisioning, audit and metrics on the private listener, and
-health checks on both.
+"""Routes for operators: provisioning, audits and metrics on the private listener, and
+health checks on both listeners.
 
-The private ones need the rung's admin token, from a file that only the operator can
-read; they are never public.
+The /admin routes require the topology's admin token, which is stored in a file that
+only the operator can read.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from chandlery.central_baseline.web.orders import MAX_ID
 from chandlery.central_baseline.web.services import Services, services_of
 from chandlery.shop_contract.rules import Party, Reason
 
-MAX_PROVISIONED = 5_000  # accounts per request
+MAX_PROVISIONED = 5_000  # One request can provision at most this many accounts.
 AUDIT_PAGE = 10_000
 MAX_BODY = 1024 * 1024
 PROVISION = {
@@ -51,7 +51,9 @@ def add_admin_routes(router: web.UrlDispatcher) -> None:
 
 
 async def provision(request: web.Request) -> web.Response:
-    """Accounts with a session each, without the cost of their passwords."""
+    """Create accounts with one session each. They have no passwords, which avoids the
+    cost of hashing.
+    """
     services = _operators(request)
     body = await read_body(request, PROVISION, MAX_BODY)
     prefix, count, roles, delivery = body.values()
@@ -73,7 +75,7 @@ async def provision(request: web.Request) -> web.Response:
 
 
 async def issue_code(request: web.Request) -> web.Response:
-    """A code for a customer who forgot the password."""
+    """Issue a password reset code for a customer."""
     services = _operators(request)
     name = (await read_body(request, {"name": TEXT}))["name"]
     code = await accounts.issue_code(services.primary, name)
@@ -85,7 +87,7 @@ async def issue_code(request: web.Request) -> web.Response:
 
 
 async def all_orders(request: web.Request) -> web.Response:
-    """Orders of all buyers by number, with the number of retries of each."""
+    """Return a page of all buyers' orders, sorted by id, each with its retry count."""
     services = _operators(request)
     after = query_integer(request, "after", 0, MAX_ID)
     limit = max(1, query_integer(request, "limit", AUDIT_PAGE, AUDIT_PAGE))
@@ -105,8 +107,9 @@ async def ledger(request: web.Request) -> web.Response:
 
 
 async def copies(request: web.Request) -> web.Response:
-    """What each copy of the database holds, asked one by one; null for a silent one.
-    The primary's position was noted before."""
+    """Return each database node's WAL position and order digest, or null for a node
+    that does not respond. The primary is read first.
+    """
     reads = _operators(request).reads
     primary = await orders.read_copy(reads.primary)
     found = await asyncio.gather(*map(orders.read_copy, reads.copies))
@@ -128,12 +131,12 @@ def _operators(request: web.Request) -> Services:
 
 
 async def live(_: web.Request) -> web.Response:
-    """Liveness: the process answers, so restarting it would not help."""
+    """Report liveness, which requires only that the process responds."""
     return answer({"live": True})
 
 
 async def ready(request: web.Request) -> web.Response:
-    """Readiness: the database answers too, and contains the shop."""
+    """Report readiness, which requires a reachable database with the shop's tables."""
     try:
         await services_of(request).reads.primary.read("SELECT FROM shop_state")
     except (DatabaseUnavailable, Overloaded) as error:
@@ -142,7 +145,9 @@ async def ready(request: web.Request) -> web.Response:
 
 
 async def health(request: web.Request) -> web.Response:
-    """For the balancer: 404 removes the server from rotation without an error."""
+    """Report health to the load balancer. A 404 makes it drain the server instead of
+    marking it as failed.
+    """
     services = services_of(request)
     if services.draining or services.is_behind:
         return answer({"draining": services.draining}, 404)

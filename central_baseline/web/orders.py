@@ -50,7 +50,7 @@ from chandlery.shop_contract.rules.reasons import MAX_BATCH
 PAGE = 100
 MAX_ID = 2**63 - 1
 REPLAYED = "Idempotency-Replayed"
-# What a buyer asks for, as an `OrderRequest` has it.
+# These body fields correspond to the fields of an `OrderRequest`.
 ORDER = {
     "design": DESIGN,
     "quantity": WHOLE,
@@ -59,7 +59,8 @@ ORDER = {
     "delivery": DELIVERY.optional(b""),
 }
 PURCHASE = {**ORDER, "payment": AMOUNT.optional()}
-# The parsing limit; the shop's rules limit the size of a batch further.
+# The parser accepts oversized batches, so that the shop's rules can reject them with
+# their own reason.
 BATCH = {"orders": objects(ORDER, 2 * MAX_BATCH, MAX_BATCH), "payment": AMOUNT}
 PAYMENT = {"amount": AMOUNT}
 ADDRESS = {"delivery": DELIVERY}
@@ -72,7 +73,7 @@ STEPS = {
 
 
 async def place_order(request: web.Request) -> web.Response:
-    """Place an order; with `payment`, the whole purchase in one transaction."""
+    """Place an order. With `payment`, also pay for it in the same transaction."""
     services, account = await asked_by(request)
     wanted = await read_body(request, PURCHASE)
     payment = wanted.pop("payment")
@@ -94,7 +95,7 @@ async def place_order(request: web.Request) -> web.Response:
 
 
 async def place_batch(request: web.Request) -> web.Response:
-    """Place and pay several orders in one transaction, all or none."""
+    """Place and pay for several orders in one transaction."""
     services, account = await asked_by(request)
     body = await read_body(request, BATCH, MAX_BATCH_BODY)
     wanted = [OrderRequest(**order) for order in body["orders"]]
@@ -112,7 +113,7 @@ async def place_batch(request: web.Request) -> web.Response:
 
 
 async def own_orders(request: web.Request) -> web.Response:
-    """The caller's orders, all by page or the one with a reference."""
+    """Return a page of the caller's orders, or the order with a given reference."""
     services, account = await asked_by(request)
     if "reference" in request.query:
         reference = hex_bytes("reference", request.query["reference"])
@@ -130,8 +131,9 @@ async def own_orders(request: web.Request) -> web.Response:
 
 
 async def close_reference(request: web.Request) -> web.Response:
-    """The order with a reference; if there is none, the reference can never be used for
-    one."""
+    """Return the order with a reference. If there is none, close the reference so that
+    it can never be used for an order.
+    """
     services, account = await asked_by(request)
     body = await read_body(request, ONE_REFERENCE)
     found = await orders.close(services.primary, account.id, body["reference"])
@@ -139,28 +141,30 @@ async def close_reference(request: web.Request) -> web.Response:
 
 
 async def read_order(request: web.Request) -> web.Response:
-    """One order's current state, for its buyer and for staff."""
+    """Return an order's current state to its buyer or to staff."""
     stored, _ = await _readable(request)
     return answer(order_document(stored))
 
 
 async def read_delivery(request: web.Request) -> web.Response:
-    """The encrypted address an order goes to: its own or the profile's."""
+    """Return an order's encrypted delivery address, or else the buyer's default one."""
     stored, reader = await _readable(request)
     envelope = await orders.delivery_of(reader, stored.id)
     return answer({"delivery": hex_of(envelope)})
 
 
 async def read_steps(request: web.Request) -> web.Response:
-    """What an order has gone through, and when."""
+    """Return an order's status history, with timestamps."""
     stored, reader = await _readable(request)
     steps = await orders.steps_of(reader, stored.id)
     return answer({"steps": [{"status": s, "at_s": at_s} for s, at_s in steps]})
 
 
 async def _readable(request: web.Request) -> tuple[StoredOrder, Readable]:
-    """The order in the path, if the caller may read it, and the database it was read
-    from."""
+    """Return the order named in the URL and the database that it was read from.
+
+    Raises a Refusal if the order does not exist or the caller may not read it.
+    """
     _, account = await asked_by(request)
     reader = reader_of(request, account.id)
     found = await orders.read_one(reader, _order_id(request))
@@ -193,7 +197,7 @@ async def step_order(request: web.Request) -> web.Response:
 
 
 async def read_board(request: web.Request) -> web.Response:
-    """Orders of all buyers in one status, for owner, moulder and courier."""
+    """Return a page of all buyers' orders in one status. Only staff may call this."""
     _, account = await asked_by(request)
     reader = reader_of(request, account.id)
     if not account.roles & {Party.OWNER, Party.MOULDER, Party.COURIER}:

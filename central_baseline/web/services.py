@@ -1,12 +1,14 @@
-"""What all requests to a web server share: its services, and the middleware.
+"""The services and the middleware that all requests to a web server share.
 
-Every request gets an answer, also after an unexpected error (500; the traceback is only
-logged). Load is shed by bounding the requests in progress: beyond the bound, the next
-is refused immediately with `Retry-After`, because a queue would only delay all of them.
-Reads have the lower bound, so they cannot take the room of orders.
+Every request gets a response. An unexpected error returns 500, and its traceback goes
+only to the log.
 
-Every request is counted in the metrics. Writes and failures are logged; successful
-reads are not, as on a node of the chain.
+Load is shed by limiting the number of requests in progress. Further requests are
+rejected immediately with `Retry-After`, because a queue would only delay all of them.
+Reads have a lower limit, so that they cannot crowd out orders.
+
+Every request is counted in the metrics. Writes and failures are logged. As on a chain
+node, successful reads are not logged.
 """
 
 import asyncio
@@ -57,7 +59,11 @@ BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10
 
 
 class Metrics:
-    """A separate registry, so that tests can run several servers in one process."""
+    """The Prometheus metrics of one web server.
+
+    Each instance has its own registry, so that tests can run several servers in one
+    process.
+    """
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
@@ -93,16 +99,16 @@ class Metrics:
         )
 
     def watch_cache(self, cache: Cache) -> None:
-        """Include the cache's counters."""
+        """Export the cache's hit and miss counters."""
         self._cache.labels("hit").set_function(lambda: float(cache.hits))
         self._cache.labels("miss").set_function(lambda: float(cache.misses))
 
     def count(self, method: str, route: str, status: int, seconds: float) -> None:
-        """Count one answered request."""
+        """Record a completed request and its latency."""
         key = (method, route, status)
         if key not in self._children:
-            # The label lookup costs more than the increment, and there are few
-            # combinations.
+            # Cache the labelled metrics, because the label lookup costs more than the
+            # increment and there are few combinations.
             self._children[key] = (
                 self._requests.labels(method, route, str(status)),
                 self._seconds.labels(route),
@@ -116,20 +122,20 @@ class Metrics:
         (self._again if replayed else self._new).inc(number)
 
     def text(self) -> tuple[bytes, str]:
-        """The metrics and their content type."""
+        """Return the metrics in Prometheus text format, and their content type."""
         return generate_latest(self._registry), CONTENT_TYPE_LATEST
 
 
 FLUSH_S = 0.1
-MAX_LINES = 500  # buffered
+MAX_LINES = 500  # The access log is flushed early when this many lines are buffered.
 
 
 class AccessLog:
-    """A log in a binary file opened for appending: one JSON line per entry.
+    """A buffered access log with one JSON line per request.
 
-    Writing every line separately would cost as much as creating it. Lines are written
-    within `FLUSH_S`, sooner under load, and all before an orderly shutdown; a killed
-    server loses at most the last `FLUSH_S`.
+    Writing each line separately would cost as much CPU time as formatting it. Lines are
+    written within `FLUSH_S`, sooner under load, and before a graceful shutdown. A
+    killed server loses at most the last `FLUSH_S` of its log.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -154,7 +160,7 @@ class AccessLog:
 
 @dataclass
 class Services:
-    """Created once when the server starts."""
+    """The objects shared by all requests, created once when the server starts."""
 
     settings: WebSettings
     primary: Database
@@ -167,7 +173,8 @@ class Services:
     access_log: AccessLog
     metrics: Metrics = field(default_factory=Metrics)
     draining: bool = False
-    is_behind: bool = False  # the database's schema is older than this program
+    # True while the database's schema is older than this program's.
+    is_behind: bool = False
     in_flight: int = 0
     reads_in_flight: int = 0
 
@@ -178,19 +185,21 @@ class Services:
 SERVICES = web.AppKey("services", Services)
 
 
-WRITTEN = "X-Written"  # the client's last write, in milliseconds since the epoch
+# This header carries the time of the client's last write, in milliseconds since the
+# epoch.
+WRITTEN = "X-Written"
 WRITTEN_COOKIE = "written"
 
 
 def reader_of(request: web.Request, account_id: int = NOBODY) -> Readable:
-    """The database for this request's reads; see db/database.py for the
-    guarantees."""
+    """Choose the database for this request's reads (see `ReadRouter`)."""
     return services_of(request).reads.reader(account_id, written_ago_s(request))
 
 
 def written_ago_s(request: web.Request) -> float | None:
-    """Seconds since the client's last write, as the client reports it; None if it does
-    not."""
+    """Return the seconds since the client's last write, or None if the request does not
+    report one.
+    """
     said = request.headers.get(WRITTEN) or request.cookies.get(WRITTEN_COOKIE)
     if said is not None and said.isascii() and said.isdigit() and len(said) < 16:
         return max(0.0, time.time() - int(said) / 1000)
@@ -202,7 +211,9 @@ def services_of(request: web.Request) -> Services:
 
 
 async def asked_by(request: web.Request) -> tuple[Services, Account]:
-    """The services, and the caller; Refusal without a session."""
+    """Return the services and the caller's account. Raises a Refusal if the request has
+    no valid session.
+    """
     services = services_of(request)
     return services, await services.sessions.account_of(request)
 
@@ -210,14 +221,19 @@ async def asked_by(request: web.Request) -> tuple[Services, Account]:
 MAX_IN_FLIGHT = 512
 """Maximum number of requests in progress in one process."""
 MAX_READS_IN_FLIGHT = 384
-"""Maximum number of reads among them. It leaves room for the many that wait for one
-refresh of the catalogue: refusing those would cost as much as serving them."""
-CHALLENGE = 'Bearer realm="shop"'  # needed with every 401 (RFC 9110, 15.5.2)
+"""Maximum number of reads in progress in one process. It is high because many reads
+wait for the same catalogue refresh, and rejecting them would cost as much as serving
+them.
+"""
+# Every 401 response must include a challenge (RFC 9110, 15.5.2).
+CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID = "X-Request-Id"
-DATABASE_MS = web.RequestKey("database_ms", float)  # of a purchase: until on disk
+# This key holds the milliseconds that a purchase took to become durable.
+DATABASE_MS = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID = 64
-PROBES = frozenset({"/health", "/live", "/ready"})  # neither shed nor logged
-QUOTE = "/api/quote"  # a read, although its method is POST
+# Health checks are never shed or logged.
+PROBES = frozenset({"/health", "/live", "/ready"})
+QUOTE = "/api/quote"  # A quote counts as a read, although its method is POST.
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
@@ -226,7 +242,10 @@ _HTTP_REASONS = {404: "no_such_page", 405: "method_not_allowed", 413: "body_too_
 
 @web.middleware
 async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """The one middleware of the web tier."""
+    """Shed load, turn exceptions into error responses, and record each request.
+
+    This is the web tier's only middleware.
+    """
     services = services_of(request)
     began = time.perf_counter()
     request_id = _request_id(request)
@@ -253,12 +272,13 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
         response = _refused(unsure)
     except web.HTTPException as error:
         reason = _HTTP_REASONS.get(error.status, "refused")
-        # Such as Allow with 405; the body is ours.
+        # Keep headers such as Allow on a 405, but replace the body with the API's error
+        # format.
         told = {n: v for n, v in error.headers.items() if not n.startswith("Content-")}
         response = _refused(Refusal(error.status, reason, error.reason, told))
     except Exception as error:
-        # Unexpected errors: the client gets an answer, the log a traceback. The message
-        # of a library may repeat its input, such as a password.
+        # Log the traceback of an unexpected error with its values redacted, because a
+        # library's message may echo its input, such as a password.
         trace = shown_traceback(error)
         ERROR_LOG.error("unexpected error, request %s\n%s", request_id, trace)
         response = _refused(Refusal(500, "internal_error", "our mistake; it is logged"))
@@ -299,7 +319,9 @@ def _note_write(
     if ACCOUNT in request:
         reads.wrote(request[ACCOUNT])
     elif not reads.has_replicas:
-        return  # the primary knows a new session; a quote changes nothing
+        # Without replicas, a login or a quote needs no marker, because all reads go to
+        # the primary.
+        return
     now_ms = str(int(time.time() * 1000))
     response.headers[WRITTEN] = now_ms
     if COOKIE in request.cookies and isinstance(response, web.Response):
@@ -332,7 +354,7 @@ def _account_for(
 
 
 def _request_id(request: web.Request) -> str:
-    """The caller's request id if it is a plain word, else a new one."""
+    """Return the caller's request id if it is a short plain word, or else a new one."""
     given = request.headers.get(REQUEST_ID, "")
     if 1 <= len(given) <= MAX_REQUEST_ID and given.replace("-", "").isalnum():
         return given
@@ -340,5 +362,5 @@ def _request_id(request: web.Request) -> str:
 
 
 def new_request_id() -> str:
-    """An id for finding a request in the logs; it is not a secret."""
+    """Return a random id for finding a request in the logs. It is not a secret."""
     return f"{random.getrandbits(64):016x}"

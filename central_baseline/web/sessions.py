@@ -1,16 +1,15 @@
-"""Who asks: a bearer token, or a session cookie with its CSRF token; and the passwords
-that open sessions.
+"""Authentication: bearer tokens, session cookies with CSRF tokens, and passwords.
 
-An account is identified by a token that was issued and has not ended. Lookups are
-cached for `MEMORY_S`. Every `LOOK_S` each server looks whose sessions have ended, or
-whose roles have changed, on another one. A cookie alone cannot change anything, since
-browsers send it automatically.
+A session token identifies an account until the session ends or expires. Lookups are
+cached for `MEMORY_S`. Every `LOOK_S`, each server polls the database for sessions that
+were ended and roles that were changed on other servers. A cookie alone cannot authorize
+a write, because browsers send it automatically.
 
-A password is what people read, whichever signs their keyboard makes of it: it is hashed
-in its NFKC form. Earlier versions hashed it as it was typed, so that is tried as well.
-Each check deliberately costs tens of milliseconds and 19 MiB. At most `PARALLEL` run at
-once and `MAX_WAITING` wait; further requests are refused, so that a flood of logins
-cannot starve the shop. Parameters are OWASP's minimum for argon2id.
+Passwords are hashed in NFKC form, so that they work from any keyboard. Earlier versions
+hashed them as typed, so that form is tried as well. The parameters are OWASP's minimum
+for argon2id, and each check deliberately costs tens of milliseconds and 19 MiB. At most
+`PARALLEL` checks run concurrently and at most `MAX_WAITING` are pending. Further logins
+are rejected, so that a flood of them cannot starve the shop.
 """
 
 import asyncio
@@ -42,11 +41,14 @@ from chandlery.central_baseline.web.messages import RETRY_AFTER_S, Refusal
 from chandlery.common.passwords import spellings
 
 COOKIE = "session"
-ACCOUNT = web.RequestKey("account_id", int)  # of the caller
+# This request key holds the caller's account id.
+ACCOUNT = web.RequestKey("account_id", int)
 CSRF_HEADER = "X-CSRF-Token"
 MEMORY_S = 10.0
 LOOK_S = 0.2
-DOUBT_S = 5.0  # a replica that answers is less than this behind
+# Sessions are read from the primary for this long after a change, which exceeds the lag
+# of any replica in rotation.
+DOUBT_S = 5.0
 MAX_REMEMBERED = 20_000
 MAX_TOKEN_LENGTH = 64
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -59,39 +61,43 @@ class Sessions:
         self._database = database
         self._reads = reads
         self._remembered: OrderedDict[str, tuple[Account, float]] = OrderedDict()
-        self._changes: int | None = None  # none seen so far
+        # The change counter is None until the first poll.
+        self._changes: int | None = None
         self._changed_at = -DOUBT_S
 
     async def watch(self) -> None:
-        """Learn of sessions that end, and of roles that change, on other servers."""
+        """Poll for sessions ended and roles changed on other servers."""
         while True:
             await self.look()
             await asyncio.sleep(LOOK_S)
 
     async def look(self) -> None:
-        """Forget the accounts that have changed since the last look."""
+        """Evict from the cache the accounts that have changed since the last poll."""
         try:
             with urgent():
                 changes, latest = await accounts.read_changes(self._reads.primary)
         except (DatabaseUnavailable, Overloaded):
-            return  # nothing can change meanwhile
+            return  # No session or role can change while the primary is unavailable.
         new = 0 if self._changes is None else changes - self._changes
         self._changes = changes
-        if not 0 <= new <= len(latest):  # too many; or the database is another one
+        # There were more changes than the list holds, or the database was replaced.
+        if not 0 <= new <= len(latest):
             self._remembered.clear()
         for account_id in latest[len(latest) - new :] if new > 0 else ():
             self.forget(account_id)
 
     async def account_of(self, request: web.Request) -> Account:
-        """The caller; Refusal 401 without a session, 403 without the CSRF token."""
+        """Return the caller's account. Raises a 401 Refusal without a valid session,
+        and a 403 Refusal without a required CSRF token.
+        """
         token = _token_of(request)
         account = self._recall(token)
         if account is None:
-            # A replica may not know yet that a session has ended, or has begun.
+            # A replica may not have seen the start or end of a session yet.
             is_sure = time.monotonic() >= self._changed_at + DOUBT_S
             primary = self._reads.primary
             reader = self._reads.reader(NOBODY) if is_sure else primary
-            # An order must not wait behind the backlog of reads for its session.
+            # An order's session lookup must not queue behind a backlog of reads.
             with nullcontext() if request.method in SAFE_METHODS else urgent():
                 account = await accounts.session_account(reader, token)
                 if account is None and reader is not primary:
@@ -103,7 +109,7 @@ class Sessions:
         return account
 
     async def open(self, account: Account) -> str:
-        """A new session's token."""
+        """Create a session and return its token."""
         return await accounts.open_session(self._database, account)
 
     async def close(self, request: web.Request) -> None:
@@ -111,8 +117,9 @@ class Sessions:
         await accounts.close_session(self._database, _token_of(request))
 
     async def end(self, account_id: int) -> None:
-        """After the sessions of an account have ended: returns when the other servers
-        had the time to notice."""
+        """Evict an account whose sessions have ended, and wait long enough for the
+        other servers to notice.
+        """
         self.forget(account_id)
         await asyncio.sleep(2 * LOOK_S)
 
@@ -135,12 +142,16 @@ class Sessions:
 
 
 def csrf_token(token: str) -> str:
-    """Derived from the session's secret, so that it need not be stored."""
+    """Return a session's CSRF token. It is derived from the session token, so it need
+    not be stored.
+    """
     return hashlib.blake2b(b"csrf " + token.encode(), digest_size=16).hexdigest()
 
 
 def set_cookie(response: web.Response, token: str) -> None:
-    """The session cookie: inaccessible to scripts and to other sites' forms."""
+    """Set the session cookie, which scripts cannot read and cross-site forms do not
+    send.
+    """
     response.set_cookie(
         COOKIE,
         token,
@@ -178,38 +189,43 @@ def not_signed_in(message: str) -> Refusal:
 
 PARALLEL = 2
 MAX_WAITING = 32
-MAX_FAILURES = 5  # per name within FAILURE_WINDOW_S
+MAX_FAILURES = 5  # Each name may have this many failed logins within FAILURE_WINDOW_S.
 FAILURE_WINDOW_S = 60.0
 MAX_NAMES_WATCHED = 10_000
 MIN_LENGTH = 10
 MAX_LENGTH = 128
-MAX_SIGNS = 4 * MAX_LENGTH  # of which a letter with accents may need several
+# Before normalization, an accented letter may take several code points.
+MAX_SIGNS = 4 * MAX_LENGTH
 
 T = TypeVar("T")
 
 
 def normalised(password: str) -> str:
-    """The form that is hashed."""
+    """Return the NFKC form of a password, which is the form that is hashed."""
     return unicodedata.normalize("NFKC", password)
 
 
 class Passwords:
-    """Hashes and checks, and counts the failures of each name."""
+    """Hashes and verifies passwords, and rate-limits failed logins per name."""
 
     def __init__(self) -> None:
         self._hasher = PasswordHasher(time_cost=2, memory_cost=19 * 1024, parallelism=1)
         self._threads = ThreadPoolExecutor(PARALLEL, thread_name_prefix="argon2")
         self._waiting = 0
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        # Checked when nobody has the name, so that the time taken tells nothing.
+        # A login with an unknown name is checked against this hash, so that timing does
+        # not reveal whether an account exists.
         self._decoy = self._hasher.hash("nobody has this password")
 
     async def hash(self, password: str) -> str:
-        """The encoded argon2id hash."""
+        """Return the encoded argon2id hash of a password."""
         return await self._run(self._hasher.hash, normalised(password))
 
     async def matches(self, name: str, password: str, encoded: str | None) -> bool:
-        """Whether the password is right; Refusal 429 after too many that were not."""
+        """Return True if the password matches the hash `encoded`.
+
+        Raises a 429 Refusal after too many failed attempts for `name`.
+        """
         self._refuse_guessing(name)
         right = await self._run(self._verify, encoded or self._decoy, password)
         if right and encoded is not None:

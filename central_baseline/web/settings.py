@@ -1,9 +1,9 @@
 """Reads and validates the settings of a web server process.
 
-The supervisor writes them as JSON (mode 0600, they contain passwords) and passes the
-file on the command line. In other deployments people edit this file, for example to
-name an existing database, so invalid settings are rejected at the start, by field name
-and without the value.
+The supervisor writes the settings as JSON and passes the file on the command line. The
+file has mode 0600 because it contains passwords. In other deployments, operators edit
+it, for example to name an existing database. Invalid settings are therefore rejected at
+startup, with an error that names the field but not its value.
 """
 
 import re
@@ -63,7 +63,7 @@ PAGE = Form(_is_page, "an object; its entrances are a list of https://HOST")
 
 @dataclass(frozen=True, repr=False)
 class WebSettings:
-    """Addresses, databases and limits of one web server."""
+    """The addresses, databases and limits of one web server."""
 
     name: str
     host: str
@@ -72,22 +72,26 @@ class WebSettings:
     admin_port: Annotated[int, PORT]
     admin_token: Annotated[str, SECRET]
     primary_dsn: Annotated[str, DSN]
-    connections: Annotated[int, COUNT] = 16  # for writing; as many to each replica
-    reading_connections: Annotated[int, COUNT] = 8  # for reading from the primary
-    # How long /health answers 404 before a stopping server refuses connections, so that
-    # the balancer notices. 0 without a balancer.
+    # This is the size of the write pool, and of each replica's pool.
+    connections: Annotated[int, COUNT] = 16
+    # This is the size of the pool for reads from the primary.
+    reading_connections: Annotated[int, COUNT] = 8
+    # A stopping server returns 404 on /health for this long before it refuses
+    # connections, so that the load balancer can drain it. Use 0 without a balancer.
     drain_s: Annotated[float, WAIT] = 0.0
-    share_port: bool = False  # several worker processes share the port
+    share_port: bool = False  # True if several worker processes share the port.
     replica_dsns: Annotated[tuple[str, ...], DSNS] = ()
     cache_address: Annotated[str, CACHE] | None = None
-    log_reads: bool = False  # also log reads that succeed
-    # Content of the storefront's config.json.
+    log_reads: bool = False  # True if successful reads are logged too.
+    # This is the content of the storefront's config.json.
     page: Annotated[dict[str, Any], PAGE] = field(default_factory=dict)
 
 
 class _WebFields(SettingsFields):
     def _wrong(self, name: str, wanted: str, value: object) -> Exception:
-        """Without the value, which may be a password."""
+        """Build the error for an invalid field. It omits the value, which may be
+        secret.
+        """
         is_quoted = isinstance(value, str) and wanted in (PORT.wanted, COUNT.wanted)
         hint = ", without quotes" if is_quoted else ""
         return UsageError(f"{self.where}: {name}: {wanted} is needed{hint}")
