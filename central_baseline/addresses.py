@@ -33,8 +33,8 @@ def claim_port(port: int | None, host: str = LOOPBACK) -> int:
 def _why(error: OSError, host: str, port: int) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
-            f"port {port} on {host} is taken by another program; "
-            "name another with --port, or leave --port out"
+            f"port {port} on {host} is taken by another program; choose another with "
+            "--port, or omit --port"
         )
     return f"port {port} on {host} cannot be used: {error.strerror}"
 
@@ -58,7 +58,7 @@ def check_dsn(dsn: str) -> None:
         Dsn.parse(dsn)
     except InvalidDsn as error:
         raise UsageError(
-            f"--database-dsn: {error}. It takes a superuser's URL, such as "
+            f"--database-dsn: {error}. Give a superuser's URL, such as "
             "postgresql://postgres:PASSWORD@HOST:5432/postgres"
         ) from None
 

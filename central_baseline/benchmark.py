@@ -81,10 +81,10 @@ class HttpClient(asyncio.Protocol):
         return await self._ask(head + b"\r\n")
 
     async def _ask(self, request: bytes) -> tuple[int, bytes]:
-        assert self._transport is not None, "connect() comes first"
+        assert self._transport is not None, "call connect() first"
         loop = asyncio.get_running_loop()
         self._answer = loop.create_future()
-        timer = loop.call_later(ANSWER_TIMEOUT_S, self._fail, "no answer in time")
+        timer = loop.call_later(ANSWER_TIMEOUT_S, self._fail, "the request timed out")
         self._transport.write(request)
         try:
             return await self._answer
@@ -100,7 +100,7 @@ class HttpClient(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._fail(f"the shop hung up: {error}")
+        self._fail(f"the shop closed the connection: {error}")
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
@@ -109,7 +109,9 @@ class HttpClient(asyncio.Protocol):
             return
         length = _LENGTH.search(head + b"\r\n")
         if length is None or int(length[1]) > MAX_ANSWER:
-            self._fail(f"an answer of no known length: {head[:200]!r}")
+            self._fail(
+                f"the response has no known length, or is too large: {head[:200]!r}"
+            )
         elif len(rest) >= int(length[1]):
             self._buffer = b""
             if self._answer is not None and not self._answer.done():
@@ -166,7 +168,9 @@ class RungClient:
     def __init__(self, folder: Path) -> None:
         layout = Layout(folder)
         if not layout.is_locked():
-            raise CentralError(f"nothing runs in {folder}: start it with 'central up'")
+            raise CentralError(
+                f"nothing is running in {folder}: start it with 'chandlery central up'"
+            )
         self._admin = json.loads(layout.admin.read_text())
         known = json.loads(layout.descriptor.read_text())
         self._control = Path(known["control"])
@@ -260,7 +264,7 @@ async def _measure_routes(rung: RungClient, seconds: float) -> Costs:
 def report_routes(costs: Costs) -> list[str]:
     """Format the CPU cost of each route as lines of text."""
     floor = max(1.0, sum(costs[STATIC].values()))
-    lines = ["  CPU of a request, us: route, all servers, times a static answer"]
+    lines = ["  CPU time per request: route, us on all servers, ratio to a static file"]
     for route, by_role in costs.items():
         total = sum(by_role.values())
         parts = ", ".join(f"{r} {us:.0f}" for r, us in by_role.items() if us >= 1)
@@ -447,17 +451,17 @@ def report(rung: str, measured: Measured) -> list[str]:
 
     def line(name: str, rates: Sequence[float]) -> str:
         turns = " ".join(f"{rate:.0f}" for rate in rates)
-        return f"  {name:<9}{statistics.median(rates):8.0f} orders/s   turns: {turns}"
+        return f"  {name:<9}{statistics.median(rates):8.0f} orders/s   runs: {turns}"
 
     return [
-        f"{rung}: {SHOPPERS} shoppers without pause, {DESIGNS} designs, "
-        f"{os.cpu_count()} cores shared by all of it",
+        f"{rung}: {SHOPPERS} closed-loop clients, {DESIGNS} designs, {os.cpu_count()} "
+        "cores shared by all processes",
         line("shop", measured.shop),
         line("pgbench", measured.pgbench),
-        "  CPU of the shop's orders, us each: "
+        "  CPU time per order, us: "
         + ", ".join(f"{r} {us:.0f}" for r, us in measured.cpu_us_per_order.items())
-        + f"; of the bare statement {measured.cpu_us_per_statement:.0f}",
+        + f"; pgbench {measured.cpu_us_per_statement:.0f}",
         f"  CPU ratio {measured.cpu_ratio:.2f} (the shop's servers over pgbench's)",
-        f"  ratio {measured.ratio:.2f} (pgbench over shop); the shop's load generator "
-        f"took {measured.generator_cores:.2f} of a core",
+        f"  throughput ratio {measured.ratio:.2f} (pgbench over shop); the shop's "
+        f"load generator used {measured.generator_cores:.2f} cores",
     ]

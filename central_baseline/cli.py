@@ -18,58 +18,83 @@ Verbs: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments and subcommands of `chandlery central` to `parser`."""
-    parser.description = "Run the shop on a rung of the centralized ladder."
+    parser.description = (
+        "Run the shop on PostgreSQL, in one of nine topologies (called rungs)."
+    )
     parser.set_defaults(extras="central")
     verbs = parser.add_subparsers(metavar="VERB", required=True)
 
-    up = verbs.add_parser("up", help="start a rung and print its web address")
+    up = verbs.add_parser("up", help="start a topology and print its URL")
     up.add_argument(
         "rung",
         metavar="RUNG",
-        help="single, database, vertical, horizontal, replicated, cached, cdn, "
-        "redundant or multi-region",
+        help="the topology: single, database, vertical, horizontal, replicated, "
+        "cached, cdn, redundant or multi-region",
     )
     add_place(up)
-    up.add_argument("--servers", type=int, help="app servers (horizontal and up)")
-    up.add_argument("--replicas", type=int, help="standbys (replicated and up)")
-    up.add_argument("--balancers", type=int, help="load balancers, 1 or 2")
+    up.add_argument(
+        "--servers",
+        type=int,
+        help="number of app servers, 1 to 8, in topologies with a load balancer "
+        "(default: 2)",
+    )
+    up.add_argument(
+        "--replicas",
+        type=int,
+        help="number of standby databases, 2 to 4, in topologies with a database "
+        "cluster (default: 2)",
+    )
+    up.add_argument(
+        "--balancers",
+        type=int,
+        help="number of load balancers, 1 or 2, for horizontal, replicated, cached "
+        "and redundant (default: 2 for redundant, otherwise 1)",
+    )
     up.add_argument(
         "--dcs",
         default="raft",
         choices=("raft", "etcd3"),
-        help="where the database nodes keep their lease (etcd3: CHANDLERY_ETCD_HOSTS)",
+        help="where Patroni stores its leader lease: raft, its built-in store "
+        "(default), or etcd3, the etcd cluster named in CHANDLERY_ETCD_HOSTS",
     )
     up.add_argument(
         "--autoscale",
         type=int,
         metavar="MOST",
-        help="add app servers under load, up to so many (horizontal and up)",
+        help="scale the app servers with the load, up to MOST servers, in topologies "
+        "with a load balancer",
     )
     up.add_argument(
         "--database-dsn",
         metavar="DSN",
-        help="a superuser's, of a PostgreSQL that exists: none is started then "
-        "(database, vertical, horizontal)",
+        help="use an existing PostgreSQL server instead of starting one, given a "
+        "superuser's URL (for database, vertical and horizontal)",
     )
     _add_database_name(up)
     up.add_argument(
         "--detection-s",
         type=float,
         metavar="SECONDS",
-        help="take a part that falls silent for dead after so long (horizontal and up; "
-        "with standbys 20 at least)",
+        help="failure detection timeout for unresponsive components, 1 to 600 "
+        "seconds; needs a load balancer, and must be at least 20 with standbys",
     )
-    up.add_argument("--port", type=int, help="public port (default: any free one)")
     up.add_argument(
-        "--foreground", action="store_true", help="stay; Ctrl-C stops everything"
+        "--port", type=int, help="public HTTP port (default: any free port)"
+    )
+    up.add_argument(
+        "--foreground",
+        action="store_true",
+        help="run in the foreground instead of as a daemon; Ctrl-C stops everything",
     )
     up.set_defaults(run=run_up)
 
-    down = verbs.add_parser("down", help="stop a rung; its data stays")
+    down = verbs.add_parser("down", help="stop a topology and keep its data")
     add_existing(down)
     down.set_defaults(run=run_down)
 
-    status = verbs.add_parser("status", help="what runs, and what it has used")
+    status = verbs.add_parser(
+        "status", help="show each component's state and resource usage"
+    )
     add_existing(status)
     status.set_defaults(run=run_status)
     configure_more(verbs)
@@ -83,36 +108,59 @@ def configure_more(verbs: Verbs) -> None:
 
 def _configure_manifests(verbs: Verbs) -> None:
     manifests = verbs.add_parser(
-        "manifests", help="write the rung as files for machines of your own"
-    )
-    manifests.add_argument("rung", metavar="RUNG", help="a rung of the ladder")
-    manifests.add_argument(
-        "--format", default="compose", choices=("compose", "kubernetes")
+        "manifests", help="write Docker Compose or Kubernetes manifests for a topology"
     )
     manifests.add_argument(
-        "--out", type=Path, help="folder (default: ./manifests-RUNG-FORMAT)"
+        "rung", metavar="RUNG", help="the topology, as for `chandlery central up`"
     )
-    manifests.add_argument("--servers", type=int, help="app servers")
-    manifests.add_argument("--replicas", type=int, help="standbys")
-    manifests.add_argument("--balancers", type=int, help="load balancers, 1 or 2")
+    manifests.add_argument(
+        "--format",
+        default="compose",
+        choices=("compose", "kubernetes"),
+        help="the kind of manifests to write (default: compose)",
+    )
+    manifests.add_argument(
+        "--out", type=Path, help="output directory (default: ./manifests-RUNG-FORMAT)"
+    )
+    manifests.add_argument(
+        "--servers",
+        type=int,
+        help="number of app servers, 1 to 8, in topologies with a load balancer "
+        "(default: 2)",
+    )
+    manifests.add_argument(
+        "--replicas",
+        type=int,
+        help="number of standby databases, 2 to 4, in topologies with a database "
+        "cluster (default: 2)",
+    )
+    manifests.add_argument(
+        "--balancers",
+        type=int,
+        help="number of load balancers, 1 or 2, for horizontal, replicated, cached "
+        "and redundant (default: 2 for redundant, otherwise 1)",
+    )
     manifests.add_argument(
         "--dcs",
         default="raft",
         choices=("raft", "etcd3"),
-        help="etcd3 (recommended) adds three etcd members that store the leader lease; "
-        "raft is Patroni's built-in store, which is deprecated upstream",
+        help="where Patroni stores its leader lease: etcd3 (recommended) adds three "
+        "etcd members; raft (default) is Patroni's built-in store, which is "
+        "deprecated upstream",
     )
     manifests.add_argument(
         "--etcd",
         metavar="HOST:PORT",
         action="append",
         default=[],
-        help="an etcd that exists keeps the lease, instead of Raft among the nodes",
+        help="store Patroni's leader lease in an existing etcd at this address "
+        "(repeatable)",
     )
     manifests.add_argument(
         "--database-dsn",
         metavar="DSN",
-        help="a superuser's, of a PostgreSQL that exists: none is described then",
+        help="use an existing PostgreSQL server instead of deploying one, given a "
+        "superuser's URL (for database, vertical and horizontal)",
     )
     _add_database_name(manifests)
     manifests.add_argument(
@@ -120,19 +168,26 @@ def _configure_manifests(verbs: Verbs) -> None:
         metavar="REGION=IP",
         action="append",
         default=[],
-        help="public address of a region's entrance, and on cdn of the origin "
-        "(cdn, multi-region)",
+        help="public IPv4 address that the name servers return for a region "
+        "(repeatable; for cdn and multi-region); cdn also needs origin=IP",
     )
-    manifests.add_argument("--domain", help="the name that name servers answer for")
+    manifests.add_argument(
+        "--domain",
+        help="the shop's domain name, for cdn and multi-region (default: shop.test)",
+    )
     manifests.set_defaults(run=run_manifests)
 
 
 def _configure_upkeep(verbs: Verbs) -> None:
     switchover = verbs.add_parser(
-        "switchover", help="make another database node the primary, losing nothing"
+        "switchover", help="promote a standby to primary, without data loss"
     )
     add_existing(switchover)
-    switchover.add_argument("--to", metavar="NODE", help="default: the best standby")
+    switchover.add_argument(
+        "--to",
+        metavar="NODE",
+        help="the standby to promote, such as db2 (default: any synchronous standby)",
+    )
     switchover.set_defaults(run=run_switchover)
 
     restart = verbs.add_parser(
@@ -143,29 +198,36 @@ def _configure_upkeep(verbs: Verbs) -> None:
         "--component",
         action="append",
         default=[],
-        help="only this one (repeatable); default: all that have a second one",
+        help="restart only this component (repeatable; default: all redundant "
+        "components and the cache)",
     )
     restart.set_defaults(run=run_restart)
 
     copy = verbs.add_parser(
-        "copy", help="copy orders and customers into a rung that has sold nothing yet"
+        "copy",
+        help="copy orders and customers into another topology that has no orders",
     )
     add_existing(copy)
     copy.add_argument(
-        "--to", metavar="DIR", type=Path, required=True, help="its folder; both are up"
+        "--to",
+        metavar="DIR",
+        type=Path,
+        required=True,
+        help="directory of the target topology; both topologies must be running",
     )
     copy.set_defaults(run=run_copy)
 
     password = verbs.add_parser(
-        "password", help="a code for a customer who forgot the password"
+        "password", help="issue a password reset code for a customer"
     )
     add_existing(password)
-    password.add_argument("name", metavar="NAME", help="the account's name")
+    password.add_argument("name", metavar="NAME", help="name of the customer's account")
     password.set_defaults(run=run_password)
 
     bench = verbs.add_parser(
         "bench",
-        help="orders per second beside pgbench's, CPU of each route (about 50 s)",
+        help="compare order throughput with pgbench, and measure CPU time per route "
+        "(about 50 s)",
     )
     add_existing(bench)
     bench.add_argument(
@@ -173,7 +235,8 @@ def _configure_upkeep(verbs: Verbs) -> None:
         type=float,
         default=2.0,
         metavar="RATIO",
-        help="fail when pgbench is more than so many times faster (default 2)",
+        help="exit with code 1 if pgbench is more than RATIO times as fast as the "
+        "shop (default: 2)",
     )
     bench.set_defaults(run=run_bench)
 
@@ -190,9 +253,11 @@ def _add_database_name(parser: argparse.ArgumentParser) -> None:
 def add_place(parser: argparse.ArgumentParser) -> None:
     """Add the `--dir` and `--json` options."""
     parser.add_argument(
-        "--dir", type=Path, help="the rung's folder (default: ./central-RUNG)"
+        "--dir",
+        type=Path,
+        help="the topology's data directory (default: ./central-RUNG)",
     )
-    parser.add_argument("--json", action="store_true", help="answer as JSON")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
 def add_existing(parser: argparse.ArgumentParser) -> None:
@@ -201,7 +266,7 @@ def add_existing(parser: argparse.ArgumentParser) -> None:
         "rung",
         metavar="RUNG",
         nargs="?",
-        help="the rung, or its folder; neither is needed with --dir",
+        help="the topology's name or its data directory; optional with --dir",
     )
     add_place(parser)
 
@@ -229,13 +294,16 @@ def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
         named = None
     if folder is None:
         if named is None:
-            raise UsageError("which rung? name it, or its folder with --dir")
+            raise UsageError("name a topology, or give its directory with --dir")
         folder = default_folder(named)
     held = Layout(folder).rung()
     if named is None and held is None:
-        raise UsageError(f"{folder} is not a rung's folder: 'up' makes one")
+        raise UsageError(
+            f"{folder} is not a topology's directory: 'chandlery central up' creates "
+            "one"
+        )
     if named is not None and held is not None and named != held:
-        raise RefusedError(f"{folder} holds the rung '{held}', not '{named}'")
+        raise RefusedError(f"{folder} holds the topology '{held}', not '{named}'")
     return named or held or "", folder.absolute()
 
 
@@ -359,7 +427,7 @@ def run_switchover(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps({"from": before, "to": after}))
     else:
-        print(f"{after} is the primary now, {before} follows it")
+        print(f"{after} is now the primary, and {before} is a standby")
     return 0
 
 
@@ -384,7 +452,7 @@ def run_copy(arguments: argparse.Namespace) -> int:
 
     _, folder = existing_rung(arguments)
     count = operating.copy_orders(folder, arguments.to)
-    told = f"{count:,} order{'' if count == 1 else 's'} came along"
+    told = f"copied {count:,} order{'' if count == 1 else 's'}"
     print(json.dumps({"orders": count}) if arguments.json else told)
     return 0
 
@@ -407,7 +475,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.rungs import RUNGS
 
     if not 0 < arguments.within < float("inf"):
-        raise UsageError("--within is how many times faster pgbench may be, above 0")
+        raise UsageError("--within must be a ratio above 0")
     rung = arguments.rung
     if rung not in RUNGS or arguments.dir or Layout(default_folder(rung)).is_locked():
         rung, folder = existing_rung(arguments)

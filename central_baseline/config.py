@@ -65,15 +65,15 @@ class Settings:
             ("--autoscale", self.autoscale, (fewest, MAX_SERVERS)),
         ):
             if asked is not None and not low <= asked <= high:
-                of = "" if flag == "--port" else f" of the rung {rung.name}"
+                of = "" if flag == "--port" else f" of the topology {rung.name}"
                 wanted = f"between {low} and {high}" if low < high else str(low)
                 raise UsageError(f"{flag}{of} must be {wanted}, not {asked}")
         if self.autoscale is not None and not rung.balanced:
-            raise UsageError(
-                f"--autoscale: {rung.name} has no balancer to scale behind"
-            )
+            raise UsageError(f"--autoscale: {rung.name} has no load balancer")
         if self.dcs != "raft" and not rung.replicas:
-            raise UsageError(f"--dcs: {rung.name} has no database nodes with a lease")
+            raise UsageError(
+                f"--dcs: {rung.name} has no database cluster, so it needs no lease"
+            )
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         shop_names(self.database_name, self.database_dsn)
@@ -164,7 +164,7 @@ class Layout:
         if named is None:
             return None
         if not isinstance(named, str) or named not in RUNGS:
-            raise StorageError(f"{self._rung} is damaged: it names no rung")
+            raise StorageError(f"{self._rung} is damaged: it names no topology")
         return named
 
     def claim(self, rung: str) -> None:
@@ -177,7 +177,7 @@ class Layout:
             if known is None:
                 if any(self.folder.iterdir()):
                     raise RefusedError(
-                        f"{self.folder} is not empty and not a rung's folder; "
+                        f"{self.folder} is not empty and not a topology's directory; "
                         "choose another --dir"
                     )
                 write_json(self._rung, {"format": FORMAT, "rung": rung}, 0o644)
@@ -188,8 +188,8 @@ class Layout:
                 held = self.rung()
                 but = f"not '{rung}'" if held != rung else "in another format"
                 raise RefusedError(
-                    f"{self.folder} holds the rung '{held}', {but}; "
-                    "choose another --dir"
+                    f"{self.folder} holds the topology '{held}', {but}; choose "
+                    "another --dir"
                 )
             self.run.mkdir(exist_ok=True)
             self.logs.mkdir(exist_ok=True)

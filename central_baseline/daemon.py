@@ -117,7 +117,7 @@ def down(folder: Path) -> list[str] | None:
     while layout.is_locked() or (pid is not None and is_alive(pid)):
         if time.monotonic() > deadline:
             raise CentralError(
-                f"the supervisor in {folder} does not end; see {layout.logs}"
+                f"the supervisor in {folder} did not exit; see {layout.logs}"
             )
         time.sleep(POLL_S)
     stopped: list[str] = reply["stopped"]
@@ -128,7 +128,7 @@ def _await_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
     """Read the daemon's start report, or return None if it exited without one."""
     ready, _, _ = select.select([listening], [], [], timeout_s)
     if not ready:
-        raise StartError(f"the rung was not up after {timeout_s:.0f} s")
+        raise StartError(f"the topology was not up after {timeout_s:.0f} s")
     line = os.read(listening, 65536)
     said = "the supervisor's report"
     reply: dict[str, Any] | None = parse_json(line, said) if line else None

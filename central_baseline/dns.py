@@ -175,7 +175,7 @@ def settings_from(document: object) -> ZoneSettings:
     for number, edge in enumerate(zone.edges):
         _region(edge.region, f"edges[{number}].region", regions)
     if len({edge.region for edge in zone.edges}) < len(zone.edges):
-        raise UsageError("edges: a region has two: only one would be answered")
+        raise UsageError("edges: a region has two edges, but only one can be used")
     for region, order in zone.distances.items():
         for other in order if isinstance(order, list | tuple) else [None]:
             _region(other, f"distances.{region}", regions)
@@ -220,10 +220,12 @@ def _networks(given: Mapping[str, str], regions: Collection[str]) -> dict[str, s
         try:
             network = str(_network(text.strip()))
         except ValueError as error:
-            raise UsageError(f"networks: {error}; wanted is 203.0.113.0/24") from None
+            raise UsageError(
+                f"networks: {error}; use the form 203.0.113.0/24"
+            ) from None
         region = _region(region, f"networks.{text}", regions)
         if found.setdefault(network, region) != region:
-            raise UsageError(f"networks: {network} is given to two regions")
+            raise UsageError(f"networks: {network} is assigned to two regions")
     return found
 
 
@@ -270,13 +272,13 @@ class Subnet:
     def parse(cls, data: bytes) -> "Subnet":
         """Parse the option's data. Raises Malformed."""
         if len(data) < 4:
-            raise Malformed("a client subnet without its head")
+            raise Malformed("the client subnet option is too short")
         family, bits, scope, address = int.from_bytes(data[:2]), *data[2:4], data[4:]
         size = FAMILIES.get(family, 0)
         if bits > 8 * size or scope or len(address) != (bits + 7) // 8:
-            raise Malformed("a client subnet that contradicts itself")
+            raise Malformed("the client subnet option has inconsistent lengths")
         if int.from_bytes(address) & ((1 << 8 * len(address) - bits) - 1):
-            raise Malformed("a client subnet with more bits than it says")
+            raise Malformed("the client subnet has bits set beyond its prefix")
         return cls(family, bits, address)
 
     @property

@@ -97,11 +97,13 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
             f"restarts {component['restarts']}"
         )
         if component["exit"]:
-            line += f"  last death: {component['exit']}"
+            line += f"  last exit: {component['exit']}"
         lines.append(line)
     if "primary" in found:
-        copies = " and ".join(found["copies"]) or "nobody yet"
-        lines.append(f"  {found['primary']} is the primary; copies: {copies}")
+        copies = " and ".join(found["copies"]) or "none yet"
+        lines.append(
+            f"  {found['primary']} is the primary; synchronous standbys: {copies}"
+        )
     return lines + [f"  {sentence}" for sentence in found["meaning"]]
 
 
@@ -116,7 +118,7 @@ def meaning(
         runs = entry["state"] == "running"
         roles[str(entry["role"])][str(entry["name"])] = runs
     found: list[str] = []
-    kept = " but the static files that edges keep" if "edge" in roles else ""
+    kept = " but the static files that edges have cached" if "edge" in roles else ""
     nodes = roles.get("database", {})
     for role, (all_dead, some_dead) in _SENTENCES.items():
         members = roles.get(role, {})
@@ -138,19 +140,19 @@ _SENTENCES = {
     ),
     "web": (
         "nothing is served until one of {dead} is back",
-        "{dead} missing: the other app servers serve everything",
+        "without {dead}, the other app servers serve everything",
     ),
-    "database": ("no order is taken or read until {dead} is back; none is lost", ""),
+    "database": ("no order is accepted or read until {dead} is back; none is lost", ""),
     "cache": (
-        "without {dead} every read asks the database: slower, nothing missing",
+        "without {dead}, all reads go to the database, which is only slower",
         "",
     ),
     "edge": (
-        "without an edge the shop's name leads to the origin itself",
-        "shoppers near {dead} are sent to the next nearest edge",
+        "without any edge, the shop's name resolves to the origin",
+        "clients near {dead} are sent to the next nearest edge",
     ),
     "dns": (
-        "nobody answers for the shop's name; its addresses still serve",
+        "the shop's name does not resolve, but its IP addresses still work",
         "without {dead} the other name server answers",
     ),
 }
@@ -164,31 +166,35 @@ def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
     needed = len(nodes) // 2 + 1
     if len(alive) < needed:
         return [
-            f"{len(alive)} of {len(nodes)} database nodes run and an order needs "
-            f"{needed}: none is taken until more are back, nothing acknowledged is "
-            f"lost, orders are read for {ELECTION_S:.0f} s after the primary ended, "
-            f"and the catalogue, with its age, for {LAST_RESORT_S / 60:.0f} minutes"
+            f"{len(alive)} of {len(nodes)} database nodes are running, but orders "
+            f"need {needed}, so none is accepted until more are back. Nothing "
+            "acknowledged is lost. After the primary stops, orders stay readable for "
+            f"{ELECTION_S:.0f} s and the catalogue for {LAST_RESORT_S / 60:.0f} "
+            "minutes"
         ]
     if copies is None or copies.primary is None or not nodes.get(copies.primary):
         return [
-            "no primary: a standby takes over, of a dead node once its lease is over "
-            f"({LEASE_S} s); until then no order is taken, and reads go on"
+            "no primary: a standby will take over, at the latest when the lease "
+            f"expires ({LEASE_S} s); until then no order is accepted, but reads "
+            "continue"
         ]
     synchronous = [name for name in copies.synchronous if nodes.get(name)]
     if not synchronous:
         return [
-            f"no standby is known as a copy of {copies.primary} yet: an order waits "
-            "until one has it"
+            f"{copies.primary} has no synchronous standby yet: orders wait until it "
+            "has one"
         ]
     found = []
     if len(alive) == needed:
         found.append(
-            f"everything is served by {_listed(alive)}; one more dead database node "
-            "stops orders until one is back"
+            f"everything is served by {_listed(alive)}; if one more database node "
+            "fails, orders stop until one is back"
         )
     behind = [n for n in alive if n != copies.primary and n not in copies.synchronous]
     if behind:
-        found.append(f"{_listed(behind)} has yet to catch up before it is a copy")
+        found.append(
+            f"{_listed(behind)} must catch up before serving as a synchronous standby"
+        )
     return found
 
 
@@ -223,10 +229,12 @@ class _Operator:
     def __init__(self, folder: Path) -> None:
         self._layout = Layout(folder)
         if not self._layout.is_locked():
-            raise CentralError(f"nothing runs in {folder}: start it with 'central up'")
+            raise CentralError(
+                f"nothing is running in {folder}: start it with 'chandlery central up'"
+            )
         known = read_if_there(self._layout.admin)
         if known is None:
-            raise CentralError(f"the rung in {folder} only just starts: try again")
+            raise CentralError(f"the topology in {folder} is still starting: try again")
         self._agents: dict[str, str] = known.get("agents", {})
         login = base64.b64encode(f"{OPERATOR}:{known['token']}".encode()).decode()
         self._headers = {"Authorization": f"Basic {login}"}
@@ -251,8 +259,8 @@ class _Operator:
         ]
         if not found:
             raise UsageError(
-                "this rung has no second one of anything: a restart is an outage; "
-                "name what to restart with --component"
+                "this topology has no redundant component, so a restart is an "
+                "outage; name what to restart with --component"
             )
         if self._agents:
             leader = _leader(asyncio.run(self._whole()))
@@ -273,7 +281,7 @@ class _Operator:
 
     async def switchover(self, to: str | None) -> tuple[str, str]:
         if not self._agents:
-            raise UsageError("this rung's database has no standby to switch to")
+            raise UsageError("this topology's database has no standby to switch to")
         members = await self._whole()
         leader = _leader(members)
         copies = [member["name"] for member in members if member["role"] in COPIES]
@@ -314,8 +322,8 @@ class _Operator:
                 if time.monotonic() > deadline:
                     seen = ", ".join(f"{m['name']} {m['role']}" for m in members)
                     raise RefusedError(
-                        f"the cluster is not whole ({seen or 'nobody answers'}): see "
-                        f"'central status' and {self._layout.logs}"
+                        f"the cluster is not healthy ({seen or 'no node responds'}): "
+                        f"see 'chandlery central status' and {self._layout.logs}"
                     )
                 await asyncio.sleep(POLL_S)
 
@@ -365,7 +373,9 @@ def _ask_shop(folder: Path, path: str, body: Mapping[str, Any]) -> dict[str, Any
     layout = Layout(folder)
     known = read_if_there(layout.admin) if layout.is_locked() else None
     if known is None:
-        raise CentralError(f"nothing runs in {folder}: start it with 'central up'")
+        raise CentralError(
+            f"nothing is running in {folder}: start it with 'chandlery central up'"
+        )
     request = urllib.request.Request(
         f"{known['urls'][0]}{path}",
         json.dumps(body).encode(),
@@ -435,12 +445,15 @@ def copy_orders(source: Path, target: Path) -> int:
 
 def _check(layout: Layout) -> None:
     if not layout.is_locked() or not layout.admin.exists():
-        raise CentralError(f"nothing runs in {layout.folder}: 'central up' starts it")
+        raise CentralError(
+            f"nothing is running in {layout.folder}: start it with 'chandlery central "
+            "up'"
+        )
     if (read_if_there(layout.settings) or {}).get("database_dsn"):
         raise UsageError(
-            f"the rung in {layout.folder} uses a PostgreSQL of your own: stop it, and "
-            "start the other one with the same --database-dsn and --database-name; "
-            "nothing has to be copied"
+            f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
+            "nothing has to be copied: stop it, and start the other one with the "
+            "same --database-dsn and --database-name"
         )
 
 
@@ -452,7 +465,7 @@ def _dump(layout: Layout, book: Path) -> None:
     rows = ("--data-only", "--disable-triggers", f"--exclude-table={VERSIONS}")
     while (done := run_tool(layout, "pg_dump", *rows, f"--file={book}")).returncode:
         if time.monotonic() > deadline:
-            raise CentralError(f"{layout.folder} was not read: {done.stderr.strip()}")
+            raise CentralError(f"cannot dump {layout.folder}: {done.stderr.strip()}")
         time.sleep(POLL_S)
 
 

@@ -113,8 +113,8 @@ def _for_workers(count: int) -> int:
 
 HORIZONTAL = Rung(
     "horizontal",
-    "many app servers behind a balancer; the web tier loses its single point of "
-    "failure, balancer and database keep theirs",
+    "several app servers behind a load balancer; the balancer and the database are "
+    "still single points of failure",
     ServerSize(),
     DatabaseSize(max_connections=250),
     servers=2,
@@ -123,15 +123,15 @@ HORIZONTAL = Rung(
 REPLICATED = replace(
     HORIZONTAL,
     name="replicated",
-    lesson="a primary and two standbys under Patroni; the database loses its single "
-    "point of failure, the balancer keeps its",
+    lesson="a primary and two standbys under Patroni; only the load balancer is "
+    "still a single point of failure",
     replicas=2,
 )
 REDUNDANT = replace(
     REPLICATED,
     name="redundant",
-    lesson="two balancers in front of the replicated shop; clients move to the other "
-    "address, so no single point of failure is left",
+    lesson="two load balancers in front of the replicated shop; clients fail over to "
+    "the other address, so no single point of failure is left",
     balancers=2,
 )
 MULTI_REGION = replace(
@@ -144,15 +144,15 @@ MULTI_REGION = replace(
 CACHED = replace(
     REPLICATED,
     name="cached",
-    lesson="a cache before the database; reads stop costing queries, and a dead cache "
-    "costs only time",
+    lesson="a cache in front of the database; reads need fewer queries, and a cache "
+    "failure only makes them slower",
     cached=True,
 )
 CDN = replace(
     CACHED,
     name="cdn",
-    lesson="edges near the shoppers, found by name; static files survive a dead edge, "
-    "a dead name server and even a dead origin",
+    lesson="edge caches near the clients, chosen by DNS; static files survive the "
+    "failure of an edge, a name server or even the origin",
     regions=("eu", "us", "ap"),
 )
 RUNGS = {
@@ -160,22 +160,23 @@ RUNGS = {
     for rung in (
         Rung(
             "single",
-            "one server; simplest, dies whole",
+            "one server; the simplest topology, and a single point of failure",
             ServerSize(workers=_all_cores()),
             DatabaseSize(max_connections=_for_workers(_all_cores())),
             together=True,
         ),
         Rung(
             "database",
-            "two small servers; a dead app server loses no data, both are single "
-            "points of failure",
+            "two small servers; an app server crash loses no data, but both are "
+            "single points of failure",
             ServerSize(),
             DatabaseSize(),
             pinned=True,
         ),
         Rung(
             "vertical",
-            "bigger servers; a ceiling, and the same two single points of failure",
+            "bigger servers; they scale only up to a limit, and both are still "
+            "single points of failure",
             ServerSize(workers=_all_cores()),
             DatabaseSize(
                 shared_buffers_mb=512,
@@ -200,7 +201,7 @@ def rung_named(name: str) -> Rung:
         near = did_you_mean(name, RUNGS)
         near = "" if near.startswith("known") else f"; {near}"
         raise UsageError(
-            f"there is no rung '{name}'; there are {', '.join(RUNGS)}{near}"
+            f"there is no topology '{name}'; there are {', '.join(RUNGS)}{near}"
         )
     return RUNGS[name]
 
@@ -209,6 +210,6 @@ def check_has_one_database(rung: Rung) -> None:
     """Raise UsageError if the topology cannot use an existing PostgreSQL server."""
     if rung.replicas or rung.together:
         raise UsageError(
-            "--database-dsn is for rungs whose database is one server of its own: "
+            "--database-dsn is for topologies with one separate database server: "
             "database, vertical, horizontal"
         )

@@ -147,8 +147,8 @@ class Supervisor(ComponentSupervisor):
         while not await self.plan.is_serving():
             if time.monotonic() > deadline:
                 raise StartError(
-                    f"everything runs, but after {SERVING_TIMEOUT_S:.0f} s the shop is "
-                    "not ready: the logs of its app servers say why"
+                    f"all components are running, but after {SERVING_TIMEOUT_S:.0f} s "
+                    "the shop is not ready: see the logs of its app servers"
                 )
             await asyncio.sleep(SERVING_POLL_S)
 
@@ -191,9 +191,11 @@ class Supervisor(ComponentSupervisor):
         scaler = self.plan.scalers.get(role)
         if scaler is None:
             able = ", ".join(self.plan.scalers) or "none"
-            raise UsageError(f"this rung cannot scale '{role}'; it can scale: {able}")
+            raise UsageError(
+                f"this topology cannot scale '{role}'; it can scale: {able}"
+            )
         if not isinstance(count, int) or isinstance(count, bool):
-            raise UsageError("count is a whole number")
+            raise UsageError("count must be a whole number")
         await scaler.scale(self, count)
         return {"count": count}
 
@@ -203,5 +205,5 @@ class Supervisor(ComponentSupervisor):
             try:
                 await work(self)
             except (CentralError, OSError) as error:
-                self.say(f"a duty failed: {error}")
+                self.say(f"a periodic task failed: {error}")
             await asyncio.sleep(TASK_EVERY_S)

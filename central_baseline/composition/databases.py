@@ -48,13 +48,14 @@ from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.showing import shown_error
 
 ONE_COPY = (
-    "acknowledged means committed by one PostgreSQL with fsync and synchronous_commit "
-    "on: it survives the death of every process, not the loss of the disk"
+    "acknowledged means committed by one PostgreSQL with fsync and "
+    "synchronous_commit on: it survives a crash of every process, but not the loss "
+    "of the disk"
 )
 TWO_COPIES = (
     "acknowledged means flushed to disk by the primary and by at least one of {n} "
-    "standbys (PostgreSQL synchronous quorum under Patroni, strict): it survives the "
-    "death of every process and the loss of any one node"
+    "standbys (PostgreSQL synchronous quorum under Patroni, strict): it survives a "
+    "crash of every process and the loss of any one node"
 )
 SETUP_TIMEOUT_S = 60.0
 SETUP_POLL_S = 0.2
@@ -210,7 +211,7 @@ def _etcd_hosts(dcs: str) -> tuple[str, ...]:
     if dcs == "raft":
         return ()
     if dcs != "etcd3":
-        raise UsageError(f"--dcs is raft or etcd3, not '{dcs}'")
+        raise UsageError(f"--dcs must be raft or etcd3, not '{dcs}'")
     hosts = tuple(filter(None, os.environ.get(ETCD_SETTING, "").split(",")))
     if not hosts:
         raise UsageError(f"--dcs etcd3 needs {ETCD_SETTING}=host:port[,host:port...]")
@@ -296,5 +297,5 @@ async def make_ready(
         except _NOT_READY as error:
             if time.monotonic() > deadline:
                 reason = shown_error(error)
-                raise StartError(f"no database took writes: {reason}") from None
+                raise StartError(f"no database accepted writes: {reason}") from None
         await asyncio.sleep(POLL_S)

@@ -64,8 +64,8 @@ def detection_for(rung: Rung, seconds: float | None) -> Detection:
         return SHIPPED
     if not rung.balanced:
         raise UsageError(
-            f"--detection-s: {rung.name} has nothing that detects a dead part; "
-            "horizontal and the rungs above it have"
+            f"--detection-s: {rung.name} has no failure detection; only topologies "
+            "with a load balancer do"
         )
     if not SHORTEST_S <= seconds <= LONGEST_S:
         raise UsageError(
@@ -73,8 +73,9 @@ def detection_for(rung: Rung, seconds: float | None) -> Detection:
         )
     if rung.replicas and seconds < LEASE_S:
         raise UsageError(
-            f"--detection-s {seconds:g}: Patroni takes no lease below {LEASE_S} s; "
-            f"match what {rung.name} is compared with to it (--detection-s {LEASE_S})"
+            f"--detection-s {seconds:g}: Patroni allows no lease below {LEASE_S} s; "
+            f"use --detection-s {LEASE_S} for both {rung.name} and the system that "
+            "you compare it with"
         )
     checks = HealthChecks.within(seconds, PARTS)
     part_s = seconds / PARTS

@@ -90,7 +90,9 @@ def public_delivery_key(folder: Path) -> str:
     try:
         key = delivery_key(path, private=False)
     except Unreadable as error:
-        raise StorageError(f"{error}: put the shop's own there") from None
+        raise StorageError(
+            f"{error}: restore the shop's delivery key to this path"
+        ) from None
     except OSError as error:
         raise StorageError(f"{path} cannot be written: {error.strerror}") from error
     return "0x" + public_bytes(key.public_key()).hex()
@@ -311,7 +313,9 @@ class WebScaler:
     async def scale(self, fleet: Fleet, count: int) -> None:
         """Add or remove app servers until `count` are in rotation."""
         if not 1 <= count <= MAX_SERVERS:
-            raise UsageError(f"between 1 and {MAX_SERVERS} app servers, not {count}")
+            raise UsageError(
+                f"there must be between 1 and {MAX_SERVERS} app servers, not {count}"
+            )
         async with self._busy:
             while len(self._members) < count:
                 await self._add(fleet)

@@ -387,12 +387,14 @@ async def close_account(database: Database, account_id: int) -> None:
         )
         if waiting:
             raise AccountInUse(
-                f"{waiting} of its orders are under way: cancel them, or wait"
+                f"{waiting} of its orders are still open: cancel them, or wait"
             )
         if account["owed"]:
-            raise AccountInUse(f"the shop owes it {account['owed']}: withdraw that")
+            raise AccountInUse(
+                f"the shop owes it {account['owed']}: withdraw that first"
+            )
         if Party.OWNER in account["roles"]:
-            raise AccountInUse("the shop is its own: hand it over")
+            raise AccountInUse("it owns the shop: transfer the ownership first")
         await connection.execute(_CLOSE, account_id)
         await connection.execute(
             "UPDATE orders SET delivery = NULL "

@@ -460,7 +460,7 @@ class Database:
                 self._given_up.add(running)
                 running.add_done_callback(self._forget)
         if not running.done():
-            raise OutcomeUnknown("the commit takes too long")
+            raise OutcomeUnknown("the commit timed out")
         return running.result()
 
     async def _run(
@@ -531,7 +531,7 @@ class Database:
             )
             has_pooler = await self._prepare(connection)
         except TimeoutError as error:
-            raise ConnectionError("no connection in time") from error
+            raise ConnectionError("the connection attempt timed out") from error
         if has_pooler and statement_cache:
             # A pooler may run each transaction on another server connection, which
             # does not have this client's prepared statements.

@@ -108,8 +108,8 @@ async def inspect_server(
     version = f"{number // 10000}.{number % 10000}"
     if number // 10000 < OLDEST_VERSION:
         raise RefusedError(
-            f"the PostgreSQL is version {version}; the shop needs SQL-standard "
-            f"function bodies, which version {OLDEST_VERSION} introduced"
+            f"the server runs PostgreSQL version {version}; the shop needs "
+            f"SQL-standard function bodies, which version {OLDEST_VERSION} introduced"
         )
     settings = {
         name: await connection.fetchval(f"SHOW {name}")

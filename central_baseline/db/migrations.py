@@ -176,8 +176,8 @@ def plan(
             )
         if migration.sha256 != row["sha256"]:
             raise RefusedError(
-                f"migration {migration.name} was applied from another text than the "
-                "one installed: restore the file, and put changes into a new one"
+                f"migration {migration.name} differs from the version that was "
+                "applied: restore the file, and put changes into a new migration"
             )
     return list(files_by_version.values())
 

@@ -235,7 +235,9 @@ def options_for(
     replicas = rung.replicas if replicas is None else replicas
     if not 1 <= servers <= MAX_SERVERS or (servers > 1 and not rung.balanced):
         most = MAX_SERVERS if rung.balanced else 1
-        raise UsageError(f"{name} has between 1 and {most} app servers, not {servers}")
+        raise UsageError(
+            f"{name} must have between 1 and {most} app servers, not {servers}"
+        )
     if rung.replicas and not 2 <= replicas <= MAX_REPLICAS:
         raise UsageError(f"--replicas must be between 2 and {MAX_REPLICAS}")
     if not rung.replicas and replicas != rung.replicas:
@@ -250,9 +252,9 @@ def check_used(options: ManifestOptions) -> None:
     """Raise UsageError for an option that this topology would ignore."""
     rung = options.rung
     for flag, given, used_by, what in (
-        ("--etcd", options.etcd_hosts, rung.replicas, "standbys that hold a lease"),
-        ("--dcs", options.includes_etcd, rung.replicas, "standbys that hold a lease"),
-        ("--address", options.addresses, rung.dns_regions, "entrances in regions"),
+        ("--etcd", options.etcd_hosts, rung.replicas, "database cluster"),
+        ("--dcs", options.includes_etcd, rung.replicas, "database cluster"),
+        ("--address", options.addresses, rung.dns_regions, "regional entry points"),
         ("--domain", options.domain != NAME, rung.dns_regions, "name servers"),
     ):
         if given and not used_by:
@@ -264,7 +266,9 @@ def etcd_hosts(given: list[str]) -> tuple[str, ...]:
     for entry in given:
         place = ETCD_HOST.fullmatch(entry)
         if place is None or not 1 <= int(place[1]) <= 65_535:
-            raise UsageError(f"--etcd {entry}: wanted is HOST:PORT, such as etcd1:2379")
+            raise UsageError(
+                f"--etcd {entry}: use the form HOST:PORT, such as etcd1:2379"
+            )
     return tuple(dict.fromkeys(given))
 
 
@@ -294,7 +298,7 @@ def region_addresses(given: list[str]) -> dict[str, str]:
             found[region] = str(ipaddress.IPv4Address(address.strip()))
         except ValueError as error:
             raise UsageError(
-                f"--address {entry}: wanted is REGION=IPv4, such as eu=203.0.113.7"
+                f"--address {entry}: use the form REGION=IPv4, such as eu=203.0.113.7"
             ) from error
     return found
 

@@ -42,7 +42,7 @@ def main(path: Path) -> int:
     except Unreadable as error:
         sys.exit(f"database: {error}")
     except (LookupError, TypeError) as error:
-        sys.exit(f"database: {path} is no database's settings: {error} is wrong there")
+        sys.exit(f"database: {path} has missing or invalid settings: {error}")
     argv = [*command.account.prefix, *command.argv]
     os.execvpe(argv[0], argv, {**os.environ, **command.env})
 

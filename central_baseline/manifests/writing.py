@@ -81,8 +81,8 @@ KEPT = "secrets.json"
 IGNORED = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\n"
 AFTER_REBOOT = """\
 # systemctl enable {folder}/{name}
-# After a reboot Docker starts containers in any order, and leaves out those whose
-# shared address was not there yet: this starts them.
+# After a reboot Docker starts containers in any order, and skips those whose shared
+# network namespace does not exist yet. This unit starts the skipped containers.
 [Unit]
 Description=chandlery {rung}
 Wants=docker.service
@@ -214,15 +214,15 @@ def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
     unknown = sorted(set(options.addresses) - needed)
     if unknown:
         raise UsageError(
-            f"--address knows {', '.join(sorted(needed))}, not {unknown[0]}"
+            f"--address accepts {', '.join(sorted(needed))}, not {unknown[0]}"
         )
     if set(options.addresses) == needed:
         return options
     if options.addresses or form != "compose":
         missing = ", ".join(sorted(needed - set(options.addresses)))
         raise UsageError(
-            f"name servers answer with public addresses: name those of {missing} "
-            "(--address eu=203.0.113.7 ...)"
+            f"the name servers need public addresses for {missing} (--address "
+            "eu=203.0.113.7 ...)"
         )
     # Without `--address`, everything runs on one machine at the Compose network's
     # addresses.

@@ -89,9 +89,9 @@ def check_system() -> None:
     """Raise UsageError unless this system is Linux, which the topologies require."""
     if sys.platform != "linux":
         raise UsageError(
-            "the ladder runs on Linux: its supervisor needs /proc and prctl, and there "
-            f"is no HAProxy package for {platform.system()}. To run it in containers: "
-            "chandlery central manifests RUNG"
+            "the centralized shop runs on Linux only: its supervisor needs /proc and "
+            f"prctl, and there is no HAProxy package for {platform.system()}. To run "
+            "it in containers: chandlery central manifests RUNG"
         )
 
 
@@ -251,8 +251,8 @@ def server_account(program: Path) -> SystemAccount:
             return candidate
     raise UsageError(
         f"root cannot start {program.name} safely here: user namespaces are forbidden "
-        f"and the account nobody cannot reach {program}; run as an ordinary user, or "
-        "install where nobody may read"
+        f"and the user 'nobody' cannot reach {program}; run as an ordinary user, or "
+        "install it in a directory that 'nobody' can read"
     )
 
 

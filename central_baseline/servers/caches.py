@@ -90,7 +90,7 @@ http {{
     proxy_http_version 1.1;
     proxy_set_header Connection "";
     proxy_set_header Host $host;
-    # One upstream, one try: a purchase is never sent again on its buyer's behalf.
+    # Never retry a request, because that could repeat a purchase.
     proxy_next_upstream off;
     proxy_connect_timeout 1s;
     proxy_read_timeout 15s;

@@ -102,7 +102,7 @@ def _refusal(reason: str, message: str) -> str:
     return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
 
 
-OVERLOADED = _refusal("overloaded", "too many requests; this one did nothing")
+OVERLOADED = _refusal("overloaded", "too many requests; this one had no effect")
 UNAVAILABLE = _refusal("unavailable", "no app server answered in time; try again")
 
 
@@ -223,11 +223,11 @@ backend {BACKEND}
     balance leastconn
     option allbackups
 {_shedding_rules()}\
-    # Otherwise each client that reconnects costs the app server a new connection too.
+    # Reuse connections, so that a reconnecting client costs the app server nothing.
     http-reuse always
     retries 3
     retry-on conn-failure empty-response response-timeout
-    # A purchase may have been done although no answer came: never send it twice.
+    # Never resend a write, because it may have succeeded without a response.
     http-request disable-l7-retry if ! METH_GET ! METH_HEAD
     option httpchk
     http-check send meth GET uri /health
@@ -268,7 +268,7 @@ class Runtime:
         """Return HAProxy's statistics: one row per frontend, backend and server."""
         lines = (await self.ask("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
-            raise BalancerDown(f"HAProxy hung up at {self._socket}")
+            raise BalancerDown(f"HAProxy closed the connection at {self._socket}")
         names = lines[0].split(",")
         return [dict(zip(names, line.split(","), strict=False)) for line in lines[1:]]
 
@@ -310,7 +310,7 @@ class Runtime:
                 break
             await asyncio.sleep(POLL_S)
         if "deleted" not in said:
-            raise StartError(f"HAProxy kept {name}: {said.strip()}")
+            raise StartError(f"HAProxy did not remove {name}: {said.strip()}")
 
     async def _wait_until_idle(self, name: str) -> None:
         """Wait up to `DRAIN_TIMEOUT_S` until the server has no active sessions."""

@@ -437,7 +437,7 @@ class CatalogueView:
             async with asyncio.timeout(patience_s):
                 found, paused = await read_catalogue(reader)
         except TimeoutError as error:
-            raise DatabaseUnavailable("no answer in time") from error
+            raise DatabaseUnavailable("the read timed out") from error
         return self._draw(found, paused)
 
 

@@ -140,7 +140,7 @@ class GroupCommit(Generic[Entry, Result]):
         for future in late:
             del self._waiting[future]
             if not future.done():
-                future.set_exception(Overloaded("too many purchases at once"))
+                future.set_exception(Overloaded("too many concurrent purchases"))
 
     def _start(self) -> None:
         self._starts = False

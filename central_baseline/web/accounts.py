@@ -117,7 +117,9 @@ async def close_account(request: web.Request) -> web.Response:
     try:
         await accounts.close_account(services.primary, caller.id)
     except AccountInUse as error:
-        raise Refusal(409, "account_in_use", f"not yet: {error}") from error
+        raise Refusal(
+            409, "account_in_use", f"the account cannot be closed yet: {error}"
+        ) from error
     await services.sessions.end(caller.id)
     return _signed_out()
 
@@ -179,7 +181,7 @@ def _new_name(typed: str) -> str:
     if not NAME.fullmatch(name) or not name.isprintable():
         raise malformed(
             f"'name' must be 3 to {LONGEST_NAME} letters, digits or . _ - + @ ' "
-            "without blanks, such as a mail address"
+            "without spaces, such as an email address"
         )
     return name
 

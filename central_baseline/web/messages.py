@@ -53,7 +53,9 @@ CERTAIN_NO: frozenset[str] = frozenset(
         REFERENCE_CLOSED,
     }
 )
-_TRY_AGAIN = "this request did nothing; try again, a purchase with the same reference"
+_TRY_AGAIN = (
+    "this request had no effect; try again (for a purchase, with the same reference)"
+)
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
@@ -150,7 +152,7 @@ def outcome_refusal(
         return Refusal(
             503, "database_unavailable", f"no database answers; {_TRY_AGAIN}", retry
         )
-    return Refusal(503, "overloaded", f"too much to do; {_TRY_AGAIN}", retry)
+    return Refusal(503, "overloaded", f"the shop is overloaded; {_TRY_AGAIN}", retry)
 
 
 # 78 digits hold 256 bits. The shop's rules apply lower limits.
@@ -322,10 +324,10 @@ async def read_body(
     try:
         data = await _received(request)
     except TimeoutError as error:
-        message = f"the body did not come within {PATIENCE_S} seconds"
+        message = f"the body did not arrive within {PATIENCE_S} seconds"
         raise Refusal(408, "body_too_slow", message) from error
     except ConnectionError as error:
-        raise malformed("the connection ended before the body did") from error
+        raise malformed("the connection closed before the body was complete") from error
     except web.HTTPRequestEntityTooLarge as error:
         raise Refusal(413, "body_too_large", error.reason) from error
     if len(data) > most:

@@ -52,9 +52,12 @@ def _named(name: str) -> Schema:
 
 _PLACED: Schema = {
     "type": "boolean",
-    "description": "Of a purchase: whether an order stands under its reference. Where "
-    "this is missing, a request sent before may still place it: send it again. "
-    "False with " + ", ".join(sorted(CERTAIN_NO)),
+    "description": (
+        "For a purchase: whether an order exists with its reference. If this field "
+        "is missing, an earlier request may still place the order, so send the "
+        "purchase again. It is false for the reasons "
+    )
+    + ", ".join(sorted(CERTAIN_NO)),
 }
 _STATUS: Schema = {"type": "string", "enum": [status.value for status in Status]}
 _SCHEMAS: dict[str, Schema] = {
@@ -125,7 +128,7 @@ async def openapi(_: web.Request) -> web.Response:
 Route = tuple[str, str, Handler, str, Body | None, Schema | None, bool]
 _ROUTES: tuple[Route, ...] = (
     ("get", "/api/catalogue", catalogue.read_catalogue,
-     "Options, prices, stock (with an Age while no primary answers)",
+     "Get options, prices and stock (with an Age header during a failover)",
      None, _CATALOGUE, False),
     ("post", "/api/accounts", accounts.register,
      "Register",
@@ -135,83 +138,83 @@ _ROUTES: tuple[Route, ...] = (
     ("delete", "/api/session", accounts.log_out,
      "Log out", None, None, True),
     ("put", "/api/password", accounts.change_password,
-     "Choose a new password, by the present one or a code from the shop",
+     "Change the password, given the current one or a reset code",
      accounts.NEW_PASSWORD, _named("SignedIn"), False),
     ("post", "/api/quote", catalogue.quote_design,
      "Price a design", catalogue.QUOTE,
      _object({"unit_price": AMOUNT, "total": AMOUNT}), False),
     ("post", "/api/orders", orders.place_order,
-     "Place an order, or with payment purchase",
+     "Place an order, and pay for it if a payment is given",
      orders.PURCHASE, _ORDER, True),
     ("post", "/api/batches", orders.place_batch,
-     "Purchase several, all or none",
+     "Place and pay for several orders atomically",
      orders.BATCH, _object({"orders": _list(_named("Order"))}), True),
     ("get", "/api/orders", orders.own_orders,
-     "Own orders", None, _named("Page"), True),
+     "List the caller's orders", None, _named("Page"), True),
     ("post", "/api/references/close", orders.close_reference,
-     "What was placed under a reference; if nothing, nothing ever will be",
+     "Get the order with a reference, or close the reference if it has none",
      orders.ONE_REFERENCE,
      _object({"orders": _list(_named("Order"))}), True),
     ("get", "/api/orders/{id}", orders.read_order,
-     "One order", None, _ORDER, True),
+     "Get an order", None, _ORDER, True),
     ("get", "/api/orders/{id}/delivery", orders.read_delivery,
-     "Its sealed address (buyer, staff)", None,
+     "Get an order's encrypted delivery address (buyer, staff)", None,
      _object({"delivery": DELIVERY}), True),
     ("get", "/api/orders/{id}/steps", orders.read_steps,
-     "What it has gone through (buyer, staff)", None,
+     "Get an order's status history (buyer, staff)", None,
      _object({"steps": _list(_object({"status": _STATUS, "at_s": WHOLE}))}), True),
     ("post", "/api/orders/{id}/pay", orders.pay_order,
      "Pay a placed order",
      orders.PAYMENT, _ORDER, True),
     ("post", "/api/orders/{id}/redirect", orders.redirect_order,
-     "Change where it goes",
+     "Change an order's delivery address",
      orders.ADDRESS, _ORDER, True),
     ("post", "/api/orders/{id}/{action}", orders.step_order,
      "cancel, mould, ship, deliver, release, refund or expire", None, _ORDER, True),
     ("get", "/api/board", orders.read_board,
-     "Orders in one status, for staff", None,
+     "List orders in one status (staff)", None,
      _named("Page"), True),
     ("get", "/api/profile", accounts.read_profile,
-     "Own profile", None, _PROFILE, True),
+     "Get the caller's profile", None, _PROFILE, True),
     ("put", "/api/profile/delivery", accounts.change_delivery,
-     "Change the address",
+     "Change the default delivery address",
      accounts.ADDRESS, _VERSION, True),
     ("post", "/api/profile/close", accounts.close_account,
-     "Close the account for good",
+     "Close the account permanently",
      {"password": accounts.PASSWORD}, None, True),
     ("get", "/api/owed", accounts.read_owed,
-     "What the shop owes the caller", None, _AMOUNT, True),
+     "Get the caller's balance", None, _AMOUNT, True),
     ("post", "/api/withdraw", accounts.withdraw,
-     "Pay it out", None, _AMOUNT, True),
+     "Withdraw the balance", None, _AMOUNT, True),
     ("post", "/api/stock", catalogue.change_stock,
-     "Change stocks (owner), once for each reference",
+     "Adjust stock levels (owner); idempotent with a reference",
      catalogue.STOCK,
      _object({"skus": _list(_named("Sku"))}), True),
     ("put", "/api/prices", catalogue.change_prices,
      "Set prices (owner)",
      catalogue.PRICES, _VERSION, True),
     ("post", "/api/options", catalogue.add_option,
-     "Add an option (owner), once for each reference",
+     "Add an option (owner); idempotent with a reference",
      catalogue.OPTION, _VERSION, True),
     ("put", "/api/roles", accounts.set_role,
-     "Give or take a role (owner)",
+     "Grant or revoke a role (owner)",
      accounts.ROLE,
      _ACCOUNT, True),
     ("put", "/api/ownership", accounts.offer_shop,
-     "Offer the shop, or with null withdraw the offer (owner)",
+     "Offer ownership of the shop, or withdraw the offer with null (owner)",
      accounts.OFFER, _object({"offered_to": _OFFER}), True),
     ("post", "/api/ownership/accept", accounts.accept_shop,
-     "Take over the shop that was offered",
+     "Accept an offer of ownership",
      None, _ACCOUNT, True),
     ("put", "/api/paused", catalogue.set_paused,
      "Pause or resume sales (owner)",
      catalogue.PAUSED, _PAUSED, True),
     ("get", "/live", operating.live,
-     "The process answers", None, None, False),
+     "Liveness check", None, None, False),
     ("get", "/ready", operating.ready,
-     "The database answers", None, None, False),
+     "Readiness check, including the database", None, None, False),
     ("get", "/health", operating.health,
-     "In rotation (404 while draining)", None, None, False),
+     "Load balancer health check (404 while draining)", None, None, False),
     ("get", "/openapi.json", openapi,
      "This document", None, None, False),
 )  # fmt: skip
@@ -241,7 +244,9 @@ def document() -> dict[str, Any]:
         "info": {
             "title": "The candle shop, centralized",
             "version": _version(),
-            "description": "Amounts are decimal strings, bytes 0x hex, times seconds.",
+            "description": (
+                "Amounts are decimal strings, bytes are 0x hex, times are Unix seconds."
+            ),
         },
         "paths": paths,
         "components": {
@@ -253,7 +258,7 @@ def document() -> dict[str, Any]:
                     "type": "apiKey",
                     "in": "header",
                     "name": CSRF_HEADER,
-                    "description": "`csrf_token` of the answer to the login",
+                    "description": "The `csrf_token` from the login response",
                 },
             },
         },
@@ -277,12 +282,14 @@ def _operation(
     }
     if (method, path) in _IDEMPOTENT:
         operation["responses"]["201"] = {**done, "description": "newly placed"}
-        done["description"] = "the first answer to this reference, again"
+        done["description"] = "the original response for this reference"
     if body is not None:
         content = {"application/json": {"schema": schema_of(body)}}
         operation["requestBody"] = {"required": True, "content": content}
     if path == "/api/catalogue":
-        operation["responses"]["304"] = {"description": "as the ETag in If-None-Match"}
+        operation["responses"]["304"] = {
+            "description": "the ETag in If-None-Match is current"
+        }
     if signed_in:
         changes: dict[str, list[str]] = {}
         if method.upper() not in SAFE_METHODS:

@@ -126,7 +126,7 @@ def _operators(request: web.Request) -> Services:
     sent = request.headers.get("Authorization", "")
     wanted = f"Bearer {services.settings.admin_token}"
     if not hmac.compare_digest(sent.encode(), wanted.encode()):
-        raise Refusal(401, "not_signed_in", "send the rung's admin token")
+        raise Refusal(401, "not_signed_in", "send the admin token from admin.json")
     return services
 
 

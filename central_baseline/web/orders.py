@@ -229,5 +229,5 @@ async def _step(
 def _order_id(request: web.Request) -> int:
     text = request.match_info["id"]
     if not text.isascii() or not text.isdigit() or len(text) > 19:
-        raise malformed("an order's id is a whole number")
+        raise malformed("an order's id must be a whole number")
     return min(int(text), MAX_ID)

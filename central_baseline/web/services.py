@@ -69,31 +69,31 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._requests = Counter(
             "shop_requests_total",
-            "Requests answered, by route and status",
+            "Completed requests, by method, route and status",
             ("method", "route", "status"),
             registry=self._registry,
         )
         self._seconds = Histogram(
             "shop_request_seconds",
-            "From the first byte of a request to its answer, by route",
+            "Request latency in seconds, by route",
             ("route",),
             buckets=BUCKETS_S,
             registry=self._registry,
         )
         self._children: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
         self.in_flight = Gauge(
-            "shop_requests_in_flight", "Requests under way", registry=self._registry
+            "shop_requests_in_flight", "Requests in progress", registry=self._registry
         )
         self.orders = Counter(
             "shop_orders_total",
-            "Orders acknowledged, new or again",
+            "Acknowledged orders, either new or retried (again)",
             ("answer",),
             registry=self._registry,
         )
         self._new, self._again = map(self.orders.labels, ("new", "again"))
         self._cache = Gauge(
             "shop_cache_total",
-            "ReadRouter answered by the cache (hit) or by the database (miss)",
+            "Catalogue reads served by the cache (hit) or by the database (miss)",
             ("result",),
             registry=self._registry,
         )
@@ -258,7 +258,7 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
             raise Refusal(
                 503,
                 "overloaded",
-                "too many requests at once; this one did nothing",
+                "too many concurrent requests; this one had no effect",
                 {"Retry-After": RETRY_AFTER_S},
             )
         response = await handler(request)
@@ -281,7 +281,9 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
         # library's message may echo its input, such as a password.
         trace = shown_traceback(error)
         ERROR_LOG.error("unexpected error, request %s\n%s", request_id, trace)
-        response = _refused(Refusal(500, "internal_error", "our mistake; it is logged"))
+        response = _refused(
+            Refusal(500, "internal_error", "internal error; see the log")
+        )
     finally:
         services.in_flight -= 1
         services.reads_in_flight -= is_read

@@ -103,7 +103,7 @@ class Sessions:
                 if account is None and reader is not primary:
                     account = await accounts.session_account(primary, token)
             if account is None:
-                raise not_signed_in("this session has ended or never was")
+                raise not_signed_in("this session has ended or is unknown")
             self._remember(token, account)
         request[ACCOUNT] = account.id
         return account
@@ -242,7 +242,7 @@ class Passwords:
             raise Refusal(
                 503,
                 "overloaded",
-                "too many logins at once; try again",
+                "too many concurrent logins; try again",
                 {"Retry-After": RETRY_AFTER_S},
             )
         self._waiting += 1

@@ -113,8 +113,8 @@ def test_silence_is_noticed_in_time_by_everybody(seconds: float) -> None:
 @pytest.mark.parametrize(
     ("rung", "seconds", "sentence"),
     [
-        ("single", 20.0, "has nothing that detects"),
-        ("vertical", 20.0, "has nothing that detects"),
+        ("single", 20.0, "has no failure detection"),
+        ("vertical", 20.0, "has no failure detection"),
         ("replicated", 19.9, "no lease below 20 s"),
         ("horizontal", 0.5, "between 1 and 600"),
         ("cdn", 601.0, "between 1 and 600"),

@@ -22,8 +22,8 @@ from chandlery.common.ports import LOOPBACK
         ("horizontal", {"replicas": 2}, "--replicas .*horizontal.* 0"),
         ("replicated", {"replicas": 1}, "between 2 and 4, not 1"),
         ("horizontal", {"servers": 3, "autoscale": 2}, "between 3 and 8, not 2"),
-        ("database", {"autoscale": 3}, "has no balancer"),
-        ("horizontal", {"dcs": "etcd3"}, "no database nodes"),
+        ("database", {"autoscale": 3}, "has no load balancer"),
+        ("horizontal", {"dcs": "etcd3"}, "no database cluster"),
         ("database", {"database_dsn": "pg.example.org"}, "superuser's URL"),
         ("database", {"database_name": "candles"}, "needs --database-dsn"),
         (

@@ -44,7 +44,7 @@ async def test_orders_and_customers_come_along_and_are_never_written_over(
 
 
 def test_only_what_runs_is_copied(database_rung: UpRung, tmp_path: Path) -> None:
-    with pytest.raises(CentralError, match="nothing runs"):
+    with pytest.raises(CentralError, match="nothing is running"):
         copy_orders(database_rung.folder, tmp_path)
 
 

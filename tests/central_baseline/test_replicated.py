@@ -219,7 +219,7 @@ async def test_two_dead_nodes_stop_every_purchase_until_one_is_back(
         told = await client.buy(tokens[0], price=price)
         assert told.status == 503
         said = await asyncio.to_thread(rung_status, client.rung.folder)
-        assert "1 of 3 database nodes run" in said["meaning"][0]
+        assert "1 of 3 database nodes" in said["meaning"][0]
         await client.rung.control("restart", component=first)
         await shoppers.until_acknowledged(10)
         assert await primary(client.rung) not in {first, second}

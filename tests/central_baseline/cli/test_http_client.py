@@ -62,5 +62,5 @@ async def test_an_answer_without_a_length_is_refused() -> None:
 
 async def test_a_server_that_hangs_up_is_said() -> None:
     async with answering() as (shopper, _):
-        with pytest.raises(CentralError, match="hung up"):
+        with pytest.raises(CentralError, match="closed the connection"):
             await shopper.post(HEAD, b"{}")

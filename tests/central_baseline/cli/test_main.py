@@ -164,7 +164,7 @@ def test_a_folder_of_another_rung_is_refused(folder: Path) -> None:
     (folder / "rung.json").write_text('{"format": 1, "rung": "database"}')
     up = told("up", "single", "--dir", str(folder))
     assert up.returncode == 3
-    assert "holds the rung 'database'" in up.stderr
+    assert "holds the topology 'database'" in up.stderr
 
 
 def test_a_folder_with_other_things_is_refused(folder: Path) -> None:
@@ -172,7 +172,7 @@ def test_a_folder_with_other_things_is_refused(folder: Path) -> None:
     (folder / "thesis.txt").write_text("irreplaceable")
     up = told("up", "single", "--dir", str(folder))
     assert up.returncode == 3
-    assert "not a rung's folder" in up.stderr
+    assert "not a topology's directory" in up.stderr
     assert os.listdir(folder) == ["thesis.txt"]
 
 
@@ -192,7 +192,7 @@ def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
     folder.mkdir()
     unknown = told("down", "--dir", str(folder))
     assert unknown.returncode == 2
-    assert "is not a rung's folder" in unknown.stderr
+    assert "is not a topology's directory" in unknown.stderr
     (folder / "rung.json").write_text('{"format": 1, "rung": "cached"}')
     for words in (["--dir", str(folder)], [str(folder)]):
         down = told("down", *words)
@@ -200,7 +200,7 @@ def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
         assert mentions(down.stdout, "cached", "not running", str(folder))
     other = told("status", "single", "--dir", str(folder))
     assert other.returncode == 3
-    assert "holds the rung 'cached'" in other.stderr
+    assert "holds the topology 'cached'" in other.stderr
     neither = told("status")
     assert neither.returncode == 2
-    assert "which rung?" in neither.stderr
+    assert "name a topology" in neither.stderr

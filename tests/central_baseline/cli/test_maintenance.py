@@ -65,14 +65,14 @@ async def test_a_rolling_restart_fails_no_read_and_loses_nothing(
 
 
 def test_nothing_can_be_operated_that_is_not_up(tmp_path: Path) -> None:
-    with pytest.raises(CentralError, match="nothing runs"):
+    with pytest.raises(CentralError, match="nothing is running"):
         operating.switchover(tmp_path)
 
 
 def test_a_rung_without_a_second_one_says_so(database_rung: UpRung) -> None:
     with pytest.raises(UsageError, match="no standby"):
         operating.switchover(database_rung.folder)
-    with pytest.raises(UsageError, match="no second one"):
+    with pytest.raises(UsageError, match="no redundant"):
         list(operating.rolling_restart(database_rung.folder))
 
 

@@ -43,14 +43,14 @@ def test_where_everything_runs_nothing_is_said() -> None:
         ({"app1"}, ("app1", "other app servers")),
         ({"app1", "app2"}, ("nothing is served", "app1", "app2")),
         ({"balancer"}, ("balancer", "static files")),
-        ({"cache"}, ("cache", "every read", "database")),
+        ({"cache"}, ("cache", "all reads", "database")),
         ({"edge-us"}, ("edge-us", "nearest edge")),
         ({"edge-eu", "edge-us"}, ("origin",)),
         ({"dns1"}, ("dns1", "other name server")),
-        ({"dns1", "dns2"}, ("nobody answers",)),
+        ({"dns1", "dns2"}, ("does not resolve",)),
         ({"db3"}, ("db1 and db2", "one more")),
         ({"db1"}, ("no primary", "standby")),
-        ({"db2", "db3"}, ("1 of 3", "needs 2")),
+        ({"db2", "db3"}, ("1 of 3", "need 2")),
     ],
 )
 def test_each_death_has_its_sentence(dead: set[str], words: tuple[str, ...]) -> None:
@@ -72,7 +72,7 @@ def test_a_standby_that_has_yet_to_catch_up_is_no_copy() -> None:
     assert mentions(behind, "db2", "catch up")
     assert "db3" not in behind
     nobody = said(set(), Copies("db1", ()))
-    assert mentions(nobody, "no standby", "db1")
+    assert mentions(nobody, "no synchronous standby", "db1")
     # What agents still call a copy may be dead already.
     assert nobody in said({"db3"}, Copies("db1", ("db3",)))
     assert "no primary" in said(set(), None)

@@ -51,7 +51,7 @@ def test_a_database_of_a_newer_program_is_refused() -> None:
 def test_a_migration_that_was_edited_is_refused() -> None:
     known = [Migration(1, "0001_shop.sql", "SELECT 1")]
     applied = [{"version": 1, "name": "0001_shop.sql", "sha256": "other"}]
-    with pytest.raises(RefusedError, match="another text"):
+    with pytest.raises(RefusedError, match="differs from"):
         plan(known, applied)
     same = hashlib.sha256(b"SELECT 1").hexdigest()
     assert plan(known, [{**applied[0], "sha256": same}]) == []

@@ -109,8 +109,8 @@ def test_the_name_is_answered_however_it_is_written(name: str) -> None:
 @pytest.mark.parametrize(
     ("path", "value", "told"),
     [
-        ("networks 203.0.113.0/33", "us", "wanted is 203.0.113.0/24"),
-        ("networks 127.2.0.9/16", "ap", "127.2.0.0/16 is given to two regions"),
+        ("networks 203.0.113.0/33", "us", "use the form 203.0.113.0/24"),
+        ("networks 127.2.0.9/16", "ap", "127.2.0.0/16 is assigned to two regions"),
         ("networks 10.0.0.0/8", "su", "'su'.*ap, eu, us"),
         ("networks", ["10.0.0.0/8"], "networks: regions by network"),
         ("default_region", "EU", "default_region: .* did you mean 'eu'"),

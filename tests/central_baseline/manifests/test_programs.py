@@ -127,7 +127,7 @@ async def test_a_database_initialises_itself_and_setup_makes_it_the_shop_s(
 
 async def test_setup_says_so_when_there_is_no_database() -> None:
     dsn = f"postgresql://a:b@127.0.0.1:{free_ports(1)[0]}/postgres"
-    with pytest.raises(StartError, match="no database took writes"):
+    with pytest.raises(StartError, match="no database accepted writes"):
         await make_ready(dsn, PASSWORDS, patience_s=0)
 
 

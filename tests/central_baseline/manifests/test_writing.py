@@ -67,10 +67,14 @@ def test_name_servers_of_many_machines_need_public_addresses(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("rung", "changes", "sentence"),
     [
-        ("cloud", {}, "there is no rung"),
+        ("cloud", {}, "there is no topology"),
         ("database", {"servers": 2}, "between 1 and 1"),
         ("replicated", {"replicas": 1}, "between 2 and 4"),
-        ("cached", {"database_dsn": "postgresql://a@b/c"}, "one server of its own"),
+        (
+            "cached",
+            {"database_dsn": "postgresql://a@b/c"},
+            "one separate database server",
+        ),
         ("database", {"database_dsn": "postgresql://a@b:x/c"}, "superuser's URL"),
         ("database", {"replicas": 2}, "has one database"),
     ],

@@ -221,4 +221,4 @@ async def test_the_owner_hands_the_shop_over_before_leaving(shop: Client) -> Non
     await sql.close()
     body = {"password": PASSWORD}
     refused = await shop.ask("POST", "/api/profile/close", body, made["token"])
-    assert "hand it over" in refused.body["error"]["message"]
+    assert "transfer the ownership" in refused.body["error"]["message"]
