@@ -1,9 +1,10 @@
-"""The version number: the series, then the day and minute (UTC) of the latest commit.
+"""Computes the version: the series, then the date and time (UTC) of the latest commit.
 
-Every commit of the main branch may be installed somewhere, so each has its own version,
-and `chandlery doctor` shows which members of a chain run another one. The build reads
-it (`[tool.hatch.version]`). An sdist keeps the version that it was built with.
-CHANDLERY_RELEASE overrides it, for tagged releases and for container images.
+Any commit of the main branch may be installed somewhere, so each gets its own version.
+`chandlery doctor` uses it to show which nodes of a chain run a different one. The build
+calls this module (`[tool.hatch.version]`), and an sdist keeps the version that it was
+built with. CHANDLERY_RELEASE overrides the version for tagged releases and container
+images.
 """
 
 import os
@@ -13,7 +14,8 @@ from pathlib import Path
 
 SERIES = "0.2"
 ARCHIVED_AT = "$Format:%ct$"
-"""`git archive`, which also makes GitHub's zip files, puts the commit's time here."""
+"""`git archive`, which also creates GitHub's zip files, inserts the commit time here.
+"""
 
 
 def release() -> str:

@@ -1,1 +1,1 @@
-"""Programs for developers of chandlery, which are not installed: see `make help`."""
+"""Developer tools that are not installed with chandlery. `make help` lists them."""

@@ -1,14 +1,19 @@
-"""Kill, pause and partition loops over real validators under load, with a verdict.
+"""A chaos test that kills, pauses and partitions real validators under load.
 
     python -m tools.chaos MINUTES [DIR]        (or: make chaos MINUTES=10)
 
-Four validators with default timers; clients that offer each transfer again and again
-until some node shows its receipt. Every cycle: a healthy stretch, one node dead, then
-three ways to lose the quorum and get it back (two killed, two paused, the network in
-halves). Fails when something acknowledged is missing on any node in the end, when nodes
-disagree or keep evidence, when commits go on without a quorum, when the first block
-after a quorum's return takes longer than RECOVERY_S, or when one dead of four leaves
-less than KEPT_RATE of the healthy rate.
+Four validators run with default timeouts, and clients resend each transfer until a node
+returns its receipt. Each cycle measures throughput with all nodes and with one node
+killed. It then loses and regains the quorum in three ways: two nodes killed, two nodes
+paused, and the network split in half.
+
+The test fails if any of the following happens:
+
+- An acknowledged transfer is missing on any node at the end.
+- Nodes disagree on a block, or hold evidence of equivocation.
+- A block is committed without a quorum.
+- The first block after the quorum returns takes longer than RECOVERY_S.
+- With one node down, throughput falls below KEPT_RATE times the healthy rate.
 """
 
 import asyncio
@@ -42,20 +47,22 @@ CHAIN_ID = 7102
 
 @dataclass
 class Chaos:
-    """One run: what clients were told, and what was measured."""
+    """The state of one run: acknowledged transfers, measurements and violations."""
 
     cluster: Cluster
     relays: Relays
     http: aiohttp.ClientSession
     acknowledged: dict[str, float] = field(default_factory=dict)
-    """Transaction -> when a client was told that it is final."""
+    """Maps each transaction hash to the time at which a client received its receipt."""
     rates: list[tuple[float, float]] = field(default_factory=list)
-    """(healthy, with one dead) acknowledgements a second, by cycle."""
+    """Transfers per second in each cycle, as (all nodes up, one node down)."""
     recoveries: dict[str, list[float]] = field(default_factory=dict)
     complaints: list[str] = field(default_factory=list)
 
     async def call(self, at: int, method: str, *params: object) -> Any:
-        """The result. Raises OSError, TimeoutError; None for an error answer."""
+        """Call a JSON-RPC method on node `at`, and return its result, or None for an
+        error response. Raises OSError or TimeoutError.
+        """
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
         timeout = aiohttp.ClientTimeout(total=ANSWER_S)
         url = self.cluster.urls[at]
@@ -67,7 +74,7 @@ class Chaos:
             raise OSError(str(error)) from error
 
     async def shop(self, client: int) -> None:
-        """Transfers of one account, one after the other, each until it is final."""
+        """Send one account's transfers in sequence, each until it is final."""
         account, nonce = self.cluster.accounts[client], 0
         while True:
             raw = "0x" + self.cluster.transfer(account, nonce).hex()
@@ -80,7 +87,7 @@ class Chaos:
     async def _offer(self, at: int, raw: str) -> bool:
         with contextlib.suppress(OSError, TimeoutError):
             receipt = await self.call(at, "eth_sendRawTransactionSync", raw)
-            if receipt is None:  # known already, perhaps
+            if receipt is None:  # The node may already have the transaction.
                 digest = await self.call(at, "eth_sendRawTransaction", raw)
                 digest = digest or self.cluster.nodes[0].keccak(hexstr=raw).to_0x_hex()
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
@@ -90,23 +97,25 @@ class Chaos:
         return False
 
     async def height(self, at: int) -> int:
-        """Head of a node; -1 when it does not answer."""
+        """Return a node's latest block number, or -1 if it does not respond."""
         with contextlib.suppress(OSError, TimeoutError):
             return int(await self.call(at, "eth_blockNumber") or "-1", 16)
         return -1
 
     async def fault(self, op: str, at: int) -> None:
-        """kill, pause, resume or restart."""
+        """Apply `op` (kill, pause, resume or restart) to node `at`."""
         await asyncio.to_thread(self.cluster.fault, op, self.cluster.names[at])
 
     async def rate(self) -> float:
-        """Acknowledgements a second over a stretch that begins now."""
+        """Measure acknowledged transfers per second over the next STRETCH_S."""
         before = len(self.acknowledged)
         await asyncio.sleep(STRETCH_S)
         return (len(self.acknowledged) - before) / STRETCH_S
 
     async def until(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
-        """Seconds until the probe says yes."""
+        """Poll until `probe` returns True, and return the seconds that it took. A
+        timeout is recorded as a violation.
+        """
         began_s = time.monotonic()
         while not await probe():
             if time.monotonic() - began_s > DEADLINE_S:
@@ -116,14 +125,12 @@ class Chaos:
         return time.monotonic() - began_s
 
     async def is_level(self) -> bool:
-        """All nodes answer and stand together."""
+        """Return True if all nodes respond and are within two blocks of each other."""
         heights = [await self.height(at) for at in range(4)]
         return min(heights) >= 0 and max(heights) - min(heights) <= 2
 
-    # --- one cycle ---
-
     async def cycle(self, number: int) -> None:
-        """All faults once; who suffers changes from cycle to cycle."""
+        """Inject each kind of fault once. The affected nodes rotate with `number`."""
         one, two = number % 4, (number + 1) % 4
         witness = (number + 2) % 4
         await self.until(self.is_level, "all nodes stand together")
@@ -144,7 +151,7 @@ class Chaos:
         await self._outage("in halves", witness, self._heal)
 
     async def _restart(self, at: int) -> None:
-        """Back is a node that answers."""
+        """Restart a node and wait until it responds."""
         await self.fault("restart", at)
 
         async def answers() -> bool:
@@ -158,7 +165,9 @@ class Chaos:
     async def _outage(
         self, kind: str, witness: int, end: Callable[[], Awaitable[None]]
     ) -> None:
-        """Without a quorum nothing is committed; with it again, soon."""
+        """Check that no block is committed without a quorum, then call `end` and
+        measure the time to the next block.
+        """
         await asyncio.sleep(SETTLING_S)
         before = await self.height(witness)
         await asyncio.sleep(OUTAGE_S - SETTLING_S)
@@ -172,10 +181,8 @@ class Chaos:
         took_s = await self.until(goes_on, f"a block after {kind}")
         self.recoveries.setdefault(kind, []).append(took_s)
 
-    # --- the end ---
-
     async def judge(self) -> list[str]:
-        """What does not hold."""
+        """Run the final checks and return all violations."""
         await self.until(self.is_level, "all nodes stand together in the end")
         for at, name in enumerate(self.cluster.names):
             for digest in self.acknowledged:
@@ -196,7 +203,7 @@ class Chaos:
         return self.complaints
 
     def lines(self) -> list[str]:
-        """The figures."""
+        """Format the measurements as lines of text."""
         made = [f"{len(self.acknowledged)} transfers acknowledged"]
         for healthy, dead in self.rates:
             made.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one dead")
@@ -207,7 +214,7 @@ class Chaos:
 
 
 async def run(directory: Path, minutes: float) -> Chaos:
-    """Cycles until the time is over (at least one), then the verdict."""
+    """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
     words = ("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(CHAIN_ID))
     init = ("init", str(directory), "--validators", "4", *words)
     await asyncio.to_thread(chandlery, *init)
@@ -239,7 +246,7 @@ async def run(directory: Path, minutes: float) -> Chaos:
 
 
 def main(words: list[str]) -> int:
-    """1 when something did not hold."""
+    """Run the chaos test, and return 1 if it found a violation."""
     with tempfile.TemporaryDirectory(prefix="chaos-") as folder:
         directory = Path(words[1]) if len(words) > 1 else Path(folder) / "net"
         chaos = asyncio.run(run(directory, float(words[0]) if words else 1.0))

@@ -1,4 +1,4 @@
-"""A local network of real processes, reached through JSON-RPC and commands."""
+"""A local network of node processes, controlled through JSON-RPC and the CLI."""
 
 import json
 import subprocess
@@ -22,13 +22,13 @@ TIP_WEI = 10**9
 
 
 def chandlery(*words: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
-    """Run a command of the console script."""
+    """Run a `chandlery` command and capture its output."""
     command = [sys.executable, "-m", "chandlery", *words]
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
 class Cluster:
-    """A network directory with running nodes."""
+    """A running local network in a directory."""
 
     def __init__(self, directory: Path, validators: int = 4, chain_id: int = 7101):
         self.directory = directory
@@ -51,18 +51,18 @@ class Cluster:
         chandlery("network", "down", str(self.directory))
 
     def fault(self, op: str, name: str) -> None:
-        """kill, pause, resume or restart, as `chandlery fault` asks for it."""
+        """Kill, pause, resume or restart a node, as `chandlery fault` does."""
         for_good = {"restart_after_s": -1} if op == "kill" else {}
         socket = self.directory / CONTROL_SOCKET
         call_control(socket, op, component=name, **for_good)
 
     def processes(self) -> dict[str, int]:
-        """The process ids of the nodes that run."""
+        """Return the pid of each running node, keyed by name."""
         rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
         return {row["name"]: row["pid"] for row in rows if row["pid"] is not None}
 
     def mend(self) -> None:
-        """Have every node run, whatever a test did."""
+        """Resume or restart all stopped nodes, and wait until every node responds."""
         rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
         for row in rows:
             if row["state"] != "running":
@@ -71,23 +71,23 @@ class Cluster:
         self.wait_for_height(0)
 
     def height(self, at: int) -> int | None:
-        """Head of a node; None when it does not answer."""
+        """Return a node's latest block number, or None if it does not respond."""
         try:
             return self.nodes[at].eth.block_number
         except OSError:
             return None
 
     def status(self, at: int) -> dict[str, Any]:
-        """What `chandlery status URL --json` prints."""
+        """Return a node's `qbft_status`, which `chandlery status URL --json` prints."""
         return dict(self.ask(at, "qbft_status"))
 
     def ask(self, at: int, method: str, *params: Any) -> Any:
-        """The result of a JSON-RPC method."""
+        """Call a JSON-RPC method on node `at` and return its result."""
         answer = self.nodes[at].provider.make_request(method, list(params))  # type: ignore[arg-type]
         return answer["result"]
 
     def wait_for_height(self, height: int, nodes: Sequence[int] | None = None) -> None:
-        """Until the nodes have reached the height."""
+        """Wait until the given nodes (by default all) have reached `height`."""
         for at in range(len(self.nodes)) if nodes is None else nodes:
             wait_until(
                 partial(self._has_height, at, height),
@@ -100,11 +100,11 @@ class Cluster:
         return found is not None and found >= height
 
     def transfer(self, sender: LocalAccount, nonce: int, value: int = 1) -> bytes:
-        """A signed transfer."""
+        """Return a signed transfer to a fixed address."""
         return self.sign(sender, {"to": "0x" + "11" * 20, "value": value}, nonce)
 
     def sign(self, sender: LocalAccount, fields: dict[str, Any], nonce: int) -> bytes:
-        """A signed transaction with generous fees."""
+        """Return a signed transaction with generous fees."""
         transaction = {
             "nonce": nonce,
             "gas": 21_000,
@@ -116,7 +116,9 @@ class Cluster:
         return bytes(sender.sign_transaction(transaction).raw_transaction)
 
     def assert_agreement(self) -> int:
-        """Every node has the same hash at every height all have; returns the height."""
+        """Assert that all nodes agree on every block that they all have, and return the
+        highest such height.
+        """
         heights = [node.eth.block_number for node in self.nodes]
         for height in range(min(heights) + 1):
             hashes = {node.eth.get_block(height)["hash"] for node in self.nodes}

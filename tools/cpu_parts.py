@@ -1,19 +1,21 @@
-"""Where the CPU of one empty block and of one order goes, beside what nobody can save.
+"""Breaks down the CPU time of an empty block and of an order, against a lower bound.
 
     python -m tools.cpu_parts [--seconds 20] [--python PROGRAM]
     make bench-parts
 
-Four validators run on this machine. CPU time is counted, not waiting, so that a busy
-machine shows the same parts, if dearer ones. Threads are read from /proc (Linux); the
-main thread's time is told apart by the job that it was found at (`Sampler`). The floor
-is what the protocol needs of any implementation: its signatures, hashes, fsyncs and
-messages, each at the price that it has here in the same minute, and the EVM's time. An
-order comes alone, in a block of its own; what idle nodes use is taken off.
+Four validators run on this machine. The tool measures CPU time, not wall-clock time, so
+a busy machine gives the same breakdown with somewhat higher values. Per-thread times
+come from /proc (Linux), and a sampling profiler (`Sampler`) splits the main thread's
+time by task. Each order gets a block of its own, and idle CPU usage is subtracted.
 
-Compiled code has no frames to be found at, so these nodes are interpreted. What
-compiling saves is measured with two nodes of each kind in one network. `--python`
-measures one thing instead: nodes of another environment (another build of Python,
-another commit) compared with these.
+The lower bound ("floor") is the work that the protocol requires of any implementation:
+signatures, hashes, fsyncs, messages and EVM execution. The cost of each operation is
+measured on this machine during the same run.
+
+The profiled nodes are interpreted, because compiled code has no Python frames to
+sample. The gain from compiling is measured separately, with two nodes of each kind in
+one network. With `--python`, the tool only compares these nodes with those of another
+environment, such as another Python build or another commit.
 """
 
 import argparse
@@ -81,11 +83,11 @@ Processes = list["subprocess.Popen[bytes]"]
 Start = Callable[[NodePlace], "subprocess.Popen[bytes]"]
 
 
-# --- inside a node ---
+# --- Code that runs inside a node ---
 
 
 def job_of(frame: FrameType | None) -> str:
-    """The innermost room of the node that is at work."""
+    """Return the task that a stack belongs to, judged by its innermost known module."""
     while frame is not None:
         path = Path(frame.f_code.co_filename)
         if path.stem in FILES:
@@ -98,16 +100,16 @@ def job_of(frame: FrameType | None) -> str:
 
 
 class Sampler:
-    """Shares out the main thread's CPU time by what it is found at."""
+    """A sampling profiler that attributes the main thread's CPU time to tasks."""
 
     def __init__(self, path: Path) -> None:
-        """The sums are written to `path` at each SIGUSR1."""
+        """Create a profiler that writes its totals to `path` on each SIGUSR1."""
         self._path = path
         self._jobs: Counter[str] = Counter()
         self._at_s = time.thread_time()
 
     def start(self) -> None:
-        """Sample after each SAMPLE_S of the process's CPU time."""
+        """Start taking a sample after every SAMPLE_S of process CPU time."""
         signal.signal(signal.SIGPROF, self._on_sample)
         signal.signal(signal.SIGUSR1, self._on_question)
         signal.setitimer(signal.ITIMER_PROF, SAMPLE_S, SAMPLE_S)
@@ -124,35 +126,35 @@ class Sampler:
 
 
 def run_node(directory: str, samples: str) -> int:
-    """`chandlery start DIRECTORY`, sampled."""
+    """Run `chandlery start DIRECTORY` under the profiler."""
     from chandlery.node.cli.main import main as command
 
     Sampler(Path(samples)).start()
     return command(["start", directory])
 
 
-# --- the network ---
+# --- The network under test ---
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What all nodes have used so far, in CPU seconds."""
+    """The CPU seconds that all nodes have used so far."""
 
     at_s: float
     height: int
     threads: Counter[str]
     jobs: Counter[str]
-    """What the threads named `loop` spent, by job."""
+    """The CPU seconds of the event loop threads, by task."""
     evm_s: float
 
 
 class Network:
-    """Four nodes."""
+    """A network of four validator processes."""
 
     def __init__(
         self, directory: Path, consensus: ConsensusConfig, start: Start | None = None
     ) -> None:
-        """Unless `start` says otherwise, they are sampled."""
+        """Start the nodes with `start`, or by default under the profiler."""
         plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=5, consensus=consensus)
         self.directory = directory
         self.places = create_network(directory, plan)
@@ -160,13 +162,14 @@ class Network:
         try:
             wait_until(self._is_up, "every node answers", START_S)
         except BaseException:
-            for process in self.processes:  # one that hangs may hear of nothing else
+            # Use SIGKILL, because a hung node may ignore SIGTERM.
+            for process in self.processes:
                 process.kill()
             self.close()
             raise
 
     def read(self) -> Reading:
-        """All counters now."""
+        """Read the current CPU counters of all nodes."""
         threads: Counter[str] = Counter()
         jobs: Counter[str] = Counter()
         evm_s, height = 0.0, 0
@@ -180,11 +183,11 @@ class Network:
         return Reading(time.monotonic(), height, threads, jobs, evm_s)
 
     def height(self) -> int:
-        """The newest block of the first node."""
+        """Return the first node's latest block number."""
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
 
     def close(self) -> None:
-        """End all nodes."""
+        """Stop all nodes."""
         for process in self.processes:
             process.terminate()
         for process in self.processes:
@@ -198,7 +201,7 @@ class Network:
 
 
 def call(url: str, method: str) -> Any:
-    """One JSON-RPC call without parameters."""
+    """Call a JSON-RPC method without parameters and return its result."""
     asked = {"jsonrpc": "2.0", "id": 1, "method": method, "params": []}
     headers = {"Content-Type": "application/json"}
     with urlopen(Request(url, json.dumps(asked).encode(), headers), timeout=30) as told:
@@ -228,7 +231,7 @@ def _ask(place: NodePlace, process: "subprocess.Popen[bytes]") -> dict[str, floa
 def running(
     directory: Path, consensus: ConsensusConfig, start: Start | None = None
 ) -> Iterator[Network]:
-    """A new network, and its end."""
+    """Run a new network for the duration of the block."""
     network = Network(directory, consensus, start)
     try:
         yield network
@@ -236,12 +239,12 @@ def running(
         network.close()
 
 
-# --- what is measured ---
+# --- Measurements ---
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Microseconds over all nodes, for one empty block or one order."""
+    """The CPU microseconds that all nodes spend on one empty block or one order."""
 
     threads: dict[str, float]
     jobs: dict[str, float]
@@ -249,14 +252,17 @@ class Parts:
 
     @property
     def total(self) -> float:
-        """All threads."""
+        """The sum over all threads."""
         return sum(self.threads.values())
 
 
 def between(
     before: Reading, after: Reading, count: float, idle: Parts | None = None
 ) -> Parts:
-    """What each of `count` took; `idle` is what a second without any costs."""
+    """Return the CPU time per item for `count` items between two readings.
+
+    `idle` is the CPU time per second of an idle network, which is subtracted.
+    """
     idle_s = (after.at_s - before.at_s) / count
     idle = idle or Parts({}, {}, 0)
 
@@ -276,7 +282,7 @@ def between(
 
 
 def empty_block(directory: Path, seconds: float) -> Parts:
-    """What a block costs in a network that makes nothing but empty ones."""
+    """Measure the cost of a block in a network that produces only empty blocks."""
     with running(directory, EMPTY) as network:
         wait_until(lambda: network.height() >= WARM_BLOCKS, "it is warm", START_S)
         before = network.read()
@@ -286,7 +292,7 @@ def empty_block(directory: Path, seconds: float) -> Parts:
 
 
 def one_order(directory: Path, seconds: float) -> Parts:
-    """What an order costs in a network where they come one by one."""
+    """Measure the cost of an order in a network where orders arrive one at a time."""
     with running(directory, ConsensusConfig()) as network:
         shop = warm_shop(network)
         rested = network.read()
@@ -300,8 +306,9 @@ def one_order(directory: Path, seconds: float) -> Parts:
 
 
 def compiled_share(directory: Path, seconds: float) -> float | None:
-    """The CPU of compiled nodes over that of interpreted ones beside them, for orders
-    that come one by one; None where the node is not compiled."""
+    """Return the ratio of CPU time between compiled and interpreted nodes in one
+    network, or None if no compiled build is available.
+    """
     with running(directory, ConsensusConfig(), _with(SWITCH, "", "1")) as network:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
@@ -310,7 +317,9 @@ def compiled_share(directory: Path, seconds: float) -> float | None:
 
 
 def beside(directory: Path, seconds: float, python: str) -> str:
-    """The same for nodes that another Python runs, in words."""
+    """Compare the CPU time of nodes run by `python` with that of this environment's
+    nodes, and return the result as a sentence.
+    """
     pythons = cycle((python, sys.executable))
     with running(
         directory, ConsensusConfig(), lambda place: plain_node(place, next(pythons), {})
@@ -332,7 +341,9 @@ def _every_other_share(network: Network, seconds: float) -> float:
 
 
 def _with(variable: str, *values: str) -> Start:
-    """Starts nodes that are not sampled, each with the next of the values."""
+    """Return a function that starts unprofiled nodes, setting the environment variable
+    to each of `values` in turn.
+    """
     turns = cycle(values)
     return lambda place: plain_node(place, sys.executable, {variable: next(turns)})
 
@@ -340,7 +351,7 @@ def _with(variable: str, *values: str) -> Start:
 def plain_node(
     place: NodePlace, python: str, variables: dict[str, str]
 ) -> "subprocess.Popen[bytes]":
-    """Start a node that is not sampled."""
+    """Start a node without the profiler."""
     command = [python, "-P", "-m", "chandlery", "start", str(place.directory)]
     environment, silent = os.environ | variables, subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
@@ -349,7 +360,7 @@ def plain_node(
 def _share(
     some: Processes, others: Processes, work: Coroutine[Any, Any, None]
 ) -> float:
-    """The CPU that some take during the work, over that of the others."""
+    """Run `work`, and return the CPU time of `some` divided by that of `others`."""
 
     def used_s(processes: Processes) -> float:
         threads = [threads_of(process.pid) for process in processes]
@@ -361,7 +372,7 @@ def _share(
 
 
 def warm_shop(network: Network) -> str:
-    """The address of a new shop that has had its first orders."""
+    """Deploy a shop, warm it up with some orders, and return its address."""
     url, keys = network.places[0].rpc_url, str(network.directory / "accounts.json")
     told = chandlery("shop", "deploy", "--rpc", url, "--demo-key", keys, *STOCK)
     shop = str(json.loads(told.stdout)["address"])
@@ -370,7 +381,7 @@ def warm_shop(network: Network) -> str:
 
 
 async def order(network: Network, shop: str, count: int) -> None:
-    """So many orders, each after a pause and at another node."""
+    """Send `count` orders, ORDER_EVERY_S apart, rotating through the nodes."""
     nodes = Nodes([place.rpc_url for place in network.places])
     await nodes.open()
     try:
@@ -391,12 +402,12 @@ async def order(network: Network, shop: str, count: int) -> None:
         await nodes.close()
 
 
-# --- the floor ---
+# --- The lower bound ---
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """Something that no implementation can leave out."""
+    """An operation that every implementation must perform, with its count and cost."""
 
     what: str
     count: int
@@ -404,18 +415,21 @@ class Need:
 
     @property
     def us(self) -> float:
-        """For all of them."""
+        """The total cost in microseconds."""
         return self.count * self.each_us
 
 
 def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
-    """What a block with so many orders needs, over all nodes."""
+    """Return the operations that all nodes together need for a block with `orders`
+    orders.
+    """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
     votes = 2 * QUORUM
     others = VALIDATORS - 1
-    # Its PROPOSAL for all others; then, twice, what a quorum says beside oneself; its
-    # COMMITs for the rest.
+    # Count the consensus messages that must be received. The PROPOSAL goes to all other
+    # validators. In both voting phases, each member of a quorum needs the votes of the
+    # other members. The remaining validators need a quorum of COMMITs.
     heard = others + votes * (QUORUM - 1) + QUORUM * (VALIDATORS - QUORUM)
     recovered = heard + orders * VALIDATORS
     made = 1 + votes
@@ -427,7 +441,8 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
                 "signers recovered", recovered, cost_us(lambda: recover(digest, seal))
             ),
             Need("hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))),
-            # The record of each vote, the body before a COMMIT, the final block.
+            # Each vote's safety record, the block body before a COMMIT, and the final
+            # block each need an fsync.
             Need("fsyncs", votes + QUORUM + VALIDATORS, cost_us(flush)),
             Need("messages sent and received", messages, cost_us(send)),
             Need("EVM and state", 1, evm_us),
@@ -435,7 +450,7 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
 
 
 def cost_us(work: Callable[[], object]) -> float:
-    """CPU time of one call, when nothing disturbs it."""
+    """Return the CPU microseconds of one call, as the best of REPEATS batches."""
     best = float("inf")
     for _ in range(REPEATS):
         began_s = time.thread_time()
@@ -447,7 +462,7 @@ def cost_us(work: Callable[[], object]) -> float:
 
 @contextmanager
 def fsynced(directory: Path) -> Iterator[Callable[[], object]]:
-    """Appends to a file, durably."""
+    """Provide a function that appends to a file and flushes it to disk."""
     with (directory / "floor").open("ab", buffering=0) as file:
 
         def flush() -> None:
@@ -459,7 +474,7 @@ def fsynced(directory: Path) -> Iterator[Callable[[], object]]:
 
 @contextmanager
 def sent() -> Iterator[Callable[[], object]]:
-    """Sends a message over a local TCP connection and receives it."""
+    """Provide a function that sends and receives a message over loopback TCP."""
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as one,
@@ -468,11 +483,11 @@ def sent() -> Iterator[Callable[[], object]]:
         yield lambda: (one.send(bytes(MESSAGE_BYTES)), other.recv(MESSAGE_BYTES))
 
 
-# --- what is shown ---
+# --- Output ---
 
 
 def table(title: str, parts: Parts, needs: list[Need]) -> str:
-    """The parts, the floor, and what is left above it."""
+    """Format the breakdown, the lower bound, and the overhead above that bound."""
     lines = [f"{title}: {parts.total:,.0f} us of CPU over {VALIDATORS} nodes"]
     sampled = sum(parts.jobs.values()) or 1.0
     for name, us in _largest(parts.threads):
@@ -498,7 +513,7 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
 
 
 def main(seconds: float, python: str | None = None) -> None:
-    """Measure and print all, or what another Python's nodes take."""
+    """Print all measurements, or with `python` only the comparison with its nodes."""
     with tempfile.TemporaryDirectory(prefix="parts-") as folder:
         directory = Path(folder)
         if python is not None:
@@ -516,7 +531,7 @@ def main(seconds: float, python: str | None = None) -> None:
 
 
 def with_chandlery(python: str) -> str:
-    """The argument, if it is a Python that can run nodes."""
+    """Validate a `--python` argument, which must be able to import chandlery."""
     asking = [python, "-P", "-c", "import chandlery"]
     try:
         subprocess.run(asking, check=True, capture_output=True)

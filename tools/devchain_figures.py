@@ -1,12 +1,12 @@
-"""Prints how fast a dev chain is on this machine.
+"""Benchmarks the dev chain on this machine.
 
     python -m tools.devchain_figures [--executor pyevm] [--anvil PROGRAM]
 
-What goes over HTTP is asked of a `chandlery dev` in a process of its own; the rest runs
-in this process. An order is the one of `tools.engine_figures`: five new slots, a
-counter and a log, by one of 250 senders. "Sequential" means that the next one is sent
-when the receipt of the one before is here. The client sends prepared bytes over one
-kept connection: what a library adds to a request is not the dev chain's.
+The HTTP measurements use a `chandlery dev` in a separate process, and the others run in
+this process. An order is the same as in `tools.engine_figures`: one of 250 senders
+writes five new slots, a counter and a log. "Sequential" means that each order is sent
+after the previous one's receipt has arrived. The client sends prepared bytes over one
+persistent connection, so the results exclude the overhead of a client library.
 """
 
 import argparse
@@ -46,13 +46,13 @@ LENGTH = re.compile(rb"content-length: (\d+)", re.IGNORECASE)
 
 
 class ClientError(Exception):
-    """The chain answered with an error, or not at all."""
+    """The chain returned an error or did not respond."""
 
     exit_code = 1
 
 
 class Client:
-    """One connection; a request at a time."""
+    """A blocking HTTP client that sends one request at a time over one connection."""
 
     def __init__(self, url: str) -> None:
         where = urlsplit(url)
@@ -68,7 +68,7 @@ class Client:
         self._socket.close()
 
     def post(self, body: bytes) -> bytes:
-        """The body of the answer. Raises ClientError."""
+        """Send a POST request and return the response body. Raises ClientError."""
         head = (
             f"POST / HTTP/1.1\r\nHost: {self._host}\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -86,7 +86,7 @@ class Client:
         return content
 
     def ask(self, method: str, *params: Any) -> Any:
-        """The result of a method. Raises ClientError."""
+        """Call a JSON-RPC method and return its result. Raises ClientError."""
         return result_of(self.post(request(method, *params)))
 
     def _read(self) -> bytes:
@@ -97,17 +97,17 @@ class Client:
 
 
 def request(method: str, *params: Any) -> bytes:
-    """The bytes of a request."""
+    """Encode a JSON-RPC request."""
     return orjson.dumps(_request(method, params))
 
 
 def batch(method: str, each: list[str]) -> bytes:
-    """The bytes of a batch of one method, with one parameter each."""
+    """Encode a JSON-RPC batch that calls `method` once for each value in `each`."""
     return orjson.dumps([_request(method, (only,)) for only in each])
 
 
 def result_of(answer: bytes) -> Any:
-    """What an answer, or each of a batch, holds. Raises ClientError."""
+    """Return a response's result, or a list of them for a batch. Raises ClientError."""
     parsed = orjson.loads(answer)
     if isinstance(parsed, list):
         return [_answered(one) for one in parsed]
@@ -125,7 +125,7 @@ def _answered(answer: dict[str, Any]) -> Any:
 
 
 class DevProcess:
-    """`chandlery dev` or anvil; `ready_s` is how long it took to listen."""
+    """A `chandlery dev` or anvil process. `ready_s` is its startup time."""
 
     def __init__(self, command: Sequence[str]) -> None:
         began = time.perf_counter()
@@ -135,7 +135,7 @@ class DevProcess:
         self.url = self._url()
         self.ready_s = time.perf_counter() - began
         self._usage = psutil.Process(self._process.pid)
-        # Its log has to be read, or it waits for a reader one day.
+        # Drain the process's output, or it would block once the pipe is full.
         self._reader = threading.Thread(target=self._read_log, daemon=True)
         self._reader.start()
 
@@ -150,7 +150,7 @@ class DevProcess:
             self._process.stdout.close()
 
     def cpu_s(self) -> float:
-        """Seconds of CPU that it has used."""
+        """Return the CPU seconds that the process has used."""
         times = self._usage.cpu_times()
         return float(times.user + times.system)
 
@@ -182,7 +182,7 @@ Ask = Callable[[bytes], Awaitable[bytes | None]]
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """Orders a second, and the server's CPU for one."""
+    """Throughput in orders per second, and the server's CPU time per order."""
 
     per_s: float
     cpu_us: float
@@ -190,7 +190,7 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class Resets:
-    """Milliseconds of one reset, and what the process grew by in all of them."""
+    """The latency of a snapshot reset, and the memory growth over all resets."""
 
     p50_ms: float
     p95_ms: float
@@ -198,18 +198,18 @@ class Resets:
 
 
 def ours(executor: str) -> list[str]:
-    """The command of a dev chain for these measurements, on a free port."""
+    """Return the command that starts `chandlery dev` on a free port."""
     command = [*PYTHON_MODULE, "chandlery", "dev", "--executor", executor]
     return [*command, "--port", "0", "--chain-id", str(CHAIN_ID)]
 
 
 def anvil(program: str) -> list[str]:
-    """The same of anvil."""
+    """Return the command that starts anvil on a free port."""
     return [program, "--port", "0", "--chain-id", str(CHAIN_ID)]
 
 
 def ready_s(executor: str) -> float:
-    """Median of the seconds from the command to a listening chain."""
+    """Return the median startup time of `chandlery dev` in seconds."""
     took = []
     for _ in range(STARTS):
         with DevProcess(ours(executor)) as dev:
@@ -218,10 +218,11 @@ def ready_s(executor: str) -> float:
 
 
 def first_test() -> tuple[float, float]:
-    """Medians of the seconds, and of those of CPU, that pytest takes for a single test
-    with a transaction. What other plugins take is not ours."""
+    """Return the median wall-clock and CPU seconds of a pytest run with one test that
+    sends a transaction. Other pytest plugins are disabled.
+    """
     took = []
-    # Users keep what Python compiled.
+    # Allow bytecode caching, as a normal installation does.
     kept = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
     alone = {**os.environ, **kept}
     with tempfile.TemporaryDirectory() as folder:
@@ -251,7 +252,7 @@ def _cpu_of_children_s() -> float:
 
 
 def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
-    """One transaction and its receipt after the other, over HTTP."""
+    """Measure transactions sent over HTTP, each after the previous one's receipt."""
     bodies = [_sends(raw) for raw in raws]
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
@@ -262,7 +263,7 @@ def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
 def batched(
     dev: DevProcess, client: Client, orders: Orders, size: int, batches: int
 ) -> Rate:
-    """Batches of orders over HTTP, each sent when the one before is in a block."""
+    """Measure batches sent over HTTP, each after the previous one has been mined."""
     bodies = []
     for _ in range(batches):
         raws = ["0x" + raw.hex() for raw in orders.take(size)]
@@ -275,7 +276,7 @@ def batched(
 
 
 async def in_process(executor: str, count: int) -> Rate:
-    """`sequential` without a socket: bytes to bytes through the dispatcher."""
+    """Measure sequential orders sent directly to the dispatcher, without a socket."""
     node, orders = await _opened(executor)
     ask = node.dispatcher.answer
     try:
@@ -292,8 +293,9 @@ async def in_process(executor: str, count: int) -> Rate:
 
 
 async def resets(executor: str, count: int) -> Resets:
-    """What happens between two tests: back to the snapshot, and a new one; a test here
-    edits an account and sends an order."""
+    """Measure the reset between two tests, which reverts to a snapshot and takes a new
+    one. Each simulated test changes a balance and sends an order.
+    """
     node, orders = await _opened(executor)
     ask = node.dispatcher.answer
     try:
@@ -303,7 +305,8 @@ async def resets(executor: str, count: int) -> Resets:
         before = 0
         snapshot = await _result(ask, request("evm_snapshot"))
         for turn in range(count):
-            if turn == count // 10:  # what a process needs once is in use by now
+            # Take the memory baseline after the one-time allocations have been made.
+            if turn == count // 10:
                 before = process.memory_info().rss
             await _result(ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE))
             await _result(ask, bodies[turn])
@@ -321,7 +324,7 @@ async def resets(executor: str, count: int) -> Resets:
 
 
 def prepare(client: Client, orders: Orders) -> None:
-    """The contract, and something for every sender to spend."""
+    """Install the order contract and fund every sender."""
     client.ask("anvil_setCode", _hex(ORDERS), _hex(contract_code()))
     for key in orders.keys:
         client.ask("anvil_setBalance", _hex(key.address), BALANCE)
@@ -338,7 +341,9 @@ async def _opened(executor: str) -> tuple[DevNode, Orders]:
 
 
 def _first_orders(orders: Orders, count: int) -> list[bytes]:
-    """Requests with orders that differ, each the first one of its sender."""
+    """Return `count` distinct order requests that all use nonce 0, so that each is
+    valid after a reset.
+    """
     bodies: list[bytes] = []
     while len(bodies) < count:
         orders.nonces = [0] * len(orders.keys)
@@ -355,7 +360,7 @@ def _sends(raw: bytes) -> bytes:
 
 
 def _wait_for(client: Client, sent: str) -> None:
-    """anvil answers before an order is in a block."""
+    """Poll for a transaction's receipt, because anvil responds before mining it."""
     receipt, until = None, time.perf_counter() + TIMEOUT_S
     while receipt is None and time.perf_counter() < until:
         receipt = client.ask("eth_getTransactionReceipt", sent)
@@ -380,7 +385,7 @@ WARM_UP = 200
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Measure and print."""
+    """Run all measurements and print the results."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--executor", default="auto", help="auto, native or pyevm")
     parser.add_argument("--anvil", metavar="PROGRAM", help="measure it beside ours")
@@ -407,7 +412,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def over_http(command: Sequence[str], chosen: argparse.Namespace) -> None:
-    """What a client of a served chain sees, which logs as it does by itself."""
+    """Start a dev chain with its default logging, and print its HTTP throughput."""
     orders = Orders()
     with DevProcess(command) as dev, Client(dev.url) as client:
         _say("executor", client.ask("web3_clientVersion"))

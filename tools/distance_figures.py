@@ -1,18 +1,18 @@
-"""How long an order waits on four validators that are far from each other, beside the
-least that distance allows; then with a validator dead, and with packets lost.
+"""Measures order latency on four distant validators, against the network's lower bound.
 
     python -m tools.distance_figures [--ways 0 5 20 75 150] [--seconds 20]
 
-Each validator stands in a place of its own, and so do the customers, who ask the one
-beside them. All ways are equally long: the order's to the next proposer, and those of
-its PROPOSAL, PREPAREs and COMMITs. What an order waits beyond these four is the
-validators' work, the disks', and what their timers add. Orders come one at a time, so
-that none waits for the block before its own.
+Each validator runs at its own site, and clients use the validator at their site. The
+one-way delay between any two sites is the same. An order needs four such delays: one to
+reach the next proposer, and one each for the PROPOSAL, the PREPAREs and the COMMITs.
+Any latency beyond that comes from processing, disks and timers. Orders are sent one at
+a time, so that none waits for an earlier block.
 
-Then the validator without customers is killed: its turn costs what an order waits
-longer whose block was not of round 0, from the second time on. Once it is back, the
-link between two others loses a tenth of its packets in both directions. All figures are
-medians. A minute and a half a distance.
+Next, the validator without clients is killed. The cost of its missed turn as proposer
+is the extra latency of orders committed after round 0, ignoring the first such order.
+After that validator has restarted, the link between two others drops 10 % of its
+packets in both directions. All results are medians, and each delay takes about 90
+seconds to measure.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from chandlery.common.jsonrpc import call
 from chandlery.common.relay import LinkConditions
 
 PLACES = ("north", "east", "south", "west")
-"""Nobody buys in the last."""
+"""The four sites. The last one has no clients."""
 WAYS = 4
 TARGET = "validators-4"
 LOSSY = LinkConditions(loss_share=0.1)
@@ -91,7 +91,7 @@ reruns_max = 0
 
 
 def scenario_of(way_ms: float, seconds: int) -> str:
-    """With every place so far from all others, one way."""
+    """Return a scenario with a one-way delay of `way_ms` between all sites."""
     return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(_sites(way_ms))
 
 
@@ -106,24 +106,24 @@ def _sites(way_ms: float) -> Iterator[str]:
 
 @dataclass(frozen=True)
 class Order:
-    """What one waited, and the round of its block."""
+    """An order's latency, and the consensus round in which its block was committed."""
 
     wait_ms: float
     round: int
 
 
 class Door:
-    """Lets one customer in at a time, while it is open."""
+    """A gate that admits one client at a time while it is open."""
 
     session: SteadySession
     is_open = False
 
     def lets_in(self) -> bool:
-        """Asked for each who comes."""
+        """Return True if a client that arrives now may place an order."""
         return self.is_open and not self.session.waiting
 
     async def orders(self, seconds: float) -> list[Order]:
-        """Those that are placed within so long."""
+        """Open the gate for `seconds`, and return the orders that were placed."""
         session = self.session
         url = session.descriptor.endpoints[0].url
         known, height = len(session.records), await _height(url)
@@ -132,7 +132,7 @@ class Door:
         self.is_open = False
         while session.waiting:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        await session.wait(1.0)  # until the node that is asked has the last block
+        await session.wait(1.0)  # Give the queried node time to import the last block.
         heights = range(height + 1, await _height(url) + 1)
         rounds = await asyncio.to_thread(lambda: [*_rounds(url, heights)])
         return [
@@ -146,7 +146,7 @@ async def _height(url: str) -> int:
 
 
 def _rounds(url: str, heights: range) -> Iterator[int]:
-    """For each transaction in these blocks."""
+    """Yield the commit round of each transaction in these blocks."""
     for block in map(hex, heights):
         count = int(call(url, "eth_getBlockTransactionCountByNumber", block), 16)
         yield from [
@@ -155,7 +155,7 @@ def _rounds(url: str, heights: range) -> Iterator[int]:
 
 
 async def row(way_ms: float, seconds: int, folder: Path) -> str:
-    """What is measured at one distance."""
+    """Run all measurements for one delay, and return them as a table row."""
     door = Door()
     plan = SteadyLoad(
         *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
@@ -187,7 +187,7 @@ async def row(way_ms: float, seconds: int, folder: Path) -> str:
 
 
 def main() -> None:
-    """Print a row for each distance."""
+    """Print a table row for each one-way delay."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument(
         "--ways", nargs="+", type=float, default=[0, 5, 20, 75, 150], metavar="MS"

@@ -1,19 +1,19 @@
-"""Microseconds of CPU per order on both executors.
+"""Measures the CPU microseconds per order of both executors.
 
 `python -m tools.engine_figures` prints a row for each executor, state size and block
-size: sender recovery, execution, roots, and persistence (commits and background
-checkpoints); their sum; and the whole process over the same blocks, including the calls
-from Python. py-evm runs fewer orders; if filling its state takes too long, its rows say
-how far it came. The last line compares bulk sender recovery with libsecp256k1, which
-the native executor uses for single transactions. Takes four to six minutes.
+size. The columns are sender recovery, execution, state roots, persistence (commits and
+background checkpoints), their sum, and the whole process including the calls from
+Python. py-evm runs fewer orders. If filling its state takes too long, its rows show the
+size that it reached. A further line compares bulk sender recovery with libsecp256k1,
+which the native executor uses for single transactions. A run takes four to six minutes.
 
-`--memory [ORDERS]` prints the native executor's memory use over this many orders
-instead, by default a million; this takes longer, with progress on stderr.
+`--memory [ORDERS]` instead prints the native executor's memory use over that many
+orders (by default a million). This takes longer, and shows progress on stderr.
 
-An order resembles the shop's: it writes five new slots, a counter and a log, and its
-sender pays fees. The same contract fills its storage on request, to give the state a
-certain size. The native executor measures its phases itself, including its background
-thread; py-evm's calls are timed from outside, and what seals a block counts as roots.
+The test order resembles the shop's: it writes five new slots, a counter and a log, and
+its sender pays fees. The same contract can fill its storage to give the state a chosen
+size. The native executor times its own phases, including its background thread.
+py-evm's calls are timed from outside, and sealing a block counts towards the roots.
 """
 
 import argparse
@@ -63,30 +63,31 @@ PAID = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
 
 
 def contract_code() -> bytes:
-    """The runtime code of the orders' contract."""
+    """Return the runtime bytecode of the test contract."""
     order = bytes.fromhex(
-        "5f355f52"  # the reference, in memory
-        "5f546001018060005560205f20"  # counter + 1; keccak of the reference: [n, base]
+        "5f355f52"  # Store the reference in memory.
+        # Increment the counter and hash the reference. The stack is then [n, base].
+        "5f546001018060005560205f20"
     )
     for at in range(5):
-        order += bytes.fromhex(f"818160{at:02x}0155")  # slot base + at = n
-    order += bytes.fromhex("5f3560205fa100")  # LOG1(reference), STOP
+        order += bytes.fromhex(f"818160{at:02x}0155")  # Store n in slot base + at.
+    order += bytes.fromhex("5f3560205fa100")  # Emit LOG1(reference) and stop.
     head_bytes = 7
     fill = head_bytes + len(order)
     loop = fill + 4
     end = loop + 19
     head = bytes.fromhex("36604014") + bytes((0x60, fill, 0x57))
-    body = bytes.fromhex("5b602035")  # [count]
+    body = bytes.fromhex("5b602035")  # The stack is then [count].
     body += bytes.fromhex("5b8015") + bytes((0x60, end, 0x57))
     body += bytes.fromhex(
         "60019003805f35018055"
-    )  # count - 1; slot start + count = itself
+    )  # Decrement count, and store start + count in the slot of the same number.
     body += bytes((0x60, loop, 0x56)) + bytes.fromhex("5b00")
     return head + order + body
 
 
 class Orders:
-    """Signed orders, each with a reference of its own."""
+    """A generator of signed orders, each with a unique reference."""
 
     def __init__(self) -> None:
         self.keys = [PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDERS)]
@@ -94,17 +95,17 @@ class Orders:
         self.made = 0
 
     def take(self, count: int) -> list[bytes]:
-        """The next orders, the senders taking turns."""
+        """Return the next `count` orders, rotating through the senders."""
         return [self._order() for _ in range(count)]
 
     def payments(self, count: int) -> list[bytes]:
-        """Plain transfers, the senders taking turns: the least that can be sent."""
+        """Return `count` plain transfers, the cheapest kind of transaction."""
         return [
             self._sign(at % SENDERS, b"", TRANSFER_GAS, PAID) for at in range(count)
         ]
 
     def fill(self, start: int, count: int) -> bytes:
-        """A transaction that writes `count` slots from `start` on."""
+        """Return a transaction that writes `count` slots, beginning at slot `start`."""
         data = start.to_bytes(32, "big") + count.to_bytes(32, "big")
         return self._sign(0, data, 30_000 + FILL_SLOT_GAS * count)
 
@@ -125,7 +126,7 @@ class Orders:
 
 
 def genesis_of(orders: Orders) -> Genesis:
-    """A free-gas network with the contract and the senders' accounts."""
+    """Return a zero-base-fee genesis with the test contract and funded senders."""
     consensus = ConsensusConfig(gas_limit=GAS_LIMIT, zero_base_fee=True)
     balances = {key.address: 10**30 for key in orders.keys}
     genesis = make_genesis(CHAIN_ID, [Address(b"\1" * 20)], balances, consensus, 1)
@@ -137,21 +138,21 @@ PHASES = ("recover", "execute", "roots", "persist")
 
 
 class Engine(Protocol):
-    """An executor that knows what its phases cost."""
+    """An executor that reports the CPU time of its phases."""
 
     executor: Executor
 
     def spent_ns(self) -> dict[str, int]:
-        """CPU nanoseconds so far, by PHASES."""
+        """Return the CPU nanoseconds spent so far in each of PHASES."""
         ...
 
     def flush(self) -> None:
-        """Make everything committed durable."""
+        """Flush all committed state to disk."""
         ...
 
 
 class NativeEngine:
-    """chandlery_native on one thread."""
+    """The native executor, running on one thread."""
 
     def __init__(self, folder: Path, genesis: Genesis, memory_bytes: int) -> None:
         from chandlery.node.execution.native import NativeExecutor
@@ -172,12 +173,12 @@ class NativeEngine:
 
     @property
     def resident_bytes(self) -> int:
-        """What pages of the state take in memory."""
+        """The memory used by the state's pages."""
         return self._native.memory[0]
 
 
 class PyEvmEngine:
-    """The reference executor."""
+    """The reference executor, py-evm."""
 
     def __init__(self, folder: Path, genesis: Genesis, memory_bytes: int) -> None:
         from chandlery.node.execution.pyevm import PyEvmExecutor
@@ -188,7 +189,7 @@ class PyEvmEngine:
         spend = self._spend
 
         class Timed(PyEvmExecutor):
-            """Adds up what its calls take."""
+            """A PyEvmExecutor that records the CPU time of its calls."""
 
             def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
                 with spend("recover"):
@@ -233,7 +234,9 @@ class PyEvmEngine:
 
 
 class _Span:
-    """Time that goes to one phase, and not to the one it lies in."""
+    """A context manager that charges its CPU time to `phase` instead of to the
+    enclosing phase `instead_of`.
+    """
 
     def __init__(self, spent: dict[str, int], phase: str, instead_of: str) -> None:
         self._spent = spent
@@ -263,7 +266,7 @@ LIMITS = BuildLimits(gas=GAS_LIMIT, bytes=1 << 30, time_ms=3_600_000)
 
 
 class Chain:
-    """Grows block by block; `slots` of the contract are filled."""
+    """A chain that is built block by block. `slots` counts the filled storage slots."""
 
     def __init__(self, engine: NativeEngine | PyEvmEngine, genesis: Genesis) -> None:
         self.engine = engine
@@ -273,7 +276,7 @@ class Chain:
         self._coinbase = genesis.validators.addresses[0]
 
     def add(self, raws: Sequence[bytes]) -> None:
-        """A committed block of all of them. Raises RuntimeError."""
+        """Build and commit a block. Raises RuntimeError if any order is left out."""
         number = self._header.number + 1
         env = BlockEnv(
             number=number,
@@ -291,7 +294,7 @@ class Chain:
         self._header = Block.decode(built.block).header
 
     def fill(self, orders: Orders, slots: int, time_s: float = inf) -> None:
-        """Write so many slots, or as many as the time allows."""
+        """Fill storage up to `slots` slots, stopping early after `time_s` seconds."""
         end = time.monotonic() + time_s
         while self.slots < slots and time.monotonic() < end:
             count = min(FILL_SLOTS, slots - self.slots)
@@ -301,7 +304,7 @@ class Chain:
 
 @contextlib.contextmanager
 def opened(kind: str, memory_mib: int) -> Iterator[tuple[Chain, Orders]]:
-    """An empty chain on a fresh state folder, and the orders for it."""
+    """Provide an empty chain in a temporary directory, and its order generator."""
     orders = Orders()
     genesis = genesis_of(orders)
     with tempfile.TemporaryDirectory() as folder:
@@ -327,10 +330,11 @@ MIB = 1 << 20
 
 
 def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]:
-    """Microseconds of CPU per order: of each phase, their sum, and all.
+    """Return the CPU microseconds per order of each phase, their sum, and the process.
 
-    Senders are recovered on arrival, then each block is built and committed. A build
-    does what a validator's execution does, and seals a header besides.
+    Senders are recovered first, as on arrival, and then each block is built and
+    committed. Building does the same work as a validator's execution, and also seals a
+    header.
     """
     engine = chain.engine
     batches = [orders.take(size) for _ in range(blocks)]
@@ -346,9 +350,9 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
 
 
 def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
-    """Microseconds of CPU per sender: of `count` at once, and of as many one by one.
+    """Return the CPU microseconds per sender recovery, in bulk and one at a time.
 
-    The two take turns, and the best turn of each counts.
+    The two methods alternate, and the best run of each is reported.
     """
     engine = chain.engine
     best = [inf, inf]
@@ -364,7 +368,7 @@ def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
 
 
 def report(kind: str, slots: int, chosen: argparse.Namespace) -> None:
-    """Print a row for every block size, and the memory at the end."""
+    """Print a row for every block size, followed by the process's memory use."""
     orders_each = chosen.orders if kind == "native" else chosen.pyevm_orders
     with opened(kind, chosen.memory_mib) as (chain, orders):
         chain.fill(orders, slots, chosen.fill_s)
@@ -388,7 +392,7 @@ def report(kind: str, slots: int, chosen: argparse.Namespace) -> None:
 
 
 def report_memory(chosen: argparse.Namespace) -> None:
-    """Print what the native executor takes while orders pass."""
+    """Print the native executor's memory use as it processes orders."""
     process = psutil.Process()
     total = -(-chosen.memory // MEMORY_BLOCK) * MEMORY_BLOCK
     every = max(MEMORY_BLOCK, total // MEMORY_ROWS // MEMORY_BLOCK * MEMORY_BLOCK)
@@ -412,7 +416,7 @@ def report_memory(chosen: argparse.Namespace) -> None:
 
 
 class Progress:
-    """Says on stderr how far a long run is: seldom, in plain lines."""
+    """Prints a plain progress line to stderr at most once every `every_s` seconds."""
 
     def __init__(self, total: int, every_s: float = PROGRESS_S) -> None:
         self._total = total
@@ -420,7 +424,7 @@ class Progress:
         self._began_s = self._said_s = time.monotonic()
 
     def show(self, done: int) -> None:
-        """Call it as often as you like."""
+        """Report that `done` orders are complete. This is cheap to call often."""
         now_s = time.monotonic()
         if done and now_s - self._said_s >= self._every_s:
             self._said_s = now_s

@@ -1,9 +1,9 @@
-"""Regenerate every page under docs/results from the data files beside it.
+"""Regenerates every page under docs/results from the data files in its directory.
 
     python -m tools.republish
 
-Run it after changing what reports say, and review the diff: the published pages are the
-golden test of the reports' wording. The measured data is only read.
+Run it after changing the text of reports, and review the diff: the published pages are
+the golden test of the reports' wording. The measured data is never changed.
 """
 
 from pathlib import Path

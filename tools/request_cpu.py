@@ -1,11 +1,12 @@
-"""What one JSON-RPC request over HTTP costs a node, beside the least that Python can.
+"""Compares a node's CPU time per JSON-RPC request with that of a minimal Python server.
 
     python -m tools.request_cpu [--requests 100000] [--python PROGRAM]
 
-CONNECTIONS clients ask `eth_chainId` at once, each with a new id, of a node of four and
-of a bare server that only parses (httptools on uvloop) and answers. They
-take turns of ROUNDS requests a client, so all meet the same machine. With `--python`, a
-node of another environment (another commit) is asked too. Linux only.
+CONNECTIONS concurrent clients call `eth_chainId` over HTTP, with a new id each time.
+They call one node of a four-node network, and a bare server that only parses requests
+(httptools on uvloop) and responds. The servers alternate every ROUNDS requests per
+client, so that both see the same machine conditions. With `--python`, a node from
+another environment (such as another commit) is measured too. Linux only.
 """
 
 import argparse
@@ -40,11 +41,11 @@ REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + BODY
 RESPONSE = b"HTTP/1.1 200 OK\r\n" + BODY
 BARE = "a bare server"
 UNLIMITED = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
-"""All clients have one address."""
+"""Lifts the per-address rate limit, because all clients share one address."""
 
 
 class Bare(asyncio.Protocol):
-    """Gives every request the same result."""
+    """A minimal HTTP server that returns the same result for every request."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -60,7 +61,7 @@ class Bare(asyncio.Protocol):
 
 
 async def serve_bare() -> None:
-    """Print the port, and serve until the process is ended."""
+    """Print the listening port, and serve until the process is terminated."""
     server = await asyncio.get_running_loop().create_server(Bare, HOST, 0)
     print(server.sockets[0].getsockname()[1], flush=True)
     await server.serve_forever()
@@ -68,20 +69,20 @@ async def serve_bare() -> None:
 
 @dataclass(frozen=True)
 class Server:
-    """One that is asked."""
+    """A server under test."""
 
     pid: int
     port: int
 
     @property
     def cpu_s(self) -> float:
-        """Of all its threads."""
+        """The CPU seconds used so far by all of the server's threads."""
         return sum(spent.cpu_s for spent in threads_of(self.pid).values())
 
 
 @contextmanager
 def bare_server() -> Iterator[Server]:
-    """In a process of its own."""
+    """Run the bare server in a separate process for the duration of the block."""
     command = [sys.executable, "-m", "tools.request_cpu", "--bare"]
     root = Path(__file__).parents[1]
     with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
@@ -93,7 +94,7 @@ def bare_server() -> Iterator[Server]:
 
 
 def ask(clients: list[socket.socket], ids: Iterator[int]) -> None:
-    """One request of each. Raises ConnectionError unless each gets a result."""
+    """Send one request on each connection. Raises ConnectionError if any fails."""
     for client in clients:
         body = QUESTION % next(ids)
         client.sendall(REQUEST % (len(body), body))
@@ -106,7 +107,9 @@ def ask(clients: list[socket.socket], ids: Iterator[int]) -> None:
 
 
 def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
-    """CPU for a request, of at least so many; a first turn does not count."""
+    """Return each server's CPU microseconds per request, over at least `requests`
+    requests. The first batch is a warm-up and is not counted.
+    """
     turns, ids = -(-requests // (ROUNDS * CONNECTIONS)), count()
     used_s = dict.fromkeys(servers, 0.0)
     with ExitStack() as stack:
@@ -130,7 +133,7 @@ def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
 
 
 def measure(directory: Path, requests: int, python: str | None = None) -> list[str]:
-    """A line for each server."""
+    """Measure all servers, and return one line of results for each."""
     nodes = {"a node": sys.executable} | ({"the other's": python} if python else {})
     pythons = cycle(nodes.values())
     with (

@@ -1,18 +1,20 @@
-"""What a network keeps of each block: memory, disk, files and logs, as slopes.
+"""A soak test that measures the growth of memory, disk, logs and open files per block.
 
     python -m tools.soak HOURS [DIR] [--blocks N]
     make soak HOURS=8
     make soak HOURS=0.6 BLOCKS=100000
 
-Four idle validators whose genesis lets them make empty blocks without a pause
-(ACCELERATED), so that a month passes in a night. Prints for each node what a million
-blocks add, with the standard error.
+Four idle validators produce empty blocks as fast as they can (ACCELERATED), so that one
+night covers a month's worth of blocks. The tool prints each node's growth per million
+blocks, with the standard error.
 
-Over HOURS one node after the other is killed and restarted; it fails where a million
-blocks add more than MOST_MEMORY_MB. Slopes of memory are taken within the life of a
-process, after WARM_UP_BLOCKS: until then caches fill. A run too short for that tells of
-the disk alone, and fails. With `--blocks` nobody is disturbed, HOURS are a limit, and
-it fails where a node has gained more than MOST_GAINED_MB since the first tenth of them.
+By default, the nodes are killed and restarted in turn over HOURS. The test fails if
+memory grows by more than MOST_MEMORY_MB per million blocks. Memory growth is fitted
+within each process's lifetime, after WARM_UP_BLOCKS, because caches are still filling
+before that. A run that is too short for this fit reports only disk growth, and fails.
+
+With `--blocks`, no node is killed and HOURS is only a time limit. The test fails if a
+node's memory grows by more than MOST_GAINED_MB after the first tenth of the blocks.
 """
 
 import argparse
@@ -38,7 +40,7 @@ ACCELERATED = ConsensusConfig(
     empty_block_period_ms=1, min_block_interval_ms=1, gathering_ms=0
 )
 MOST_MEMORY_MB = 100.0
-"""A million blocks may add so much: a tenth of a kilobyte each."""
+"""Maximum memory growth per million blocks, which is 100 bytes per block."""
 MOST_GAINED_MB = 10.0
 SAMPLES = 400
 FAULTS = 12
@@ -46,25 +48,27 @@ DOWN_S = 10.0
 PAUSE_S = 2.0
 PROGRESS_LINES = 20
 WARM_UP_BLOCKS = 10_000
-"""Contracts of the system keep 8,191 hashes, a node's memory 1,024 blocks."""
+"""Blocks before a process counts as warm. System contracts store the last 8,191 block
+hashes, and a node keeps the last 1,024 blocks in memory.
+"""
 MILLION = 1_000_000
 KINDS = ("memory", "disk", "logs", "files")
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One look at a node; `pid` tells the lives of its process apart."""
+    """One measurement of a node. `pid` distinguishes its runs between restarts."""
 
     node: str
     pid: int
     height: int
     values: tuple[float, ...]
-    """By KINDS: megabytes, and a number of open files."""
+    """The values in the order of KINDS: three sizes in megabytes, then open files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Slope:
-    """What a million blocks add."""
+    """The growth per million blocks, with its standard error."""
 
     value: float
     error: float
@@ -76,7 +80,9 @@ class Slope:
 
 
 def slope_of(lives: Iterable[Sequence[tuple[float, float]]]) -> Slope:
-    """Least squares of (height, value) with one slope and an offset for each life."""
+    """Fit (height, value) points by least squares, with one common slope and a separate
+    intercept for each process lifetime.
+    """
     xx = xy = yy = 0.0
     freedom = -1
     for points in lives:
@@ -95,7 +101,7 @@ def slope_of(lives: Iterable[Sequence[tuple[float, float]]]) -> Slope:
 
 
 def slopes_of(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
-    """Node -> kind -> slope."""
+    """Return the growth of each kind of resource, keyed by node and then by kind."""
     nodes: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         nodes[sample.node].append(sample)
@@ -111,7 +117,9 @@ def slopes_of(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
 def _lives(
     samples: Sequence[Sample], at: int, is_of_process: bool
 ) -> list[list[tuple[float, float]]]:
-    """The points of each process once it is warm; or all, for what outlives it."""
+    """Group a node's points for `slope_of`: by process and without the warm-up if
+    `is_of_process`, and otherwise into one group.
+    """
     lives: dict[int, list[tuple[float, float]]] = defaultdict(list)
     for sample in samples:
         life = sample.pid if is_of_process else 0
@@ -126,7 +134,9 @@ def _lives(
 
 
 def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
-    """Nodes whose memory surely grows by more than is allowed."""
+    """Return a message for each node whose memory growth exceeds the limit by more than
+    two standard errors.
+    """
     return [
         f"{name}: a million blocks add {found['memory']} MB of memory, at most "
         f"{MOST_MEMORY_MB:g} are allowed"
@@ -136,7 +146,7 @@ def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
 
 
 def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
-    """Nodes of whose memory the run says nothing."""
+    """Return a message for each node with too few samples to estimate memory growth."""
     return [
         f"{name}: no process lived for more than {WARM_UP_BLOCKS:,} blocks, which says "
         "nothing of memory: give it more HOURS"
@@ -146,7 +156,7 @@ def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
 
 
 def look(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
-    """All nodes that run now."""
+    """Take a sample of every running node."""
     pids, found = cluster.processes(), []
     for at, place in enumerate(places):
         height, pid = cluster.height(at), pids.get(place.name)
@@ -168,7 +178,7 @@ def look(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
 
 @contextmanager
 def accelerated(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
-    """A new network that makes empty blocks without a pause."""
+    """Run a new network that produces empty blocks as fast as it can."""
     plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED)
     places = create_network(directory, plan)
     cluster = Cluster(directory)
@@ -179,7 +189,7 @@ def accelerated(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
 
 
 async def soak(directory: Path, seconds: float) -> list[Sample]:
-    """Run the network for so long, with faults; what was seen."""
+    """Run the network for `seconds` with periodic restarts, and return the samples."""
     samples: list[Sample] = []
     with accelerated(directory) as (cluster, places):
         began, faults = time.monotonic(), 0
@@ -197,7 +207,7 @@ async def soak(directory: Path, seconds: float) -> list[Sample]:
 
 
 async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sample]:
-    """Run the network until it made so many blocks, or time is up; what was seen."""
+    """Run for `blocks` blocks or at most `seconds`, and return the samples."""
     samples: list[Sample] = []
     with accelerated(directory) as (cluster, places):
         began, told, height = time.monotonic(), 0, 0
@@ -217,7 +227,7 @@ async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sam
 
 
 def gains(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
-    """Megabytes of memory that each node gained since the first tenth of the blocks."""
+    """Return each node's memory growth in MB since the first tenth of the blocks."""
     memory: dict[str, tuple[list[float], list[float]]] = defaultdict(lambda: ([], []))
     for sample in samples:
         before, after = memory[sample.node]
@@ -231,7 +241,7 @@ def gains(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
 
 
 def growths(found: dict[str, float]) -> list[str]:
-    """Nodes that gained more than is allowed."""
+    """Return a message for each node whose memory grew by more than MOST_GAINED_MB."""
     return [
         f"{name} gained {gained:.1f} MB of memory since the first tenth of the blocks, "
         f"at most {MOST_GAINED_MB:g} are allowed"
@@ -241,7 +251,7 @@ def growths(found: dict[str, float]) -> list[str]:
 
 
 def report(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
-    """Print what a million blocks add; the slopes."""
+    """Print the growth per million blocks, and return the slopes."""
     slopes = slopes_of(samples)
     blocks = max(sample.height for sample in samples)
     print(f"{blocks:,} blocks; a million add, in MB and in open files:")
@@ -252,7 +262,7 @@ def report(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
 
 
 def main(hours: float, directory: Path, blocks: int = 0) -> int:
-    """Print the slopes; 1 if memory grows."""
+    """Run the soak test and print its results. Return 1 if it fails."""
     if not blocks:
         samples = asyncio.run(soak(directory, hours * 3_600))
         slopes = report(samples)

@@ -1,4 +1,4 @@
-# The checks and the quick tests. `.ci/run` also runs the system and browser tests.
+# Runs the checks and the quick tests. `.ci/run` also runs the system and browser tests.
 name: tests
 
 on:

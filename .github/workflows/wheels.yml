@@ -64,7 +64,7 @@ jobs:
       - if: startsWith(github.ref, 'refs/tags/v')
         run: echo "CHANDLERY_RELEASE=${GITHUB_REF_NAME#v}" >> "$GITHUB_ENV"
       - run: python -m pip install build
-      - run: python -m build # the sdist, then the wheel from the sdist
+      - run: python -m build # This builds the sdist, and then the wheel from the sdist.
       - name: Install the wheel and run it outside the checkout
         working-directory: ${{ runner.temp }}
         run: |

@@ -1,16 +1,17 @@
-"""One candle shop in two worlds: on centralized servers, and on a blockchain whose
-nodes belong to people.
+"""One candle shop on two backends: PostgreSQL and a proof-of-authority blockchain.
 
-`node` is the chain, `shop_contract` the shop, `central_baseline` the ladder of
-centralized architectures and `bench` the comparison; `common` is what they share. In a
-checkout these are links to the folders at its top. `DevChain` is a chain for tests
-(`chandlery.testing`), which is loaded when somebody asks for it.
+`node` is the chain, `shop_contract` is the shop, `central_baseline` holds the
+centralized topologies, `bench` compares the backends, and `common` is their shared
+code. In a checkout, these packages are symbolic links to the top-level directories.
+`DevChain`, an in-process chain for tests (`chandlery.testing`), is imported on first
+use.
 
-Every start of Python imports this (`chandlery.released`), also before pytest could
-rewrite it: PYTEST_DONT_REWRITE.
+Python imports this package at every start (through `chandlery.released`), before pytest
+could rewrite its assertions. This marker tells pytest not to try: PYTEST_DONT_REWRITE.
 """
 
-TYPE_CHECKING = False  # what `typing` says; it takes longer than all the rest
+# This avoids importing `typing`, which would take longer than the rest of this module.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from chandlery.testing import DevChain
 

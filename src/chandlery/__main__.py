@@ -1,10 +1,11 @@
-"""`python -m chandlery`: the same commands as the console script `chandlery`."""
+"""Runs the `chandlery` command as `python -m chandlery`."""
 
 import sys
 
 if __name__ == "__main__":
     if not sys.flags.safe_path:
-        sys.path.pop(0)  # the current folder, whose files are the user's
+        # Remove the working directory, so that the user's files cannot shadow modules.
+        sys.path.pop(0)
     from chandlery.node.cli.main import main
 
     sys.exit(main())

@@ -1,8 +1,9 @@
-"""Lets programs written for earlier releases import `node`, `bench` and the others, and
-modules of `chandlery` by former paths.
+"""Import hooks that keep the module paths of earlier releases working, including the
+top-level names such as `node` and `bench`.
 
-`chandlery.pth` imports this at each start of Python, so it loads nothing itself. It is
-asked last for the former packages: whatever else has one of these names wins.
+`chandlery.pth` imports this module at every start of Python, so it defers all expensive
+imports. The hook for former top-level names runs last, so any other installed package
+with such a name takes precedence.
 """
 
 import sys
@@ -21,7 +22,7 @@ _OWN = ("chandlery.common", "chandlery.common.former")
 
 
 class ReleasedNames:
-    """Finds modules by former paths; `chandlery.common.former` says where."""
+    """An import hook that resolves former module paths."""
 
     @staticmethod
     def find_spec(
@@ -29,7 +30,7 @@ class ReleasedNames:
         path: Sequence[str] | None = None,
         target: ModuleType | None = None,
     ) -> ModuleSpec | None:
-        """As the import system asks."""
+        """Return the spec for a former module path, or None for any other module."""
         package = fullname.partition(".")[0]
         if package not in (*TODAY, "chandlery") or fullname in _OWN:
             return None
@@ -39,7 +40,7 @@ class ReleasedNames:
 
 
 class FormerNames:
-    """Lets present modules answer to names that moved out of them."""
+    """An import hook that lets current modules provide names that have moved away."""
 
     @staticmethod
     def find_spec(
@@ -47,7 +48,7 @@ class FormerNames:
         path: Sequence[str] | None = None,
         target: ModuleType | None = None,
     ) -> ModuleSpec | None:
-        """As the import system asks."""
+        """Return the spec for a module that has former names, or else None."""
         if not fullname.startswith("chandlery.") or fullname in _OWN:
             return None
         from chandlery.common.former import spec_with_former_names

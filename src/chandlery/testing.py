@@ -1,4 +1,4 @@
-"""Contracts in tests, scripts and notebooks, on a chain in the process.
+"""An in-process chain for using contracts in tests, scripts and notebooks.
 
     import chandlery
 
@@ -9,19 +9,19 @@
         with chain.reverts("too little"):
             vault.deposit(value=1)
 
-| of a chain | what |
+| `DevChain` member | purpose |
 |---|---|
-| `deploy(name, *arguments, sender=, value=, gas=)` | a contract of the project |
-| `deploy_blueprint(name)` | its creation code, for `create_from_blueprint` |
-| `contract(name, address)` | a contract that is deployed already |
-| `reverts(reason)` | a block in which a contract has to fail |
-| `last_receipt` | gas, fee and events of the newest transaction |
+| `deploy(name, *arguments, sender=, value=, gas=)` | deploy a project's contract |
+| `deploy_blueprint(name)` | deploy a blueprint for `create_from_blueprint` |
+| `contract(name, address)` | use a contract that is already deployed |
+| `reverts(reason)` | assert that the code in a `with` block reverts |
+| `last_receipt` | gas, fee and events of the latest transaction |
 | `accounts`, `balance(of)`, `set_balance(of, wei)` | ten accounts, with their keys |
-| `mine()`, `increase_time(seconds)` | blocks and time |
-| `snapshot()`, `revert(to)`, `isolated()` | undoing changes |
-| `w3`, `request(method, ...)`, `serve()` | web3.py, JSON-RPC, a URL |
+| `mine()`, `increase_time(seconds)` | mine blocks and advance the clock |
+| `snapshot()`, `revert(to)`, `isolated()` | undo changes |
+| `w3`, `request(method, ...)`, `serve()` | access through web3.py, JSON-RPC or a URL |
 
-pytest has fixtures for it: see docs/testing.md.
+The pytest plugin provides fixtures for it (see docs/testing.md).
 """
 
 from chandlery.node.testing.abi import Address, ArgumentError
