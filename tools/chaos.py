@@ -119,7 +119,9 @@ class Chaos:
         began_s = time.monotonic()
         while not await probe():
             if time.monotonic() - began_s > DEADLINE_S:
-                self.complaints.append(f"not within {DEADLINE_S:g} s: {what}")
+                self.complaints.append(
+                    f"timed out after {DEADLINE_S:g} s waiting for: {what}"
+                )
                 break
             await asyncio.sleep(POLL_S)
         return time.monotonic() - began_s
@@ -133,7 +135,7 @@ class Chaos:
         """Inject each kind of fault once. The affected nodes rotate with `number`."""
         one, two = number % 4, (number + 1) % 4
         witness = (number + 2) % 4
-        await self.until(self.is_level, "all nodes stand together")
+        await self.until(self.is_level, "all nodes in sync")
         healthy = await self.rate()
         await self.fault("kill", one)
         await asyncio.sleep(SETTLING_S)
@@ -141,12 +143,12 @@ class Chaos:
         await self.fault("kill", two)
         await self._outage("killed", witness, lambda: self._restart(two))
         await self.fault("restart", one)
-        await self.until(self.is_level, "all nodes stand together")
+        await self.until(self.is_level, "all nodes in sync")
         for at in (one, two):
             await self.fault("pause", at)
         await self._outage("paused", witness, lambda: self.fault("resume", two))
         await self.fault("resume", one)
-        await self.until(self.is_level, "all nodes stand together")
+        await self.until(self.is_level, "all nodes in sync")
         self.relays.split({self.cluster.names[one], self.cluster.names[two]})
         await self._outage("in halves", witness, self._heal)
 
@@ -172,7 +174,7 @@ class Chaos:
         before = await self.height(witness)
         await asyncio.sleep(OUTAGE_S - SETTLING_S)
         if await self.height(witness) != before:
-            self.complaints.append(f"a block was made without a quorum ({kind})")
+            self.complaints.append(f"a block was committed without a quorum ({kind})")
         await end()
 
         async def goes_on() -> bool:
@@ -183,12 +185,14 @@ class Chaos:
 
     async def judge(self) -> list[str]:
         """Run the final checks and return all violations."""
-        await self.until(self.is_level, "all nodes stand together in the end")
+        await self.until(self.is_level, "all nodes in sync at the end")
         for at, name in enumerate(self.cluster.names):
             for digest in self.acknowledged:
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
                 if receipt is None or receipt["status"] != "0x1":
-                    self.complaints.append(f"{name} lost {digest}, acknowledged")
+                    self.complaints.append(
+                        f"{name} lost the acknowledged transaction {digest}"
+                    )
             if await self.call(at, "qbft_getEvidence"):
                 self.complaints.append(f"{name} keeps evidence of a double signature")
         await asyncio.to_thread(self.cluster.assert_agreement)
@@ -199,14 +203,14 @@ class Chaos:
                 )
         kept = median(dead / healthy for healthy, dead in self.rates if healthy)
         if kept < KEPT_RATE:
-            self.complaints.append(f"one dead of four leaves {kept:.0%} of the rate")
+            self.complaints.append(f"with one node down, throughput is {kept:.0%}")
         return self.complaints
 
     def lines(self) -> list[str]:
         """Format the measurements as lines of text."""
         made = [f"{len(self.acknowledged)} transfers acknowledged"]
         for healthy, dead in self.rates:
-            made.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one dead")
+            made.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one node down")
         for kind, found in self.recoveries.items():
             times = ", ".join(f"{took_s:.2f}" for took_s in found)
             made.append(f"{kind}: first block after {times} s")
@@ -251,7 +255,9 @@ def main(words: list[str]) -> int:
         directory = Path(words[1]) if len(words) > 1 else Path(folder) / "net"
         chaos = asyncio.run(run(directory, float(words[0]) if words else 1.0))
     print(*chaos.lines(), sep="\n")
-    print(*(f"! {complaint}" for complaint in chaos.complaints or ["all holds"]))
+    print(
+        *(f"! {complaint}" for complaint in chaos.complaints or ["all checks passed"])
+    )
     return int(bool(chaos.complaints))
 
 

@@ -222,7 +222,7 @@ def _start(place: NodePlace) -> "subprocess.Popen[bytes]":
 def _ask(place: NodePlace, process: "subprocess.Popen[bytes]") -> dict[str, float]:
     _samples(place).unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
-    wait_until(_samples(place).exists, "the node tells its samples", START_S)
+    wait_until(_samples(place).exists, "the node's profile", START_S)
     found: dict[str, float] = json.loads(_samples(place).read_text())
     return found
 
@@ -284,7 +284,9 @@ def between(
 def empty_block(directory: Path, seconds: float) -> Parts:
     """Measure the cost of a block in a network that produces only empty blocks."""
     with running(directory, EMPTY) as network:
-        wait_until(lambda: network.height() >= WARM_BLOCKS, "it is warm", START_S)
+        wait_until(
+            lambda: network.height() >= WARM_BLOCKS, "the end of the warm-up", START_S
+        )
         before = network.read()
         time.sleep(seconds)
         after = network.read()
@@ -527,7 +529,7 @@ def main(seconds: float, python: str | None = None) -> None:
             needs = floor(directory, parts.evm, orders)
             print(table(title, parts, needs), flush=True)
         if share := compiled_share(directory / "compiled", seconds):
-            print(f"compiled nodes take {share:.2f} of that, beside interpreted ones")
+            print(f"compiled nodes use {share:.2f} times the CPU of interpreted ones")
 
 
 def with_chandlery(python: str) -> str:
@@ -536,15 +538,25 @@ def with_chandlery(python: str) -> str:
     try:
         subprocess.run(asking, check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
-        why = f"{python} is no Python in which chandlery is installed"
+        why = f"{python} is not a Python that can import chandlery"
         raise argparse.ArgumentTypeError(why) from None
     return python
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=20.0, help="for each (20)")
-    parser.add_argument("--python", type=with_chandlery, metavar="PROGRAM")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=20.0,
+        help="duration of each measurement in seconds (default: 20)",
+    )
+    parser.add_argument(
+        "--python",
+        type=with_chandlery,
+        metavar="PROGRAM",
+        help="compare with nodes that run under this other Python",
+    )
     parser.add_argument("--node", nargs=2, help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.node:

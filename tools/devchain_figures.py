@@ -387,12 +387,32 @@ WARM_UP = 200
 def main(arguments: Sequence[str]) -> int:
     """Run all measurements and print the results."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--executor", default="auto", help="auto, native or pyevm")
-    parser.add_argument("--anvil", metavar="PROGRAM", help="measure it beside ours")
-    parser.add_argument("--orders", type=int, default=2_000, help="one by one")
-    parser.add_argument("--batch", type=int, default=100, help="orders in a batch")
-    parser.add_argument("--batches", type=int, default=50)
-    parser.add_argument("--resets", type=int, default=10_000)
+    parser.add_argument(
+        "--executor", default="auto", help="auto (default), native or pyevm"
+    )
+    parser.add_argument(
+        "--anvil",
+        metavar="PROGRAM",
+        help="also measure this anvil executable, for comparison",
+    )
+    parser.add_argument(
+        "--orders",
+        type=int,
+        default=2_000,
+        help="number of sequential orders (default: 2000)",
+    )
+    parser.add_argument(
+        "--batch", type=int, default=100, help="orders per batch (default: 100)"
+    )
+    parser.add_argument(
+        "--batches", type=int, default=50, help="number of batches (default: 50)"
+    )
+    parser.add_argument(
+        "--resets",
+        type=int,
+        default=10_000,
+        help="number of snapshot resets (default: 10000)",
+    )
     chosen = parser.parse_args(arguments)
     executor = chosen.executor
     _say("ready to listen", f"{ready_s(executor):.2f} s")
@@ -427,7 +447,7 @@ def over_http(command: Sequence[str], chosen: argparse.Namespace) -> None:
 
 
 def _shown(rate: Rate) -> str:
-    return f"{rate.per_s:,.0f} a second, {rate.cpu_us:.0f} us of CPU each"
+    return f"{rate.per_s:,.0f} per second, {rate.cpu_us:.0f} us of CPU each"
 
 
 def _say(what: str, found: str) -> None:

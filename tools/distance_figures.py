@@ -190,9 +190,19 @@ def main() -> None:
     """Print a table row for each one-way delay."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument(
-        "--ways", nargs="+", type=float, default=[0, 5, 20, 75, 150], metavar="MS"
+        "--ways",
+        nargs="+",
+        type=float,
+        default=[0, 5, 20, 75, 150],
+        metavar="MS",
+        help="one-way delays to measure (default: 0 5 20 75 150)",
     )
-    parser.add_argument("--seconds", type=int, default=20)
+    parser.add_argument(
+        "--seconds",
+        type=int,
+        default=20,
+        help="duration of each measurement (default: 20)",
+    )
     asked = parser.parse_args()
     print(
         "one way    an order    beyond four    round changed   with losses"

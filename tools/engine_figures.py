@@ -431,21 +431,49 @@ class Progress:
             took_s = now_s - self._began_s
             left_s = took_s * (self._total - done) / done
             text = f"{done:,} of {self._total:,} orders in {took_s:.0f} s"
-            print(f"{text}, {left_s:.0f} s at this pace", file=sys.stderr, flush=True)
+            print(f"{text}, about {left_s:.0f} s left", file=sys.stderr, flush=True)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--slots", type=int, nargs="+", default=[10_000, 1_000_000])
-    parser.add_argument("--blocks", type=int, nargs="+", default=[1, 100, 1_000, 5_000])
-    parser.add_argument("--orders", type=int, default=20_000, help="at each block size")
-    parser.add_argument("--pyevm-orders", type=int, default=500, help="0 leaves it out")
-    parser.add_argument("--fill-s", type=float, default=90, help="for filling a state")
+    parser.add_argument(
+        "--slots",
+        type=int,
+        nargs="+",
+        default=[10_000, 1_000_000],
+        help="state sizes in storage slots (default: 10000 1000000)",
+    )
+    parser.add_argument(
+        "--blocks",
+        type=int,
+        nargs="+",
+        default=[1, 100, 1_000, 5_000],
+        help="block sizes in orders (default: 1 100 1000 5000)",
+    )
+    parser.add_argument(
+        "--orders",
+        type=int,
+        default=20_000,
+        help="orders per block size for the native executor (default: 20000)",
+    )
+    parser.add_argument(
+        "--pyevm-orders",
+        type=int,
+        default=500,
+        help="orders per block size for py-evm; 0 skips it (default: 500)",
+    )
+    parser.add_argument(
+        "--fill-s",
+        type=float,
+        default=90,
+        help="time limit in seconds for filling a state (default: 90)",
+    )
     parser.add_argument(
         "--memory-mib",
         type=int,
-        help=f"the setting: {TABLE_MIB} without, {MEMORY_MIB} with --memory",
+        help=f"the executor's memory limit in MiB (default: {TABLE_MIB}, or "
+        f"{MEMORY_MIB} with --memory)",
     )
     parser.add_argument(
         "--memory",
@@ -453,7 +481,8 @@ def main(arguments: Sequence[str]) -> int:
         nargs="?",
         const=MEMORY_ORDERS,
         metavar="ORDERS",
-        help=f"print memory instead, over so many orders ({MEMORY_ORDERS:,})",
+        help="measure memory use over ORDERS orders instead (default: "
+        f"{MEMORY_ORDERS:,})",
     )
     chosen = parser.parse_args(arguments)
     chosen.memory_mib = chosen.memory_mib or (
@@ -479,7 +508,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def _count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of orders")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of orders")
     return int(text)
 
 

@@ -157,14 +157,24 @@ def measure(directory: Path, requests: int, python: str | None = None) -> list[s
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--requests", type=int, default=100_000, help="of each server")
-    parser.add_argument("--python", type=with_chandlery, metavar="PROGRAM")
+    parser.add_argument(
+        "--requests",
+        type=int,
+        default=100_000,
+        help="requests to send to each server (default: 100000)",
+    )
+    parser.add_argument(
+        "--python",
+        type=with_chandlery,
+        metavar="PROGRAM",
+        help="compare with nodes that run under this other Python",
+    )
     parser.add_argument("--bare", action="store_true", help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.requests < 1:
-        parser.error("--requests is at least 1")
+        parser.error("--requests must be at least 1")
     if chosen.bare:
         uvloop.run(serve_bare())
     with tempfile.TemporaryDirectory(prefix="request-") as folder:
-        print("four nodes start, then come the requests", file=sys.stderr)
+        print("starting four nodes, then sending the requests", file=sys.stderr)
         print(*measure(Path(folder), chosen.requests, chosen.python), sep="\n")

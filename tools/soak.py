@@ -148,8 +148,8 @@ def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
 def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     """Return a message for each node with too few samples to estimate memory growth."""
     return [
-        f"{name}: no process lived for more than {WARM_UP_BLOCKS:,} blocks, which says "
-        "nothing of memory: give it more HOURS"
+        f"{name}: no process ran for more than {WARM_UP_BLOCKS:,} blocks, so memory "
+        "growth is unknown: give it more HOURS"
         for name, found in slopes.items()
         if found["memory"].error == inf
     ]
@@ -254,7 +254,7 @@ def report(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
     """Print the growth per million blocks, and return the slopes."""
     slopes = slopes_of(samples)
     blocks = max(sample.height for sample in samples)
-    print(f"{blocks:,} blocks; a million add, in MB and in open files:")
+    print(f"{blocks:,} blocks; growth per million blocks, in MB and open files:")
     for name, found in slopes.items():
         shown = "  ".join(f"{kind} {slope}" for kind, slope in found.items())
         print(f"{name}  {shown}")
@@ -277,15 +277,29 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
         found = growths(gained)
         if made < blocks:
             found.append(f"time was up at block {made:,} of {blocks:,}")
-    print("\n".join(found) or "memory stays")
+    print("\n".join(found) or "memory is stable")
     return int(bool(found))
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("hours", type=float, metavar="HOURS")
-    parser.add_argument("directory", type=Path, nargs="?", metavar="DIR")
-    parser.add_argument("--blocks", type=int, default=0, metavar="N")
+    parser.add_argument(
+        "hours", type=float, metavar="HOURS", help="duration of the test"
+    )
+    parser.add_argument(
+        "directory",
+        type=Path,
+        nargs="?",
+        metavar="DIR",
+        help="directory for the network (default: a temporary one)",
+    )
+    parser.add_argument(
+        "--blocks",
+        type=int,
+        default=0,
+        metavar="N",
+        help="run for N blocks without restarts; HOURS is then a time limit",
+    )
     chosen = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="soak-") as folder:
         where = chosen.directory or Path(folder) / "net"

@@ -98,4 +98,4 @@ def test_a_python_without_chandlery_is_refused_at_once(program: str) -> None:
     root = Path(cpu_parts.__file__).parents[1]
     ended = subprocess.run(command, cwd=root, capture_output=True, text=True)
     assert ended.returncode == 2
-    assert f"{program} is no Python in which chandlery is installed" in ended.stderr
+    assert f"{program} is not a Python that can import chandlery" in ended.stderr

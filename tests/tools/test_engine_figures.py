@@ -43,7 +43,7 @@ def test_memory_is_told_from_the_first_order_to_the_last(capsys):
 def test_what_is_no_number_of_orders_is_refused(capsys, text):
     with pytest.raises(SystemExit):
         main([f"--memory={text}"])
-    assert f"{text!r} is no number of orders" in capsys.readouterr().err
+    assert f"{text!r} is not a number of orders" in capsys.readouterr().err
 
 
 def test_how_far_it_is_goes_to_stderr(capsys):
