@@ -203,7 +203,7 @@ def _listed(names: Sequence[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-WHOLE_TIMEOUT_S = 90.0
+HEALTHY_TIMEOUT_S = 90.0
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.2
 # A rolling restart handles the roles in this order, dependencies first.
@@ -263,7 +263,7 @@ class _Operator:
                 "outage; name what to restart with --component"
             )
         if self._agents:
-            leader = _leader(asyncio.run(self._whole()))
+            leader = _leader(asyncio.run(self._until_healthy()))
             found.remove(leader)
             last = max(i for i, name in enumerate(found) if name in self._agents)
             found.insert(last + 1, leader)
@@ -272,17 +272,17 @@ class _Operator:
     async def restart(self, name: str) -> None:
         """Restart one component, after a switchover if it is the primary."""
         if name in self._agents and len(self._agents) > 1:
-            members = await self._whole()
+            members = await self._until_healthy()
             if _leader(members) == name:
                 await self.switchover(None)
         await ask(self._layout.control, "restart", ANSWER_TIMEOUT_S * 2, component=name)
         if self._agents:
-            await self._whole()
+            await self._until_healthy()
 
     async def switchover(self, to: str | None) -> tuple[str, str]:
         if not self._agents:
             raise UsageError("this topology's database has no standby to switch to")
-        members = await self._whole()
+        members = await self._until_healthy()
         leader = _leader(members)
         copies = [member["name"] for member in members if member["role"] in COPIES]
         if to == leader:
@@ -303,14 +303,14 @@ class _Operator:
             said = (await reply.text()).strip()
             if reply.status != 200:
                 raise RefusedError(f"{leader} refused the switchover: {said}")
-        members = await self._whole()
+        members = await self._until_healthy()
         return leader, _leader(members)
 
-    async def _whole(self) -> list[Member]:
+    async def _until_healthy(self) -> list[Member]:
         """Wait until the cluster has a leader and all other members are synchronous
         standbys, and return the members.
         """
-        deadline = time.monotonic() + WHOLE_TIMEOUT_S
+        deadline = time.monotonic() + HEALTHY_TIMEOUT_S
         timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             while True:
@@ -407,7 +407,7 @@ def sentence(code: dict[str, Any]) -> str:
 
 
 # A dump is retried for this long, because the cluster may be electing a primary.
-CHOICE_S = 40.0
+DUMP_RETRY_S = 40.0
 # This table is not copied, because each topology records its own migrations.
 VERSIONS = "schema_versions"
 HAS_ORDERS = "it has orders of its own"
@@ -459,7 +459,7 @@ def _check(layout: Layout) -> None:
 
 def _dump(layout: Layout, book: Path) -> None:
     """Dump all rows as SQL into `book`, retrying while there is no primary."""
-    deadline = time.monotonic() + CHOICE_S
+    deadline = time.monotonic() + DUMP_RETRY_S
     # Triggers are disabled for the restore, because the old shop has already validated
     # these rows.
     rows = ("--data-only", "--disable-triggers", f"--exclude-table={VERSIONS}")

@@ -79,7 +79,7 @@ def published_page(name: str) -> Mapping[str, File]:
             body, policy = path.read_bytes(), ""
             place = path.relative_to(folder).as_posix()
             if place == "index.html":
-                page = Whole(folder)
+                page = InlinedPage(folder)
                 body, policy = page.text.encode(), page.policy
             etag = hashlib.sha256(body).hexdigest()[:32]
             packed = gzip.compress(body, mtime=0)
@@ -121,7 +121,7 @@ LEFT = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
 DEFAULT = "export default "
 
 
-class Whole:
+class InlinedPage:
     """A page's index.html with its style sheet and scripts inlined.
 
     Each JavaScript module becomes a function, and the functions run in dependency

@@ -194,7 +194,7 @@ class Sender:
         )
 
 
-def _surroundings(network: Path) -> dict[str, Any]:
+def _network_facts(network: Path) -> dict[str, Any]:
     """Return the genesis hash from which the storefront verifies proofs, and the nodes
     that it can query in addition to the one that served it.
     """
@@ -229,7 +229,7 @@ def leave_notes(
     note: dict[str, Any] = {
         "address": deployment.address.lower(),
         "block": deployment.block,
-        **_surroundings(network),
+        **_network_facts(network),
         **(facts or {}),
     }
     text = json.dumps(note) + "\n"

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from chandlery.common.documents import Unreadable
 from chandlery.common.endpoints import endpoint_url, open_url, post
-from chandlery.common.pages import Whole
+from chandlery.common.pages import InlinedPage
 from chandlery.common.showing import shown_url
 from chandlery.shop_contract.jsonrpc import (
     USAGE,
@@ -144,7 +144,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def one_file(config: Mapping[str, Any]) -> str:
     """The page; `config` is what a node's config.json says, with `genesis`."""
-    whole = Whole(directory())
+    whole = InlinedPage(directory())
     picture = (directory() / "static" / "candle.svg").read_bytes()
     nodes = " ".join(node["url"] for node in config["shop"]["nodes"])
     own = whole.policy.replace("'self' ", "")

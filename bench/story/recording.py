@@ -19,7 +19,7 @@ import orjson
 
 from chandlery.bench.errors import StorageError
 from chandlery.bench.story.story import Story
-from chandlery.common.pages import Whole
+from chandlery.common.pages import InlinedPage
 
 DATA = '<script type="application/gzip" id="recording">{}</script>\n  </head>'
 POLICY = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
@@ -63,7 +63,7 @@ def as_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> str:
         (folder / "static").mkdir()
         for place, file in page.items():
             (folder / (place or "index.html")).write_bytes(file.read_bytes())
-        whole = Whole(folder)
+        whole = InlinedPage(folder)
     data = base64.b64encode(gzip.compress(orjson.dumps(story))).decode()
     policy = POLICY.format(f"default-src 'none'; {whole.policy}")
     text = whole.text.replace("<title>", policy, 1)

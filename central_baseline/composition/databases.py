@@ -34,7 +34,7 @@ from chandlery.central_baseline.servers.patroni import (
     NodePlace,
     PatroniServer,
     find_primary,
-    hold_to_settings,
+    update_settings,
 )
 from chandlery.central_baseline.servers.postgres import (
     DATABASE,
@@ -191,7 +191,7 @@ class ClusterSetup:
         password = secrets.superuser
         await create_database(_dsn([node], SUPERUSER, password, "postgres"), secrets)
         await migrate(_dsn([node], SUPERUSER, password))
-        await hold_to_settings(node, self._cluster)
+        await update_settings(node, self._cluster)
         self._done = True
 
 
@@ -225,7 +225,7 @@ def _dsn(
     return f"postgresql://{role}:{password}@{places}/{database}"
 
 
-PATIENCE_S = 300.0
+PRIMARY_TIMEOUT_S = 300.0
 POLL_S = 0.5
 EXISTING = "acknowledged means committed by the existing PostgreSQL at {place}"
 _NOT_READY = (
@@ -265,7 +265,7 @@ def _server_of(dsn: str) -> Dsn:
         raise UsageError(f"the PG environment variables: {error}") from None
 
 
-async def look_at(dsn: str) -> str:
+async def check_server(dsn: str) -> str:
     """Return the server's version. Raises RefusedError if the server is too old or a
     durability setting is off.
     """
@@ -284,7 +284,7 @@ async def install_shop(
 async def make_ready(
     dsn: str,
     passwords: Passwords,
-    patience_s: float = PATIENCE_S,
+    patience_s: float = PRIMARY_TIMEOUT_S,
     names: ShopNames = DEFAULT_NAMES,
 ) -> int:
     """Wait for a primary, install the shop, and return the number of migrations

@@ -53,7 +53,7 @@ class Detection:
         return ", ".join(found)
 
 
-SHIPPED = Detection()
+DEFAULT_DETECTION = Detection()
 
 
 def detection_for(rung: Rung, seconds: float | None) -> Detection:
@@ -61,7 +61,7 @@ def detection_for(rung: Rung, seconds: float | None) -> Detection:
     Raises UsageError if the topology cannot meet the limit.
     """
     if seconds is None:
-        return SHIPPED
+        return DEFAULT_DETECTION
     if not rung.balanced:
         raise UsageError(
             f"--detection-s: {rung.name} has no failure detection; only topologies "

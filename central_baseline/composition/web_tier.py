@@ -41,7 +41,10 @@ from urllib.parse import urlsplit
 
 from chandlery.central_baseline.addresses import claim_port, http_status
 from chandlery.central_baseline.composition.databases import DatabasePart
-from chandlery.central_baseline.composition.detection import SHIPPED, Detection
+from chandlery.central_baseline.composition.detection import (
+    DEFAULT_DETECTION,
+    Detection,
+)
 from chandlery.central_baseline.config import MAX_SERVERS, Layout, Secrets
 from chandlery.central_baseline.dns import Edge, ZoneSettings
 from chandlery.central_baseline.errors import StorageError, UsageError
@@ -197,7 +200,7 @@ class WebTier:
     database: DatabasePart
     cores: frozenset[int] | None = None
     cache_address: str | None = None
-    detection: Detection = SHIPPED
+    detection: Detection = DEFAULT_DETECTION
     admin_urls: list[str] = field(default_factory=list)
     join: Join | None = None  # Each app server awaits this after it starts.
     # These are the shop's public origins, if it has more than one.
@@ -550,7 +553,7 @@ def edge_part(
     layout: Layout,
     regions: tuple[str, ...],
     origin_port: int,
-    detection: Detection = SHIPPED,
+    detection: Detection = DEFAULT_DETECTION,
 ) -> EdgePart:
     """Build an edge cache for each region, and the name servers.
 
@@ -581,7 +584,7 @@ def edge_part(
 
 
 def regional_dns(
-    layout: Layout, rung: Rung, port: int, detection: Detection = SHIPPED
+    layout: Layout, rung: Rung, port: int, detection: Detection = DEFAULT_DETECTION
 ) -> EdgePart:
     """Build name servers that return the nearest healthy region's load balancer."""
     hosts = balancer_hosts(rung)

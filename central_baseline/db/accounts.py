@@ -287,7 +287,7 @@ def account_from(row: Row) -> Account:
 
 CODE_HOURS = 24
 # Characters that are easily confused are left out.
-CODE_SIGNS = "abcdefghjkmnpqrstuvwxyz23456789"
+CODE_ALPHABET = "abcdefghjkmnpqrstuvwxyz23456789"
 _CHANGE = """
 WITH changed AS (
     UPDATE accounts SET password_hash = $2, code_hash = NULL, code_expires_at = NULL
@@ -323,7 +323,7 @@ async def issue_code(database: Database, name: str) -> Code | None:
     """Issue a password reset code, replacing any earlier one. Return None if the
     account does not exist.
     """
-    groups = ("".join(map(secrets.choice, [CODE_SIGNS] * 4)) for _ in range(4))
+    groups = ("".join(map(secrets.choice, [CODE_ALPHABET] * 4)) for _ in range(4))
     text = "-".join(groups)
     rows = await database.write(
         "UPDATE accounts SET code_hash = $3, "

@@ -2,11 +2,11 @@
 replicas.
 
 `write` returns only after the server has committed durably. A statement that may be
-waiting to commit is never cancelled. After `PATIENCE_S` its outcome is reported as
-unknown, and its connection stays in use until the server ends the statement. The
-outcome is also unknown if PostgreSQL warns that it cancelled the wait for a synchronous
-standby. If no connection is free within `ACQUIRE_S`, the request is rejected and has no
-effect.
+waiting to commit is never cancelled. After `STATEMENT_TIMEOUT_S` its outcome is
+reported as unknown, and its connection stays in use until the server ends the
+statement. The outcome is also unknown if PostgreSQL warns that it cancelled the wait
+for a synchronous standby. If no connection is free within `ACQUIRE_S`, the request is
+rejected and has no effect.
 
 Every error says whether the write may have happened. Either this request had no effect
 and the client may retry elsewhere, or it may have committed and the client must retry
@@ -277,7 +277,7 @@ def one_at_a_time() -> Iterator[None]:
 ACQUIRE_S = 2.0  # A request waits at most this long for a free connection.
 CONNECT_S = 2.0
 # A write waits at most this long for its commit, which may need a standby to return.
-PATIENCE_S = 10.0
+STATEMENT_TIMEOUT_S = 10.0
 # A lock wait is safe to abort, because it happens before the commit.
 LOCK_TIMEOUT_MS = 3000
 STATEMENT_CACHE = 200
@@ -331,7 +331,7 @@ def session_settings() -> dict[str, str]:
 @asynccontextmanager
 async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
     """Open a connection for administration, which also works through a pooler."""
-    arguments = {"timeout": PATIENCE_S, **dsn.driver_arguments()}
+    arguments = {"timeout": STATEMENT_TIMEOUT_S, **dsn.driver_arguments()}
     connection = await asyncpg.connect(**arguments, statement_cache_size=0)
     try:
         yield connection
@@ -381,9 +381,9 @@ class Database:
         self._given_up: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
-        """Close the pool, waiting up to `PATIENCE_S` for running statements."""
+        """Close the pool after running statements end, or after a timeout."""
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(STATEMENT_TIMEOUT_S):
                 await self._pool.close()
         except TimeoutError:
             self._pool.terminate()
@@ -424,10 +424,10 @@ class Database:
         connection = await self._acquire()
         transaction = connection.transaction()
         watchdog = asyncio.get_running_loop().call_later(
-            PATIENCE_S, connection.terminate
+            STATEMENT_TIMEOUT_S, connection.terminate
         )
         try:
-            with _judged(connection):
+            with _translated_errors(connection):
                 await transaction.start()
                 try:
                     yield connection
@@ -445,7 +445,7 @@ class Database:
     async def _commit(
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
     ) -> T:
-        """Await a statement that commits. Raises OutcomeUnknown after `PATIENCE_S`.
+        """Await a commit. Raises OutcomeUnknown after `STATEMENT_TIMEOUT_S`.
 
         The connection stays in use until the statement ends. A server that is waiting
         for a standby does not notice that its client has disconnected. If each
@@ -454,7 +454,7 @@ class Database:
         """
         running = asyncio.create_task(self._run(connection, statement))
         try:
-            await asyncio.wait([running], timeout=PATIENCE_S)
+            await asyncio.wait([running], timeout=STATEMENT_TIMEOUT_S)
         finally:
             if not running.done():
                 self._given_up.add(running)
@@ -467,7 +467,7 @@ class Database:
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
     ) -> T:
         try:
-            with _judged(connection):
+            with _translated_errors(connection):
                 result = await statement
         finally:
             warning = self._give_back(connection)
@@ -484,7 +484,7 @@ class Database:
     async def _read_once(self, sql: str, *values: Any) -> list[Row]:
         connection = await self._acquire()
         watchdog = asyncio.get_running_loop().call_later(
-            self._patience_s or PATIENCE_S, connection.terminate
+            self._patience_s or STATEMENT_TIMEOUT_S, connection.terminate
         )
         try:
             rows: list[Row] = await connection.fetch(sql, *values)
@@ -547,7 +547,7 @@ class Database:
         # Use SET, because poolers reject these settings as startup parameters.
         settings = "".join(f"SET {n} = '{v}'; " for n, v in session_settings().items())
         try:
-            _notice_silence(connection)
+            _enable_keepalive(connection)
             # Amounts are integers, so decode them as int instead of Decimal.
             await connection.set_type_codec(
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
@@ -570,7 +570,7 @@ class Database:
 
 
 @contextmanager
-def _judged(connection: asyncpg.Connection) -> Iterator[None]:
+def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
     """Translate database errors in this block with `outcome_of`."""
     try:
         yield
@@ -589,7 +589,7 @@ def _judged(connection: asyncpg.Connection) -> Iterator[None]:
         raise
 
 
-def _notice_silence(connection: asyncpg.Connection) -> None:
+def _enable_keepalive(connection: asyncpg.Connection) -> None:
     """Enable TCP keepalives, so that the connection fails if the server's host dies."""
     kernel = connection._transport.get_extra_info("socket")
     if kernel.family != socket.AF_UNIX:
@@ -600,15 +600,15 @@ def _notice_silence(connection: asyncpg.Connection) -> None:
 
 
 STALE_S = 3.0
-ROUND_S = 0.5
+CHECK_INTERVAL_S = 0.5
 FRESH_S = 1.0  # A successful check keeps a replica in rotation for this long.
-LOOK_S = 0.5  # A check of a database's WAL position times out after this long.
-LOOKS = 8  # A database's latency is the minimum over this many recent checks.
+CHECK_TIMEOUT_S = 0.5  # A check of a database's WAL position times out after this long.
+LATENCY_SAMPLES = 8  # A database's latency is the minimum over this many recent checks.
 # A replica whose latency exceeds the primary's by this much counts as remote.
-FAR_S = 0.01
+REMOTE_LATENCY_S = 0.01
 ELECTION_S = 30.0
 LAST_RESORT_S = 3600.0
-REPLICA_PATIENCE_S = 1.0
+REPLICA_TIMEOUT_S = 1.0
 MAX_WRITERS = 50_000
 NOBODY = 0  # Reads without a session use this account id.
 
@@ -656,7 +656,9 @@ class ReadRouter:
         self._primary = primary
         self._replicas = list(replicas)
         self._fresh_until = [0.0] * len(self._replicas)
-        self._took_s = {d: deque([0.0], LOOKS) for d in (primary, *self._replicas)}
+        self._took_s = {
+            d: deque([0.0], LATENCY_SAMPLES) for d in (primary, *self._replicas)
+        }
         # This is the primary's WAL position at the last successful check.
         self._noted: int | None = None
         self._noted_at = -math.inf
@@ -745,7 +747,10 @@ class ReadRouter:
 
     def _is_far(self, replica: Database) -> bool:
         """Return True if the replica's latency shows that it is in a remote region."""
-        return min(self._took_s[replica]) > min(self._took_s[self._primary]) + FAR_S
+        return (
+            min(self._took_s[replica])
+            > min(self._took_s[self._primary]) + REMOTE_LATENCY_S
+        )
 
     def _in_rotation(self, now: float) -> list[Database]:
         return [
@@ -755,11 +760,11 @@ class ReadRouter:
         ]
 
     async def watch(self) -> None:
-        """Check the primary and the replicas every `ROUND_S`, until cancelled."""
+        """Check all nodes every `CHECK_INTERVAL_S`, until cancelled."""
         while self._replicas:
             began = time.monotonic()
             await self.look()
-            await asyncio.sleep(max(0.0, ROUND_S - (time.monotonic() - began)))
+            await asyncio.sleep(max(0.0, CHECK_INTERVAL_S - (time.monotonic() - began)))
 
     async def look(self) -> None:
         """Check all nodes once. Keep in rotation the replicas that have replayed the
@@ -781,7 +786,7 @@ class ReadRouter:
             self._followed = [at is not None for at in replayed]
             self._last_resort = []
         else:
-            self._last_resort = self._who_has(self._noted, replayed)
+            self._last_resort = self._replicas_at(self._noted, replayed)
             # Exclude a former primary that has just returned, because its WAL may have
             # diverged.
             replayed = [
@@ -794,7 +799,7 @@ class ReadRouter:
             good = at is not None and wanted is not None and at >= wanted
             self._fresh_until[number] = now + FRESH_S if good else 0.0
 
-    def _who_has(
+    def _replicas_at(
         self, wanted: int | None, replayed: list[int | None]
     ) -> list[Database]:
         """Return the replicas that have replayed `wanted`, most advanced first."""
@@ -808,7 +813,7 @@ class ReadRouter:
     async def _position(self, database: Database, sql: str) -> Row | None:
         began = time.monotonic()
         try:
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
                 with urgent():
                     row = await database.read_row(sql)
             self._took_s[database].append(time.monotonic() - began)

@@ -119,7 +119,7 @@ async def find_primary(nodes: Sequence[NodePlace]) -> NodePlace | None:
     return None
 
 
-async def hold_to_settings(node: NodePlace, cluster: Cluster) -> None:
+async def update_settings(node: NodePlace, cluster: Cluster) -> None:
     """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
     if Patroni rejects them.
     """

@@ -116,7 +116,7 @@ def name_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
     return _NAME(handler, names, 1 if count is None and "*" in names else count)
 
 
-def end_with_all(*_: object) -> None:
+def on_sigquit(*_: object) -> None:
     """Handle SIGQUIT by shutting down without a handover."""
     Ha.shutdown = shutdown
     os.kill(os.getpid(), signal.SIGTERM)
@@ -186,21 +186,21 @@ def expire_keys(store: Any) -> None:
             store._expire(key, value, callback=partial(agreed, key, value))
 
 
-def mend_leases() -> None:
+def patch_leases() -> None:
     """Apply the lease patch. It assumes that the process has only one Raft store."""
     KVStoreTTL._onTick = on_tick
     KVStoreTTL._KVStoreTTL__expire_keys = expire_keys
 
 
-def mend() -> None:
+def apply_patches() -> None:
     """Apply all patches to Patroni in this process."""
-    signal.signal(signal.SIGQUIT, end_with_all)
+    signal.signal(signal.SIGQUIT, on_sigquit)
     Rewind.pg_rewind = rewind
     Ha.fetch_nodes_statuses = statuses
     SyncHandler.set_synchronous_standby_names = name_standbys
-    mend_leases()
+    patch_leases()
 
 
 if __name__ == "__main__":
-    mend()
+    apply_patches()
     sys.exit(program.main())

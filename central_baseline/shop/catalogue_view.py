@@ -10,16 +10,16 @@ that predates their own last write. The server instead waits up to `WAIT_S` for 
 This fallback exists only in topologies with standbys. It is never used for orders,
 because writes without a quorum may be rolled back.
 
-With `shared`, one database read serves all requests for `MOMENT_S`. Customers still see
-their own writes. Without standbys, they also see every write that this server has
-acknowledged. A purchase does not force a new read, because its quantity is subtracted
-from the encoded copy.
+With `shared`, one database read serves all requests for `SHARED_READ_S`. Customers
+still see their own writes. Without standbys, they also see every write that this server
+has acknowledged. A purchase does not force a new read, because its quantity is
+subtracted from the encoded copy.
 
 A result of `Cache.fetch` was read from the database at most `ttl_s` ago, regardless of
 races. An entry's lifetime counts from the start of the read that filled it, and the
 cache server enforces it. Writers also delete the entry, so stale results are rare.
 Concurrent misses on one server share one database read. If the cache is down or stalls,
-it delays requests by at most `CACHE_PATIENCE_S` and is then bypassed for `BYPASS_S`.
+it delays requests by at most `CACHE_TIMEOUT_S` and is then bypassed for `BYPASS_S`.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -53,7 +53,7 @@ from chandlery.central_baseline.db.database import (
 from chandlery.shop_contract.rules import Catalogue, Design
 
 T = TypeVar("T")
-CACHE_PATIENCE_S = 0.1
+CACHE_TIMEOUT_S = 0.1
 BYPASS_S = 1.0
 PREFIX = "shop:"
 CACHE_CONNECTIONS = 64
@@ -72,8 +72,8 @@ class Cache:
         if address is not None:
             self._client = Valkey.from_url(
                 address if "://" in address else f"unix://{address}",
-                socket_timeout=CACHE_PATIENCE_S,
-                socket_connect_timeout=CACHE_PATIENCE_S,
+                socket_timeout=CACHE_TIMEOUT_S,
+                socket_connect_timeout=CACHE_TIMEOUT_S,
                 max_connections=CACHE_CONNECTIONS,
             )
         self._connections = asyncio.Semaphore(CACHE_CONNECTIONS)
@@ -220,12 +220,12 @@ class SharedRead(Generic[T]):
 
 
 CATALOGUE = "catalogue"
-MOMENT_S = 0.1
+SHARED_READ_S = 0.1
 # Stock changes with every sale, so cached stock levels may be this old. Changes to
 # prices and options invalidate the cache immediately.
 CATALOGUE_TTL_S = 2.0
 CLOCK_S = 0.001  # Clients report the time of their last write in whole milliseconds.
-PATIENCE_S = 2.0  # A read falls back to a stale copy after this timeout.
+READ_TIMEOUT_S = 2.0  # A read falls back to a stale copy after this timeout.
 KEEP_EVERY_S = 1.0
 WAIT_S = 8.0  # A demoted primary normally returns, read-only, within this time.
 RETRY_S = 0.2
@@ -297,8 +297,8 @@ class CatalogueView:
         # This is when a write through this server last invalidated the shared reads.
         self._changed_at = -math.inf
         # Standbys may lag behind the primary, so their reads are shared separately.
-        self._of_primary = SharedRead[_Copy](MOMENT_S)
-        self._of_others = SharedRead[_Copy](MOMENT_S)
+        self._of_primary = SharedRead[_Copy](SHARED_READ_S)
+        self._of_others = SharedRead[_Copy](SHARED_READ_S)
 
     async def show(
         self, reader: Readable, written_ago_s: float | None
@@ -315,14 +315,14 @@ class CatalogueView:
         self, reader: Readable, written_ago_s: float | None
     ) -> CatalogueAnswer:
         """Return the catalogue as `show` does, but share one read among all requests
-        for `MOMENT_S`.
+        for `SHARED_READ_S`.
         """
         wrote_at = _wrote_at(written_ago_s)
         return await self._show(lambda: self._shared(reader, wrote_at), wrote_at)
 
     async def _shared(self, reader: Readable, wrote_at: float) -> bytes:
         while True:
-            self._refuse_in_the_dark()
+            self._require_a_database()
             moment, since = self._of_others, self._changed_at
             if reader is self._reads.primary:
                 moment, since = self._of_primary, max(since, wrote_at + CLOCK_S)
@@ -410,11 +410,11 @@ class CatalogueView:
             self._copied_at = began
 
     async def _fresh(self, reader: Readable) -> bytes:
-        self._refuse_in_the_dark()
-        ttl_s = CATALOGUE_TTL_S - MOMENT_S
+        self._require_a_database()
+        ttl_s = CATALOGUE_TTL_S - SHARED_READ_S
         return await self._cache.fetch(CATALOGUE, ttl_s, lambda: self._read(reader))
 
-    def _refuse_in_the_dark(self) -> None:
+    def _require_a_database(self) -> None:
         if self._reads.is_dark:
             raise DatabaseUnavailable("neither a primary nor a standby answers")
 
@@ -432,7 +432,7 @@ class CatalogueView:
         return CatalogueAnswer(self._copy, age_s)
 
     async def _read(self, reader: Readable) -> bytes:
-        patience_s = PATIENCE_S if self._reads.has_replicas else None
+        patience_s = READ_TIMEOUT_S if self._reads.has_replicas else None
         try:
             async with asyncio.timeout(patience_s):
                 found, paused = await read_catalogue(reader)

@@ -44,11 +44,11 @@ from chandlery.shop_contract.rules import (
 )
 from chandlery.shop_contract.rules.reasons import MAX_STOCK
 
-PARALLEL = 8  # At most this many groups are committed concurrently.
+MAX_GROUPS = 8  # At most this many groups are committed concurrently.
 OVERTAKE_S = 0.1
-LARGEST = 16  # A group has at most this many entries.
+MAX_GROUP_SIZE = 16  # A group has at most this many entries.
 # When this many entries are waiting, a group starts even during another commit.
-ENOUGH = LARGEST
+FULL_GROUP = MAX_GROUP_SIZE
 BUSY = 4
 LINGER_S = 0.01
 # An entry waits at most this long to join a group, the same as for a connection.
@@ -67,7 +67,7 @@ class GroupCommit(Generic[Entry, Result]):
     A commit costs the database more than the order in it, because of disk flushes and
     messages to standbys. Batching gives a busy database fewer commits instead of longer
     queues. The next group starts when a commit ends, which takes a few milliseconds, or
-    when `ENOUGH` entries are waiting. It also starts after `OVERTAKE_S`, so that a
+    when `FULL_GROUP` entries are waiting. It also starts after `OVERTAKE_S`, so that a
     commit that waits for a lock or a standby does not hold up other entries.
 
     If at least `BUSY` entries were in progress together, the next group waits up to
@@ -105,7 +105,7 @@ class GroupCommit(Generic[Entry, Result]):
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()
         self._waiting[future] = entry, loop.time()
-        self._plan(ENOUGH if self._groups else self._expected)
+        self._plan(FULL_GROUP if self._groups else self._expected)
         return await future
 
     def _plan(self, enough: int) -> None:
@@ -115,7 +115,7 @@ class GroupCommit(Generic[Entry, Result]):
         if not self._waiting or self._starts:
             return
         loop = asyncio.get_running_loop()
-        if len(self._waiting) >= enough and len(self._groups) < PARALLEL:
+        if len(self._waiting) >= enough and len(self._groups) < MAX_GROUPS:
             self._starts = True
             self._stop_timer()
             loop.call_soon(self._start)
@@ -128,11 +128,11 @@ class GroupCommit(Generic[Entry, Result]):
         commits are running.
         """
         self._timer = None
-        if len(self._groups) < PARALLEL:
+        if len(self._groups) < MAX_GROUPS:
             self._start()
         else:
             self._refuse(asyncio.get_running_loop().time() - WAIT_S)
-            self._plan(ENOUGH)
+            self._plan(FULL_GROUP)
 
     def _refuse(self, before: float) -> None:
         """Raise Overloaded for the waiting entries that arrived by `before`."""
@@ -144,12 +144,12 @@ class GroupCommit(Generic[Entry, Result]):
 
     def _start(self) -> None:
         self._starts = False
-        futures = list(self._waiting)[:LARGEST]
+        futures = list(self._waiting)[:MAX_GROUP_SIZE]
         group = [(future, self._waiting.pop(future)[0]) for future in futures]
         task = asyncio.create_task(self._run(group))
         self._groups.add(task)
         task.add_done_callback(self._end)
-        self._plan(ENOUGH)
+        self._plan(FULL_GROUP)
 
     def _end(self, task: asyncio.Task[None]) -> None:
         self._groups.discard(task)
@@ -177,7 +177,7 @@ class GroupCommit(Generic[Entry, Result]):
             else:
                 future.set_result(result)
         under_way = len(group) + len(self._waiting)
-        self._expected = min(under_way, LARGEST) if under_way >= BUSY else 1
+        self._expected = min(under_way, MAX_GROUP_SIZE) if under_way >= BUSY else 1
 
 
 # A write is attempted at most this often if its data keeps changing concurrently.

@@ -50,7 +50,7 @@ LONGEST_NAME = 254  # This is the maximum length of an email address.
 NAME = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
 # Before normalization, an accent may be a separate code point.
 TYPED_NAME = text(2 * LONGEST_NAME)
-PASSWORD = text(sessions.MAX_SIGNS)
+PASSWORD = text(sessions.MAX_CODE_POINTS)
 CREDENTIALS = {"name": TYPED_NAME, "password": PASSWORD}
 NEW_PASSWORD = {**CREDENTIALS, "new_password": PASSWORD}
 ADDRESS = {"delivery": DELIVERY}
@@ -77,7 +77,7 @@ async def register(request: web.Request) -> web.Response:
 async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
     services = services_of(request)
-    account = await _whose(services, **await read_body(request, CREDENTIALS))
+    account = await _authenticate(services, **await read_body(request, CREDENTIALS))
     if account is None:
         raise not_signed_in("name or password is wrong")
     return _signed_in(account, await services.sessions.open(account), 200)
@@ -99,7 +99,7 @@ async def change_password(request: web.Request) -> web.Response:
     chosen = _new_password(body, "new_password")
     name, password = body["name"], body["password"]
     account = await accounts.by_code(services.reads.primary, name, password)
-    account = account or await _whose(services, name, password)
+    account = account or await _authenticate(services, name, password)
     if account is None:
         raise _wrong_password()
     encoded = await services.passwords.hash(chosen)
@@ -112,7 +112,7 @@ async def close_account(request: web.Request) -> web.Response:
     """Close the caller's account permanently."""
     services, caller = await asked_by(request)
     body = await read_body(request, {"password": PASSWORD})
-    if await _whose(services, caller.name, body["password"]) is None:
+    if await _authenticate(services, caller.name, body["password"]) is None:
         raise _wrong_password()
     try:
         await accounts.close_account(services.primary, caller.id)
@@ -160,7 +160,7 @@ async def withdraw(request: web.Request) -> web.Response:
     return answer({"amount": str(amount)})
 
 
-async def _whose(services: Services, name: str, password: str) -> Account | None:
+async def _authenticate(services: Services, name: str, password: str) -> Account | None:
     """Return the account if both name and password are correct, or else None."""
     found = await accounts.by_name(services.reads.primary, name)
     account, encoded = found or (None, None)

@@ -31,7 +31,7 @@ import uvloop
 from aiohttp import web
 
 from chandlery.central_baseline.db.database import (
-    REPLICA_PATIENCE_S,
+    REPLICA_TIMEOUT_S,
     Database,
     ReadRouter,
 )
@@ -91,7 +91,7 @@ def make_services(settings: WebSettings) -> Services:
     # connections.
     reading = Database(dsn, settings.reading_connections, name, is_primary=True)
     replicas = [
-        Database(replica, settings.connections, name, REPLICA_PATIENCE_S)
+        Database(replica, settings.connections, name, REPLICA_TIMEOUT_S)
         for replica in settings.replica_dsns
     ]
     reads = ReadRouter(reading, replicas)

@@ -162,7 +162,7 @@ _HEX = re.compile(r"0x[0-9a-fA-F]*")
 MAX_TEXT = 256
 MAX_BODY = 16 * 1024  # This is the default size limit of a request body, in bytes.
 # Reading a body has a timeout, because a slow client occupies a request slot.
-PATIENCE_S = 10.0
+BODY_TIMEOUT_S = 10.0
 # This many bytes hold the largest batch with the longest delivery envelopes.
 MAX_BATCH_BODY = 64 * 1024
 
@@ -299,7 +299,7 @@ WHOLE = Kind(_whole, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$
 AMOUNT = Kind(_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
 REFERENCE = Kind(_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"})
 # A purchase's reference may have any length here, because the shop's rules check it.
-BOUGHT_AS = replace(REFERENCE, read=hex_bytes)
+PURCHASE_REFERENCE = replace(REFERENCE, read=hex_bytes)
 DELIVERY = Kind(
     hex_bytes,
     {
@@ -324,7 +324,7 @@ async def read_body(
     try:
         data = await _received(request)
     except TimeoutError as error:
-        message = f"the body did not arrive within {PATIENCE_S} seconds"
+        message = f"the body did not arrive within {BODY_TIMEOUT_S} seconds"
         raise Refusal(408, "body_too_slow", message) from error
     except ConnectionError as error:
         raise malformed("the connection closed before the body was complete") from error
@@ -342,11 +342,11 @@ async def read_body(
 
 
 async def _received(request: web.Request) -> bytes:
-    """Read the request body. Raises TimeoutError after `PATIENCE_S`."""
+    """Read the request body. Raises TimeoutError after `BODY_TIMEOUT_S`."""
     # The body usually arrives with the headers, and then needs no timer.
     if request.content.is_eof():
         return await request.read()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(BODY_TIMEOUT_S):
         return await request.read()
 
 

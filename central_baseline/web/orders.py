@@ -12,10 +12,10 @@ from chandlery.central_baseline.shop.catalogue_view import Sale
 from chandlery.central_baseline.shop.selling import StepWith, may_read
 from chandlery.central_baseline.web.messages import (
     AMOUNT,
-    BOUGHT_AS,
     DELIVERY,
     DESIGN,
     MAX_BATCH_BODY,
+    PURCHASE_REFERENCE,
     REFERENCE,
     WHOLE,
     Refusal,
@@ -55,7 +55,7 @@ ORDER = {
     "design": DESIGN,
     "quantity": WHOLE,
     "maximum_price": AMOUNT,
-    "reference": BOUGHT_AS,
+    "reference": PURCHASE_REFERENCE,
     "delivery": DELIVERY.optional(b""),
 }
 PURCHASE = {**ORDER, "payment": AMOUNT.optional()}

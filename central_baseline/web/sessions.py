@@ -1,9 +1,9 @@
 """Authentication: bearer tokens, session cookies with CSRF tokens, and passwords.
 
 A session token identifies an account until the session ends or expires. Lookups are
-cached for `MEMORY_S`. Every `LOOK_S`, each server polls the database for sessions that
-were ended and roles that were changed on other servers. A cookie alone cannot authorize
-a write, because browsers send it automatically.
+cached for `CACHE_TTL_S`. Every `POLL_S`, each server polls the database for sessions
+that were ended and roles that were changed on other servers. A cookie alone cannot
+authorize a write, because browsers send it automatically.
 
 Passwords are hashed in NFKC form, so that they work from any keyboard. Earlier versions
 hashed them as typed, so that form is tried as well. The parameters are OWASP's minimum
@@ -44,11 +44,11 @@ COOKIE = "session"
 # This request key holds the caller's account id.
 ACCOUNT = web.RequestKey("account_id", int)
 CSRF_HEADER = "X-CSRF-Token"
-MEMORY_S = 10.0
-LOOK_S = 0.2
+CACHE_TTL_S = 10.0
+POLL_S = 0.2
 # Sessions are read from the primary for this long after a change, which exceeds the lag
 # of any replica in rotation.
-DOUBT_S = 5.0
+PRIMARY_READS_S = 5.0
 MAX_REMEMBERED = 20_000
 MAX_TOKEN_LENGTH = 64
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -63,13 +63,13 @@ class Sessions:
         self._remembered: OrderedDict[str, tuple[Account, float]] = OrderedDict()
         # The change counter is None until the first poll.
         self._changes: int | None = None
-        self._changed_at = -DOUBT_S
+        self._changed_at = -PRIMARY_READS_S
 
     async def watch(self) -> None:
         """Poll for sessions ended and roles changed on other servers."""
         while True:
             await self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def look(self) -> None:
         """Evict from the cache the accounts that have changed since the last poll."""
@@ -94,7 +94,7 @@ class Sessions:
         account = self._recall(token)
         if account is None:
             # A replica may not have seen the start or end of a session yet.
-            is_sure = time.monotonic() >= self._changed_at + DOUBT_S
+            is_sure = time.monotonic() >= self._changed_at + PRIMARY_READS_S
             primary = self._reads.primary
             reader = self._reads.reader(NOBODY) if is_sure else primary
             # An order's session lookup must not queue behind a backlog of reads.
@@ -121,7 +121,7 @@ class Sessions:
         other servers to notice.
         """
         self.forget(account_id)
-        await asyncio.sleep(2 * LOOK_S)
+        await asyncio.sleep(2 * POLL_S)
 
     def forget(self, account_id: int) -> None:
         """Drop cached data of an account whose sessions or roles have changed."""
@@ -135,7 +135,7 @@ class Sessions:
         return account if time.monotonic() < until else None
 
     def _remember(self, token: str, account: Account) -> None:
-        self._remembered[token] = (account, time.monotonic() + MEMORY_S)
+        self._remembered[token] = (account, time.monotonic() + CACHE_TTL_S)
         self._remembered.move_to_end(token)
         while len(self._remembered) > MAX_REMEMBERED:
             self._remembered.popitem(last=False)
@@ -195,7 +195,7 @@ MAX_NAMES_WATCHED = 10_000
 MIN_LENGTH = 10
 MAX_LENGTH = 128
 # Before normalization, an accented letter may take several code points.
-MAX_SIGNS = 4 * MAX_LENGTH
+MAX_CODE_POINTS = 4 * MAX_LENGTH
 
 T = TypeVar("T")
 

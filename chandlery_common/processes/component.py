@@ -235,7 +235,7 @@ class Component:
             # A server that started earlier may have exited in the meantime.
             if any(child.exited.done() for child in self._children.values()):
                 self.failed_starts += 1
-                await self._bury()
+                await self._clean_up_after_exit()
                 raise StartError(f"{self.name}: a server died while starting")
             self.state = RunState.RUNNING
             self.failed_starts = 0
@@ -349,9 +349,9 @@ class Component:
     async def _die(self, child: Child) -> None:
         async with self._changing:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
-                await self._bury()
+                await self._clean_up_after_exit()
 
-    async def _bury(self) -> None:
+    async def _clean_up_after_exit(self) -> None:
         codes = [
             child.exited.result()
             for child in self._children.values()

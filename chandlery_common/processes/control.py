@@ -33,7 +33,7 @@ MAX_ANSWER = 4 * 1024 * 1024
 MAX_CLIENTS = 32
 MAX_SOCKET_PATH_BYTES = 100
 ANSWER_TIMEOUT_S = 30.0
-LAST_WORDS_S = 1.0  # On shutdown, responses in progress get this long to finish.
+CLOSE_TIMEOUT_S = 1.0  # On shutdown, responses in progress get this long to finish.
 
 Handle = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -82,7 +82,7 @@ class ControlServer:
         for writer in self._clients:
             writer.close()
         if self._clients:
-            await asyncio.wait(self._clients.values(), timeout=LAST_WORDS_S)
+            await asyncio.wait(self._clients.values(), timeout=CLOSE_TIMEOUT_S)
         self._path.unlink(missing_ok=True)
 
     async def _serve(

@@ -6,7 +6,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.central_baseline.composition.compose import compose
-from chandlery.central_baseline.composition.detection import SHIPPED, detection_for
+from chandlery.central_baseline.composition.detection import (
+    DEFAULT_DETECTION,
+    detection_for,
+)
 from chandlery.central_baseline.composition.web_tier import (
     Decider,
     ScalingRule,
@@ -93,9 +96,9 @@ def test_the_load_is_what_haproxy_counts() -> None:
 
 
 def test_without_a_wish_the_timers_are_those_that_are_shipped() -> None:
-    assert detection_for(RUNGS["single"], None) is SHIPPED
-    assert SHIPPED.said_of(RUNGS["single"]) == ""
-    assert figures_in(SHIPPED.said_of(RUNGS["cdn"])) == [20, 5, 2, 2, 2, 1]
+    assert detection_for(RUNGS["single"], None) is DEFAULT_DETECTION
+    assert DEFAULT_DETECTION.said_of(RUNGS["single"]) == ""
+    assert figures_in(DEFAULT_DETECTION.said_of(RUNGS["cdn"])) == [20, 5, 2, 2, 2, 1]
 
 
 @pytest.mark.parametrize("seconds", [20.0, 31.0])

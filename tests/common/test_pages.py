@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from chandlery.common.pages import Whole, file_response, published_page
+from chandlery.common.pages import InlinedPage, file_response, published_page
 
 
 def test_a_file_that_is_known_is_not_sent_again() -> None:
@@ -43,13 +43,13 @@ MODULES = {
 }
 
 
-def page_of(folder: Path, modules: dict[str, str]) -> Whole:
+def page_of(folder: Path, modules: dict[str, str]) -> InlinedPage:
     (folder / "index.html").write_text(PAGE)
     for name, text in modules.items():
         file = folder / "static" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    return Whole(folder)
+    return InlinedPage(folder)
 
 
 def test_a_page_comes_with_its_modules_in_one_request(tmp_path: Path) -> None:

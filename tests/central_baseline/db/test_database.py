@@ -62,7 +62,7 @@ async def test_a_write_given_up_keeps_its_connection_until_the_server_has_ended_
     holder = await asyncpg.connect(dsn)
     await holder.execute("SELECT pg_advisory_lock(23)")
     with monkeypatch.context() as hurry:
-        hurry.setattr(module, "PATIENCE_S", 0.05)
+        hurry.setattr(module, "STATEMENT_TIMEOUT_S", 0.05)
         hurry.setattr(module, "ACQUIRE_S", 0.05)
         with pytest.raises(OutcomeUnknown):
             await one.write("SELECT pg_advisory_xact_lock(23)")

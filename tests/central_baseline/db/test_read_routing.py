@@ -30,7 +30,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """The router's: no node seems far, stale or silent because the machine is slow."""
     found = Clock()
     monkeypatch.setattr(database, "time", found)
-    monkeypatch.setattr(database, "LOOK_S", 60.0)  # by the loop's clock
+    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)  # by the loop's clock
     return found
 
 
@@ -204,14 +204,14 @@ class Far(Node):
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
         rows = await super().read(sql, *values)
         await asyncio.sleep(0)  # the near ones answer first
-        self._clock.now_s += 3 * database.FAR_S
+        self._clock.now_s += 3 * database.REMOTE_LATENCY_S
         return rows
 
 
 async def test_a_replica_in_another_place_is_read_only_without_a_primary(
     primary: Node, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(database, "LOOKS", 1)
+    monkeypatch.setattr(database, "LATENCY_SAMPLES", 1)
     far, near = Far(100, clock), Node(100)
     reads = ReadRouter(primary, [far, near])
     await reads.look()

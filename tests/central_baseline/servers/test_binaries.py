@@ -203,7 +203,7 @@ def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[KVStoreTT
     for name in ("_onTick", "_KVStoreTTL__expire_keys"):  # put back at the end
         monkeypatch.setattr(KVStoreTTL, name, getattr(KVStoreTTL, name))
     monkeypatch.setattr(patroni_patches, "SIGHTINGS", Sightings())
-    patroni_patches.mend_leases()
+    patroni_patches.patch_leases()
     address = f"127.0.0.1:{free_ports(1)[0]}"
     found = KVStoreTTL(
         None, None, None, self_addr=address, partner_addrs=[], data_dir=str(tmp_path)

@@ -16,9 +16,9 @@ MemberStatus = sys.modules[patroni_patches.Ha.__module__]._MemberStatus
 SEEN = """
 import signal
 from chandlery.central_baseline.servers.patroni_patches import (
-    end_with_all, mend, name_standbys, rewind, shutdown, statuses
+    on_sigquit, apply_patches, name_standbys, rewind, shutdown, statuses
 )
-mend()
+apply_patches()
 from patroni.ha import Ha
 from patroni.postgresql.rewind import Rewind
 from patroni.postgresql.sync import SyncHandler

@@ -36,7 +36,7 @@ async def cache(
     unit: Component, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Cache]:
     """One that is not bypassed, however busy the machine is."""
-    monkeypatch.setattr(view, "CACHE_PATIENCE_S", DEADLINE_S)
+    monkeypatch.setattr(view, "CACHE_TIMEOUT_S", DEADLINE_S)
     found = Cache(unit.servers[0].address)
     yield found
     await found.close()

@@ -55,10 +55,10 @@ class Cluster:
 @pytest.fixture(autouse=True)
 def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing runs out because the machine is slow."""
-    monkeypatch.setattr(catalogue_view, "MOMENT_S", 60.0)
-    monkeypatch.setattr(catalogue_view, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "SHARED_READ_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 60.0)
     monkeypatch.setattr(database, "FRESH_S", 60.0)
-    monkeypatch.setattr(database, "LOOK_S", 60.0)
+    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
@@ -142,7 +142,7 @@ async def test_a_primary_that_does_not_answer_in_time_is_not_waited_for(
         async def read(self, sql: str, *values: object) -> list[object]:
             return await asyncio.Event().wait() and []
 
-    monkeypatch.setattr(catalogue_view, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 0.0)
     shown = await cluster.view.show(Silent(100), None)
     assert (shown.document, shown.age_s is not None) == (b"1", True)
 

@@ -7,7 +7,12 @@ import pytest
 
 from chandlery.central_baseline.db.database import Overloaded
 from chandlery.central_baseline.shop import selling
-from chandlery.central_baseline.shop.selling import BUSY, ENOUGH, LARGEST, GroupCommit
+from chandlery.central_baseline.shop.selling import (
+    BUSY,
+    FULL_GROUP,
+    MAX_GROUP_SIZE,
+    GroupCommit,
+)
 
 
 class Commits:
@@ -39,7 +44,7 @@ async def commits() -> Commits:
 
 def shared(monkeypatch: pytest.MonkeyPatch, commits: Commits) -> GroupCommit[int, int]:
     """Only one group at a time may be on its way."""
-    monkeypatch.setattr(selling, "PARALLEL", 1)
+    monkeypatch.setattr(selling, "MAX_GROUPS", 1)
     return GroupCommit(commits.commit)
 
 
@@ -49,18 +54,20 @@ async def test_who_comes_during_a_commit_shares_the_next_one(
     gathered = shared(monkeypatch, commits)
     sent = [asyncio.create_task(gathered.send(0))]
     await commits.next()
-    sent += [asyncio.create_task(gathered.send(n)) for n in range(1, LARGEST + 3)]
+    sent += [
+        asyncio.create_task(gathered.send(n)) for n in range(1, MAX_GROUP_SIZE + 3)
+    ]
     for number in range(3):
         commits.ends[number].set()
         if number < 2:
             await commits.next()
     answers = await asyncio.gather(*sent, return_exceptions=True)
-    assert [len(group) for group in commits.groups] == [1, LARGEST, 2]
+    assert [len(group) for group in commits.groups] == [1, MAX_GROUP_SIZE, 2]
     assert [answer for answer in answers if isinstance(answer, int)] == [
-        *range(0, LARGEST + 3, 2)
+        *range(0, MAX_GROUP_SIZE + 3, 2)
     ]
     assert [str(a) for a in answers if isinstance(a, ValueError)] == [
-        str(number) for number in range(1, LARGEST + 3, 2)
+        str(number) for number in range(1, MAX_GROUP_SIZE + 3, 2)
     ]
 
 
@@ -77,7 +84,7 @@ async def test_an_ordinary_commit_is_not_overtaken(
     commits.ends[0].set()
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
-    more = range(6, 6 + 2 * ENOUGH, 2)  # so many need not wait for its end
+    more = range(6, 6 + 2 * FULL_GROUP, 2)  # so many need not wait for its end
     sent += [asyncio.create_task(gathered.send(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]
@@ -156,7 +163,7 @@ async def test_who_finds_no_place_in_time_was_certainly_not_sent(
 async def test_slow_commits_that_filled_all_places_leave_the_next_one_free(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selling, "PARALLEL", 2)
+    monkeypatch.setattr(selling, "MAX_GROUPS", 2)
     monkeypatch.setattr(selling, "OVERTAKE_S", 0.001)
     monkeypatch.setattr(selling, "WAIT_S", 0.05)
     gathered = GroupCommit(commits.commit)

@@ -124,7 +124,7 @@ async def test_an_unexpected_error_is_logged_without_what_a_client_sent(
 async def test_a_body_that_does_not_come_is_not_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(messages, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(messages, "BODY_TIMEOUT_S", 0.05)
     services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
     async with TestServer(public_app(services)) as server:
         reader, writer = await asyncio.open_connection(server.host, server.port)

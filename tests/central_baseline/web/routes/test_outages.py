@@ -40,7 +40,7 @@ class Outage:
 
     async def begin(self, patience_s: float = DEADLINE_S) -> None:
         """Return once commits wait; this process gives them up after `patience_s`."""
-        self._patched.setattr(database, "PATIENCE_S", patience_s)
+        self._patched.setattr(database, "STATEMENT_TIMEOUT_S", patience_s)
         await self._set("SET synchronous_standby_names = 'away'")
         async with asyncio.timeout(DEADLINE_S):
             while not await self._sql.fetchval(WAITING):
