@@ -24,6 +24,28 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(extras="central")
     verbs = parser.add_subparsers(metavar="VERB", required=True)
 
+    _configure_up(verbs)
+
+    down = verbs.add_parser("down", help="stop a topology and keep its data")
+    add_existing(down)
+    down.set_defaults(run=run_down)
+
+    status = verbs.add_parser(
+        "status", help="show each component's state and resource usage"
+    )
+    add_existing(status)
+    status.set_defaults(run=run_status)
+    configure_more(verbs)
+
+
+def configure_more(verbs: Verbs) -> None:
+    """Add the subcommands other than `up`, `down` and `status`."""
+    _configure_manifests(verbs)
+    _configure_upkeep(verbs)
+    _configure_bench(verbs)
+
+
+def _configure_up(verbs: Verbs) -> None:
     up = verbs.add_parser("up", help="start a topology and print its URL")
     up.add_argument(
         "rung",
@@ -32,24 +54,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "cached, cdn, redundant or multi-region",
     )
     add_place(up)
-    up.add_argument(
-        "--servers",
-        type=int,
-        help="number of app servers, 1 to 8, in topologies with a load balancer "
-        "(default: 2)",
-    )
-    up.add_argument(
-        "--replicas",
-        type=int,
-        help="number of standby databases, 2 to 4, in topologies with a database "
-        "cluster (default: 2)",
-    )
-    up.add_argument(
-        "--balancers",
-        type=int,
-        help="number of load balancers, 1 or 2, for horizontal, replicated, cached "
-        "and redundant (default: 2 for redundant, otherwise 1)",
-    )
+    _add_sizes(up)
     up.add_argument(
         "--dcs",
         default="raft",
@@ -88,23 +93,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     up.set_defaults(run=run_up)
 
-    down = verbs.add_parser("down", help="stop a topology and keep its data")
-    add_existing(down)
-    down.set_defaults(run=run_down)
-
-    status = verbs.add_parser(
-        "status", help="show each component's state and resource usage"
-    )
-    add_existing(status)
-    status.set_defaults(run=run_status)
-    configure_more(verbs)
-
-
-def configure_more(verbs: Verbs) -> None:
-    """Add the subcommands other than `up`, `down` and `status`."""
-    _configure_manifests(verbs)
-    _configure_upkeep(verbs)
-
 
 def _configure_manifests(verbs: Verbs) -> None:
     manifests = verbs.add_parser(
@@ -122,24 +110,7 @@ def _configure_manifests(verbs: Verbs) -> None:
     manifests.add_argument(
         "--out", type=Path, help="output directory (default: ./manifests-RUNG-FORMAT)"
     )
-    manifests.add_argument(
-        "--servers",
-        type=int,
-        help="number of app servers, 1 to 8, in topologies with a load balancer "
-        "(default: 2)",
-    )
-    manifests.add_argument(
-        "--replicas",
-        type=int,
-        help="number of standby databases, 2 to 4, in topologies with a database "
-        "cluster (default: 2)",
-    )
-    manifests.add_argument(
-        "--balancers",
-        type=int,
-        help="number of load balancers, 1 or 2, for horizontal, replicated, cached "
-        "and redundant (default: 2 for redundant, otherwise 1)",
-    )
+    _add_sizes(manifests)
     manifests.add_argument(
         "--dcs",
         default="raft",
@@ -224,6 +195,8 @@ def _configure_upkeep(verbs: Verbs) -> None:
     password.add_argument("name", metavar="NAME", help="name of the customer's account")
     password.set_defaults(run=run_password)
 
+
+def _configure_bench(verbs: Verbs) -> None:
     bench = verbs.add_parser(
         "bench",
         help="compare order throughput with pgbench, and measure CPU time per route "
@@ -239,6 +212,27 @@ def _configure_upkeep(verbs: Verbs) -> None:
         "shop (default: 2)",
     )
     bench.set_defaults(run=run_bench)
+
+
+def _add_sizes(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--servers",
+        type=int,
+        help="number of app servers, 1 to 8, in topologies with a load balancer "
+        "(default: 2)",
+    )
+    parser.add_argument(
+        "--replicas",
+        type=int,
+        help="number of standby databases, 2 to 4, in topologies with a database "
+        "cluster (default: 2)",
+    )
+    parser.add_argument(
+        "--balancers",
+        type=int,
+        help="number of load balancers, 1 or 2, for horizontal, replicated, cached "
+        "and redundant (default: 2 for redundant, otherwise 1)",
+    )
 
 
 def _add_database_name(parser: argparse.ArgumentParser) -> None:
