@@ -113,6 +113,8 @@ class StorageConfig:
     archive: bool = True
     state_window: int = 128
     """Blocks."""
+    keep_blocks: int = 0
+    """Number of newest blocks to keep, with their receipts and logs; 0 keeps all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +186,8 @@ CHOICES = {
     "log.format": ("auto", "json", "plain"),
 }
 SECRETS = ("rpc.token",)
+MIN_KEPT_BLOCKS = 512
+"""A snapshot needs the newest 257 blocks, and the node prunes while it is taken."""
 MINIMUMS = {
     "storage.state_window": 1,
     "executor.memory_mib": 64,
@@ -198,12 +202,15 @@ def load_config(
     directory: Path,
     overrides: Mapping[str, Any] | None = None,
     environment: Mapping[str, str] = os.environ,
+    may_be_new: bool = False,
 ) -> NodeConfig:
-    """Read DIRECTORY/node.toml and apply environment and flags.
+    """Read DIRECTORY/node.toml and apply environment and flags. With `may_be_new`, a
+    missing file stands for the defaults.
 
     Raises ConfigError, with what to do next.
     """
-    values = _read_toml(directory / "node.toml")
+    path = directory / "node.toml"
+    values = {} if may_be_new and not path.exists() else _read_toml(path)
     check_variables(environment)
     for name, text in environment.items():
         key = None if _is_of_a_service(name, text) else _key_of_variable(name)
@@ -216,7 +223,18 @@ def load_config(
         section: factory(**_section_values(section, factory, values))
         for section, factory in SECTIONS.items()
     }
+    _check_pruning(sections["storage"])
     return NodeConfig(directory, **sections)
+
+
+def _check_pruning(storage: StorageConfig) -> None:
+    least = max(MIN_KEPT_BLOCKS, storage.state_window)
+    if 0 < storage.keep_blocks < least:
+        raise ConfigError(f"[storage] keep_blocks must be 0, or {least} or more")
+    if storage.keep_blocks and storage.archive:
+        raise ConfigError(
+            "[storage] keep_blocks needs archive = false: an archive keeps all blocks"
+        )
 
 
 def check_variables(environment: Mapping[str, str]) -> None:

@@ -1,7 +1,7 @@
 """Creates an order's receipt: its events, and a node's proofs of them.
 
 `chandlery verify` checks the document offline (node/chain/proofs.py has its
-format). Logs are searched from the newest block backwards until the order was placed.
+format). A node with a log index finds the events in at most two requests.
 """
 
 from collections.abc import Iterator
@@ -14,11 +14,18 @@ from chandlery.common.documents import parse_json
 from chandlery.common.endpoints import endpoint_url, open_url, post
 from chandlery.common.showing import shown_url
 from chandlery.shop_contract.artifact import STATUSES, decode_event, event_topic
-from chandlery.shop_contract.jsonrpc import USAGE, JsonRpc, ShopError, quantity
+from chandlery.shop_contract.jsonrpc import (
+    USAGE,
+    JsonRpc,
+    RpcRefusal,
+    ShopError,
+    quantity,
+)
 
 FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
-BLOCKS_A_QUERY = 1_000  # the limit of a node
+BLOCKS_A_QUERY = 1_000
+"""The range of the first query, and of all if a node refuses a wider one."""
 
 
 def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
@@ -67,14 +74,35 @@ def _order_logs(rpc: JsonRpc, shop: str, order_id: int) -> list[dict[str, Any]]:
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
     wanted = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
     found: list[dict[str, Any]] = []
-    last = quantity(rpc, "eth_blockNumber")
-    for to in range(last, -1, -BLOCKS_A_QUERY):
-        first = max(0, to - BLOCKS_A_QUERY + 1)
-        window = {"fromBlock": hex(first), "toBlock": hex(to)}
-        found = rpc.call("eth_getLogs", {**wanted, **window}) + found
+    for page in _pages_backwards(rpc, wanted):
+        found = page + found
         if found and found[0]["topics"][0] == topics[0]:
             return found
-    raise ShopError(f"the shop at {shop} has no order {order_id} on this chain")
+    raise ShopError(
+        f"the shop at {shop} has no order {order_id} on this chain, or this node has "
+        "pruned it"
+    )
+
+
+def _pages_backwards(
+    rpc: JsonRpc, wanted: dict[str, Any]
+) -> Iterator[list[dict[str, Any]]]:
+    """The logs of the newest blocks, and then of all older ones."""
+    to, span, may_widen = quantity(rpc, "eth_blockNumber"), BLOCKS_A_QUERY, True
+    while to >= 0:
+        first = max(0, to - span + 1)
+        query = {**wanted, "fromBlock": hex(first), "toBlock": hex(to)}
+        try:
+            yield rpc.call("eth_getLogs", query)
+        except RpcRefusal as refusal:
+            if "pruned history" in str(refusal):
+                yield rpc.call("eth_getLogs", {**query, "fromBlock": "earliest"})
+                return
+            if to - first < BLOCKS_A_QUERY:
+                raise
+            span, may_widen = BLOCKS_A_QUERY, False
+        else:
+            to, span = first - 1, first if may_widen else span
 
 
 def _unique(logs: list[dict[str, Any]], name: str) -> Iterator[str]:

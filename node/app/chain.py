@@ -2,9 +2,11 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
+from threading import Lock
 from typing import Any, TypeVar
 
 from chandlery.node.app.status import Role, status_json
@@ -24,18 +26,27 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
     Executor,
+    StateTooDistant,
+    StateView,
     TxError,
 )
 from chandlery.node.execution.select import cpu_s
 from chandlery.node.gossip.records import RecordKind
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain, Pending
+from chandlery.node.rpc.criteria import Criteria
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
+from chandlery.node.rpc.params import BlockId
+from chandlery.node.storage.block_store import SqliteBlockStore
+from chandlery.node.storage.log_index import LogIndex
 from chandlery.node.storage.system import name_thread
 from chandlery.node.transport.handshake import wire_version_with
 from chandlery.node.transport.mesh import PeerDetails
 from chandlery.node.txpool.pool import TxPool
 
 MAX_RECENT_BYTES = 64 << 20
+MAX_OLD_BYTES = 16 << 20
+"""Blocks read from disk have their own cache, so that scans do not evict new ones."""
 MAX_RECENT_BLOCKS = 1_024
 BLOCK_BYTES = 2_400
 """What a block without transactions takes: each field of its header is an object."""
@@ -48,12 +59,13 @@ class RecentBlocks:
 
     Clients mostly request new blocks. The cache is limited by bytes, because a block
     may contain one order or a thousand, and by number, because empty ones are read
-    again in no time.
+    again in no time. It may be used from any thread.
     """
 
     def __init__(self, max_bytes: int = MAX_RECENT_BYTES) -> None:
         self._max_bytes = max_bytes
         self._bytes = 0
+        self._lock = Lock()
         self._heads: dict[int, tuple[BlockAndReceipts, int]] = {}
 
     def get(self, number: int) -> BlockAndReceipts | None:
@@ -64,17 +76,18 @@ class RecentBlocks:
     def put(self, head: BlockAndReceipts) -> None:
         """Cache a block; one that exceeds the limit is kept alone."""
         number = head.block.header.number
-        if number in self._heads:
-            return
         size = _size(head)
-        # A FinalBlock has more, which the store has, too.
-        self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
-        self._bytes += size
-        while len(self._heads) > 1 and (
-            self._bytes > self._max_bytes or len(self._heads) > MAX_RECENT_BLOCKS
-        ):
-            _, gone = self._heads.pop(next(iter(self._heads)))
-            self._bytes -= gone
+        with self._lock:
+            if number in self._heads:
+                return
+            # A FinalBlock has more, which the store has, too.
+            self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
+            self._bytes += size
+            while len(self._heads) > 1 and (
+                self._bytes > self._max_bytes or len(self._heads) > MAX_RECENT_BLOCKS
+            ):
+                _, gone = self._heads.pop(next(iter(self._heads)))
+                self._bytes -= gone
 
 
 def _size(head: BlockAndReceipts) -> int:
@@ -94,7 +107,11 @@ MAX_PENDING_BYTES = 1_000_000
 MAX_PUBLIC_NODES = 256
 
 READER_THREADS = 4
-"""Calls, traces and scans run beside the loop, at most this many at once."""
+"""Maximum number of concurrent calls and reads of one old block or state."""
+SCAN_THREADS = 2
+"""Maximum number of concurrent log scans, traces and proofs of old states."""
+MAX_SCAN_WAIT_S = 20.0
+"""A scan that has waited longer for a thread is refused."""
 
 
 class NodeChain(Chain):
@@ -108,6 +125,7 @@ class NodeChain(Chain):
         clock: Clock,
         disk: DiskSpace | None = None,
         peer_details: Callable[[], Mapping[Address, PeerDetails]] = dict,
+        log_index: LogIndex | None = None,
     ) -> None:
         super().__init__()
         self.client_version = (
@@ -129,7 +147,11 @@ class NodeChain(Chain):
         self._readers = ThreadPoolExecutor(
             READER_THREADS, "reader", name_thread, ("reader",)
         )
-        self._recent = RecentBlocks()
+        self._scanners = ThreadPoolExecutor(
+            SCAN_THREADS, "scan", name_thread, ("scan",)
+        )
+        self._log_index = log_index
+        self._recent, self._old = RecentBlocks(), RecentBlocks(MAX_OLD_BYTES)
         driver.heads.subscribe(self._recent.put)
         self.heads, self.admitted = driver.heads, driver.admitted
         self._pending_turn = asyncio.Lock()
@@ -138,7 +160,8 @@ class NodeChain(Chain):
 
     def stop(self) -> None:
         """Finish the reads under way."""
-        self._readers.shutdown(wait=True, cancel_futures=True)
+        for threads in (self._readers, self._scanners):
+            threads.shutdown(wait=True, cancel_futures=True)
 
     @property
     def chain_id(self) -> int:
@@ -172,19 +195,81 @@ class NodeChain(Chain):
         timestamp = max(head.timestamp, self._clock.wall_s())
         return BlockEnv.after(head, self.rules, timestamp=timestamp, coinbase=self._own)
 
+    @property
+    def oldest(self) -> int:
+        return self._store.oldest if self._store.oldest > 1 else 0
+
     def made(self, number: int) -> BlockAndReceipts | None:
-        if number == 0:
-            return self._first
-        if number > self._driver.head.header.number:
+        if number > self.head.number:
             return None
-        found = self._recent.get(number)
+        found = self._cached(number)
         if found is None:
             stored, receipts = self._store.at(number), self._store.receipts(number)
             if stored is None or receipts is None:
                 return None
             found = BlockAndReceipts(Block.decode(stored.block), receipts)
-            self._recent.put(found)
+            self._old.put(found)
         return found
+
+    def _cached(self, number: int) -> BlockAndReceipts | None:
+        if number == 0:
+            return self._first
+        head = self._driver.head
+        if number == head.header.number:
+            return head
+        return self._recent.get(number) or self._old.get(number)
+
+    async def _load(self, number: int) -> BlockAndReceipts | None:
+        """A block from the cache, or from the disk on a thread."""
+        return self._cached(number) or await self.blocking(lambda: self.made(number))
+
+    async def head_at(self, block_id: BlockId) -> BlockAndReceipts | None:
+        number = self.height_of(block_id)
+        if number is None:
+            return await super().head_at(block_id)
+        if number:
+            self.check_not_pruned(number)
+        return await self._load(number)
+
+    async def block_with(
+        self, transaction_hash: Hash32
+    ) -> tuple[BlockAndReceipts, int] | None:
+        place = self.locate(transaction_hash)
+        found = await self._load(place[0]) if place else None
+        return None if place is None or found is None else (found, place[1])
+
+    def _is_past(self, block_id: BlockId) -> bool:
+        return self.height_of(block_id) not in (None, self.head.number)
+
+    async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
+        if self._is_past(block_id):
+            return await self.blocking(lambda: self.require_state(block_id))
+        return await super().state_at(block_id)
+
+    async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
+        if self._is_past(block_id):
+            return await self.blocking(lambda: work(self.require_state(block_id)[1]))
+        return await super().read_state(block_id, work)
+
+    def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
+        """Reads only the header of a block that is not cached."""
+        number = self.height_of(block_id)
+        header = None if number is None else self._header(number)
+        if header is None:
+            return super().require_state(block_id)
+        return header, self.state_after(header)
+
+    def _header(self, number: int) -> Header | None:
+        found = self._cached(number)
+        return found.header if found else self._store.header_at(number)
+
+    def heights_with_logs(
+        self, criteria: Criteria, first: int, last: int
+    ) -> Iterator[int]:
+        """The blocks in a range that may have a matching log, ascending."""
+        if self._log_index is None:
+            return iter(range(first, last + 1))
+        return self._log_index.heights(criteria.addresses, criteria.topics, first, last)
 
     def number_of(self, digest: Hash32) -> int | None:
         return 0 if digest == self._genesis.digest else self._store.height_of(digest)
@@ -197,7 +282,20 @@ class NodeChain(Chain):
         return None if stored is None else stored.certificate
 
     def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
-        return asyncio.get_running_loop().run_in_executor(self._readers, work)
+        return asyncio.get_running_loop().run_in_executor(self._readers, _read, work)
+
+    def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
+        return self.blocking(work)
+
+    def scan(self, work: Callable[[], T]) -> Awaitable[T]:
+        deadline = time.monotonic() + MAX_SCAN_WAIT_S
+
+        def run() -> T:
+            if time.monotonic() > deadline:
+                raise RpcError(LIMIT_EXCEEDED, "too many scans are queued; retry later")
+            return _read(work)
+
+        return asyncio.get_running_loop().run_in_executor(self._scanners, run)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         return await self._driver.submit(raws)
@@ -273,12 +371,26 @@ class NodeChain(Chain):
         ][:MAX_PUBLIC_NODES]
 
     def validators(self, number: int) -> tuple[Address, ...]:
-        block = self.block(number)
-        if block is None:
+        if number > self.head.number:
             return ()
-        if found := successors(self._genesis.continued, number, block.digest):
+        header = self._header(number)
+        if header is None and isinstance(self._store, SqliteBlockStore):
+            # Pruning keeps every block that changed the set.
+            header = self._store.header_up_to(number)
+        if header is None:
+            return ()
+        if found := successors(self._genesis.continued, header.number, header.digest):
             return found.addresses
-        known = self._store.validators_of(Hash32(block.header.extra_data))
+        if header.extra_data == self._genesis.validators.digest:
+            return self._genesis.validators.addresses
+        known = self._store.validators_of(Hash32(header.extra_data))
         if known is not None:
             return known.addresses
         return super().validators(number)
+
+
+def _read(work: Callable[[], T]) -> T:
+    try:
+        return work()
+    except StateTooDistant as error:
+        raise server_error(str(error.args[0])) from None

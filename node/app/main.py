@@ -39,6 +39,7 @@ from chandlery.node.app.journals import (
     KnownNodes,
 )
 from chandlery.node.app.logs import EventLog, configure_logging
+from chandlery.node.app.maintenance import Maintenance
 from chandlery.node.app.reachability import endpoint_finder, until_there
 from chandlery.node.app.restarts import (
     WHY_SILENT,
@@ -72,6 +73,7 @@ from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
+from chandlery.node.rpc.methods.snapshots import SnapshotMethods
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.directory import (
@@ -83,6 +85,7 @@ from chandlery.node.storage.directory import (
     is_returning,
 )
 from chandlery.node.storage.keystore import load_node_key
+from chandlery.node.storage.log_index import LogIndex
 from chandlery.node.storage.system import SystemClock, thread_lanes
 from chandlery.node.transport.certificates import renew_if_damaged
 from chandlery.node.transport.handshake import AGENT_OF, wire_version_with
@@ -285,13 +288,20 @@ async def open_node(
 ) -> AsyncIterator[Node]:
     """A recovered node that listens; its driver is not running yet."""
     async with contextlib.AsyncExitStack() as stack:
-        ports, mesh = _open_ports(stack, config, genesis, key)
+        ports, mesh, maintenance = _open_ports(stack, config, genesis, key)
         pool = TxPool(_limits(config, genesis), zero_base_fee=_is_free(genesis))
         driver = Driver(genesis, ports, pool, Gossip(pool), _settings(config))
         await driver.start()
+        await stack.enter_async_context(maintenance.running(driver.fail))
         disk = DiskSpace(config.directory)
         chain = NodeChain(
-            genesis, driver, key.address, ports.clock, disk, mesh.peer_details
+            genesis,
+            driver,
+            key.address,
+            ports.clock,
+            disk,
+            mesh.peer_details,
+            maintenance.index,
         )
         chain.certificate_days_left = partial(
             certificate_days_left, config.directory, config.public
@@ -299,7 +309,14 @@ async def open_node(
         if is_returning(config.directory):
             chain.why_silent = WHY_SILENT
         scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
-        rpc = RpcService(chain, config.rpc, config.directory, config.public, scheduler)
+        rpc = RpcService(
+            chain,
+            config.rpc,
+            config.directory,
+            config.public,
+            scheduler,
+            SnapshotMethods(chain).table(),
+        )
         rpc.dispatcher.cache = ResponseCache(chain, rpc.call_at_once)
         collector = _collector(chain, driver, rpc, mesh)
         names = config.rpc.allowed_hosts
@@ -359,7 +376,7 @@ def _open_ports(
     config: NodeConfig,
     genesis: Genesis,
     key: PrivateKey,
-) -> tuple[DriverPorts, Mesh]:
+) -> tuple[DriverPorts, Mesh, Maintenance]:
     """What the driver works with; the stack closes it."""
     directory = StateDirectory.open(config.directory)
     stack.callback(directory.close)
@@ -371,7 +388,9 @@ def _open_ports(
     store, safety = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
     stack.callback(safety.close)
-    settings = _state_settings(config)
+    index = LogIndex(directory.path / "blocks", store)
+    stack.callback(index.close)
+    settings = state_settings(config)
     executor = open_state(directory.state, genesis, config.executor, settings, store)
     stack.callback(executor.close)
     if config.p2p.tls and renew_if_damaged(config.directory / "tls"):
@@ -402,7 +421,8 @@ def _open_ports(
         on_settings=mesh.slots.use_settings,
         on_wasted=mesh.on_wasted,
     )
-    return ports, mesh
+    kept_blocks = config.storage.keep_blocks
+    return ports, mesh, Maintenance(genesis, store, index, executor, lanes, kept_blocks)
 
 
 async def _tell_of_troubles(chain: NodeChain, disk: DiskSpace, folder: Path) -> None:
@@ -424,7 +444,8 @@ async def _tell_of_troubles(chain: NodeChain, disk: DiskSpace, folder: Path) -> 
         await asyncio.sleep(STALL_POLL_S)
 
 
-def _state_settings(config: NodeConfig) -> StateSettings:
+def state_settings(config: NodeConfig) -> StateSettings:
+    """The executor's settings from node.toml."""
     return StateSettings(
         archive=config.storage.archive,
         window_blocks=config.storage.state_window,

@@ -8,6 +8,7 @@ in.
 import argparse
 import json
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,7 @@ from chandlery.common.endpoints import url_here
 from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 
 if TYPE_CHECKING:
+    from chandlery.node.app.restore import StagedSnapshot
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
     from chandlery.node.networks.repair import NodeAddresses
@@ -66,6 +68,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="where others reach this node (default: where they see it, port 30301; "
         "needed behind a router)",
     )
+    parser.add_argument(
+        "--snapshot",
+        type=Path,
+        metavar="FILE",
+        help="start from a file of `chandlery snapshot` instead of replaying the chain",
+    )
     add_rpc_arguments(parser)
     parser.add_argument(
         "--no-start", action="store_true", help="only make the folder, do not run"
@@ -88,9 +96,15 @@ def run(arguments: argparse.Namespace) -> int:
     peers = read_lines(arguments.peer or (place.peers if place else ()))
     genesis, shop = _genesis(arguments.genesis)
     _confirm(genesis, arguments.hash, is_file="://" not in arguments.genesis)
-    if not (directory / KEY_FILE).exists():
-        _make(arguments, directory, place, peers)
-    settle(directory, genesis, peers, is_returning=arguments.key is not None)
+    with ExitStack() as stack:
+        # A snapshot is verified first, so that a bad one leaves no half-made node.
+        staged = _stage(stack, arguments.snapshot, directory, genesis)
+        if not (directory / KEY_FILE).exists():
+            _make(arguments, directory, place, peers)
+        settle(directory, genesis, peers, is_returning=arguments.key is not None)
+        if staged is not None:
+            height = staged.install(distrust_log=False)
+            print(f"verified the snapshot; the node starts at block {height}")
     if shop is not None:
         (directory / "shop.json").write_text(json.dumps(shop) + "\n")
     config = load_config(directory)
@@ -113,6 +127,28 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     print(f"Ctrl-C ends it; later: chandlery start {quote(str(directory))}", flush=True)
     return run_node(config)
+
+
+def _stage(
+    stack: ExitStack, snapshot: Path | None, directory: Path, genesis: "Genesis"
+) -> "StagedSnapshot | None":
+    """The verified snapshot, unless the node has blocks from an earlier call."""
+    from chandlery.node.app.restore import has_blocks, staged_snapshot
+    from chandlery.node.cli.snapshots import progress_printer
+    from chandlery.node.config import load_config
+
+    if snapshot is None:
+        return None
+    if has_blocks(directory, genesis):
+        print(
+            "the node has blocks, so the snapshot is not used; see `chandlery restore`"
+        )
+        return None
+    executors = load_config(directory, may_be_new=True).executor
+    staging = staged_snapshot(
+        snapshot, directory, genesis, executors, progress_printer()
+    )
+    return stack.enter_context(staging)
 
 
 def _is_started(network: Path, directory: Path) -> bool:

@@ -33,7 +33,7 @@ GROUPS = {
     "a chain of your own": ("network", "dev", "shop", "fault", "init", "start"),
     "a chain with others": (
         *("node", "genesis", "join", "peers", "validators", "changes"),
-        *("keys", "recover", "gateway", "compile"),
+        *("keys", "recover", "snapshot", "restore", "gateway", "compile"),
     ),
     "what goes on": ("status", "doctor", "trace", "verify"),
     "both worlds": ("compare", "arena", "story", "lab", "bench", "central"),

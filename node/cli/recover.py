@@ -75,6 +75,8 @@ def run(arguments: argparse.Namespace) -> int:
     opened = StateDirectory.open(directory)
     try:
         _check_others_can_go_on(directory, genesis, arguments.above)
+        known = opened.signed_before_restore(genesis.digest, node_address(directory))
+        _check_not_behind(directory, genesis, known.height)
         height, kept = opened.recover(
             genesis.digest,
             node_address(directory),
@@ -152,6 +154,23 @@ def _check_others_can_go_on(
                 f"lost its log (here it is {height})",
                 Exit.REFUSED_FOR_SAFETY,
             )
+
+
+def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
+    """A restored validator does not sign again below the height `signed`, so a chain
+    that needs it for every block would stall."""
+    from chandlery.node.chain.validators import faulty_max
+    from chandlery.node.storage.directory import DISTRUSTED_LOG
+
+    height, members = _head(directory, genesis)
+    if faulty_max(len(members)) == 0 and signed > height + 1:
+        raise CommandError(
+            f"this validator signed at height {signed}, but its blocks end at "
+            f"{height}: restore a snapshot of the node that has the newest block. Only "
+            "if no node has those blocks and you give them up, remove "
+            f"{directory / DISTRUSTED_LOG}",
+            Exit.REFUSED_FOR_SAFETY,
+        )
 
 
 def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]":

@@ -322,6 +322,10 @@ class Driver:
         work = self._context.write(lambda: store.put_evidence(evidence))
         self._context.tasks.spawn(work)
 
+    def fail(self, error: BaseException) -> None:
+        """Stop the node: `run` raises the error."""
+        self._fail(error)
+
     def _fail(self, error: BaseException) -> None:
         if self._ended is not None and not self._ended.done():
             self._ended.set_exception(error)

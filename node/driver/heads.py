@@ -73,9 +73,18 @@ class Topic(Generic[T]):
         return stop
 
     def publish(self, news: T) -> None:
-        """Call everyone who is there now, in the order they came."""
+        """Call every current subscriber, in the order of subscription. If one raises,
+        the others are still called, and the error is raised afterwards."""
+        errors: list[Exception] = []
         for call in list(self._calls.values()):
-            call(news)
+            try:
+                call(news)
+            except Exception as error:
+                errors.append(error)
+        if len(errors) > 1:
+            raise ExceptionGroup("several subscribers failed", errors)
+        if errors:
+            raise errors[0]
 
     def publish_soon(self, news: T) -> None:
         """Publish in the loop's next turn: what answers clients lets consensus go

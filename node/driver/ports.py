@@ -121,6 +121,11 @@ class BlockStore(Protocol):
         """16 bytes that also appear in the safety log of the same node."""
         ...
 
+    @property
+    def oldest(self) -> int:
+        """The height from which the log is complete; 1 unless it is pruned."""
+        ...
+
     def head(self) -> StoredBlock | None:
         """The newest block, None before the first."""
         ...

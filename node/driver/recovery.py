@@ -33,6 +33,7 @@ async def recover(
     head = _head(genesis, store)
     height, digest = executor.head
     newest = head.header.number
+    check_replayable(store, height)
     if height > newest or digest != _digest_at(genesis, store, height):
         raise StorageFailed(
             f"the state (block {height}, 0x{digest.hex()}) does not belong to the "
@@ -43,11 +44,20 @@ async def recover(
         await lanes.executor(partial(_replay, executor, stored))
         if stored.height % REPORT_EVERY == 0:
             log.info("executed block %d of %d again", stored.height, newest)
-    for stored in _from(store, store.indexed_height() + 1):
+    for stored in _from(store, max(store.indexed_height() + 1, store.oldest)):
         store.stage(_final(stored, head.validators))
         if stored.height % FLUSH_EVERY == 0 or stored.height == newest:
             await lanes.background(store.flush)
     return head
+
+
+def check_replayable(store: BlockStore, height: int) -> None:
+    """Raise StorageFailed if the blocks after a state of this height are pruned."""
+    if height + 1 < store.oldest:
+        raise StorageFailed(
+            f"the state is at block {height} and cannot be rebuilt, because the blocks "
+            f"before {store.oldest} are pruned: run `chandlery restore` with a snapshot"
+        )
 
 
 def _head(genesis: Genesis, store: BlockStore) -> FinalBlock:

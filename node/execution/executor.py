@@ -179,7 +179,8 @@ class UnknownState(KeyError):
 
 
 class StateTooDistant(UnknownState):
-    """The state exists, but would take too long to reconstruct; the message says so."""
+    """The state exists, but reconstructing its trie would take too long; the message
+    says so. An archive raises this only for proofs and state roots."""
 
 
 class ExecutorFailed(Exception):
@@ -441,7 +442,7 @@ class StateSettings:
     """
 
     archive: bool = True
-    """Keep what is needed to read every state; old ones take long."""
+    """Keep what is needed to read every state."""
     window_blocks: int = 128
     """Without an archive, states of so many newest blocks stay readable."""
     checkpoint_blocks: int = 128

@@ -7,18 +7,23 @@ ValueError.
 """
 
 import json
+import logging
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import chandlery_native
 
+from chandlery.common.installed import how_to_get_native
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.execution.calls import BaseView
+from chandlery.node.execution.chunks import Chunk, ChunkInvalid
 from chandlery.node.execution.dev import Known, Missing
 from chandlery.node.execution.executor import (
     AccessList,
@@ -46,7 +51,12 @@ from chandlery.node.primitives.types import Address, Hash32
 
 T = TypeVar("T")
 
+log = logging.getLogger("chandlery")
+
 MAX_WORD = 2**256 - 1
+REWIND_WAIT_S = 10.0
+_REWINDING = threading.Lock()
+"""An archive rebuilds one old trie at a time, because each may take 300 MB."""
 
 # A trace has two levels of JSON for each of up to 1,024 calls in one another; Python
 # reads half of that by itself. py-evm lets it go deeper still.
@@ -81,8 +91,18 @@ class NativeExecutor:
                 memory_bytes=chosen.memory_bytes,
                 threads=chosen.threads,
             )
+            if chosen.archive and hasattr(self._native, "extend_index"):
+                self._index_history()
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
+
+    def _index_history(self) -> None:
+        """Index the blocks that were stored by an earlier release or without an
+        archive. Each step is durable, so an interrupted run resumes."""
+        newest, _ = self.head
+        reached = -1
+        while reached < (reached := self._native.extend_index()) < newest:
+            log.info("indexed the state history up to block %d of %d", reached, newest)
 
     @property
     def head(self) -> tuple[int, Hash32]:
@@ -142,10 +162,27 @@ class NativeExecutor:
         self._native.discard(digest)
 
     def view(self, digest: Hash32) -> "NativeView":
-        """Going back beyond the newest states takes time that follows
-        what the blocks since then changed: StateTooDistant."""
+        """An archive reads old values through its history index. Everything else
+        rewinds the trie, in time proportional to the changes since that block, and may
+        raise StateTooDistant."""
+        # Dev executors and older builds of the package have no index.
+        opener = getattr(self._native, "indexed_view", self._native.view)
+        found = self._open_view(opener, digest)
+        if getattr(found, "has_trie", True):
+            return NativeView(found)
+        return NativeView(found, cache(partial(self._rewound, digest)))
+
+    def _rewound(self, digest: Hash32) -> Any:
+        if not _REWINDING.acquire(timeout=REWIND_WAIT_S):
+            raise StateTooDistant("the node is busy with other old proofs; retry later")
         try:
-            return NativeView(self._native.view(digest))
+            return self._open_view(self._native.view, digest)
+        finally:
+            _REWINDING.release()
+
+    def _open_view(self, opener: Callable[[Hash32], Any], digest: Hash32) -> Any:
+        try:
+            return opener(digest)
         except chandlery_native.Distant as error:
             raise StateTooDistant(str(error)) from error
         except chandlery_native.Unknown as error:
@@ -168,10 +205,19 @@ class NativeExecutor:
 
 
 class NativeView(BaseView):
-    """A `StateView` of the native executor."""
+    """A `StateView` of the native executor. If `native` reads through the history
+    index, `rewound` returns a view of the same block that has a trie."""
 
-    def __init__(self, native: Any) -> None:
+    def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
         self._native = native
+        self._rewound = rewound
+
+    def _with_trie(self) -> Any:
+        return self._rewound() if self._rewound else self._native
+
+    def export(self, cursor: bytes, leaves: int) -> Chunk:
+        _require_snapshots()
+        return Chunk(*_told(lambda: self._with_trie().export(cursor, leaves)))
 
     def balance(self, account: Address) -> int:
         """In wei."""
@@ -195,20 +241,20 @@ class NativeView(BaseView):
         return found
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        balance, nonce, code_hash, root, nodes, storage = self._native.proof(
+        balance, nonce, code_hash, root, nodes, storage = self._with_trie().proof(
             account, slots
         )
         proofs = tuple((slot, value, tuple(path)) for slot, value, path in storage)
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
     def scratch(self, env: BlockEnv) -> "NativeScratch":
-        return NativeScratch(self._native.scratch(_env(env)))
+        return NativeScratch(self._native.scratch(_env(env)), self._rewound)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "NativeView"]:
         asked = _to_build(parent, env, raws, limits)
-        found, after = _told(lambda: self._native.build(*asked))
+        found, after = _told(lambda: self._with_trie().build(*asked))
         return _built(found), NativeView(after)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
@@ -244,10 +290,11 @@ class NativeView(BaseView):
 class NativeScratch:
     """A `Scratch` of the native executor."""
 
-    __slots__ = ("_native",)
+    __slots__ = ("_native", "_rewound")
 
-    def __init__(self, native: Any) -> None:
+    def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
         self._native = native
+        self._rewound = rewound
 
     def balance(self, account: Address) -> int:
         """In wei."""
@@ -286,10 +333,39 @@ class NativeScratch:
         self._native.end_block()
 
     def root(self) -> Hash32:
+        if self._rewound:
+            return Hash32(self._native.root(self._rewound()))
         return Hash32(self._native.root())
 
     def copy(self) -> "NativeScratch":
-        return NativeScratch(self._native.copy())
+        return NativeScratch(self._native.copy(), self._rewound)
+
+
+class NativeImporter:
+    """The `Importer` of the native executor."""
+
+    def __init__(self, directory: Path, genesis: Hash32) -> None:
+        _require_snapshots()
+        self._native = _told(lambda: chandlery_native.Importer(directory, genesis))
+
+    def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
+        try:
+            _told(lambda: self._native.add(accounts, codes))
+        except chandlery_native.Invalid as error:
+            raise ChunkInvalid from error
+
+    def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
+        return Hash32(_told(lambda: self._native.finish(header.number, digests)))
+
+    def close(self) -> None:
+        self._native.close()
+
+
+def _require_snapshots() -> None:
+    if not hasattr(chandlery_native, "Importer"):
+        raise ExecutorFailed(
+            f"this native executor is too old for snapshots: {how_to_get_native()}"
+        )
 
 
 def _error(item: tuple[Hash32, str, str]) -> TxError:
@@ -318,7 +394,7 @@ def _to_build(
 
 
 def _told(build: Callable[[], T]) -> T:
-    """What a build gives, with its errors as ours."""
+    """The result of a native call, with its errors translated."""
     try:
         return build()
     except chandlery_native.Unknown as error:

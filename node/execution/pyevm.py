@@ -55,7 +55,7 @@ from chandlery.node.execution.reference.blocks import (
     differences,
     executed_of,
 )
-from chandlery.node.execution.reference.store import StateStore, StoredHead
+from chandlery.node.execution.reference.store import NO_STATE, StateStore, StoredHead
 from chandlery.node.execution.reference.view import ReferenceView, override
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
@@ -247,7 +247,8 @@ class PyEvmExecutor:
         """A committed state within the window. Raises UnknownState."""
         head = self._at(digest)
         newest = self._store.newest or head
-        if not self._settings.is_readable(head.height, newest.height):
+        is_kept = self._settings.is_readable(head.height, newest.height)
+        if not is_kept or head.root == NO_STATE:
             raise UnknownState(f"no state of block 0x{digest.hex()}")
         return head
 

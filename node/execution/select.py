@@ -14,9 +14,11 @@ from pathlib import Path
 from chandlery.common.installed import how_to_get, how_to_get_native
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
+from chandlery.node.execution.chunks import Importer
 from chandlery.node.execution.dev import DevExecutor, ForkedExecutor
 from chandlery.node.execution.executor import Executor, ExecutorFailed, StateSettings
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives import trie
+from chandlery.node.primitives.types import Address, Hash32
 
 KINDS = ("auto", "native", "pyevm")
 NATIVE_DISTRIBUTION = "chandlery_native"
@@ -66,6 +68,19 @@ def open_executor(
         )
     other = _open(second, directory / second, genesis, settings)
     return VerifyingExecutor(executor, other)
+
+
+def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
+    """Start a state that `open_executor` then finds in the same directory. Raises
+    ExecutorUnavailable and ExecutorFailed."""
+    chosen = choose(kind)
+    if chosen == "native":
+        from chandlery.node.execution.native import NativeImporter
+
+        return NativeImporter(directory / chosen, genesis.digest)
+    from chandlery.node.execution.reference.snapshot import ReferenceImporter
+
+    return ReferenceImporter(directory / chosen, genesis.digest)
 
 
 def open_dev_executor(
@@ -225,6 +240,12 @@ def cpu_s() -> dict[str, float]:
     if native is None:
         return {}
     return {phase: ns / 1e9 for phase, ns in native.phases().items()}
+
+
+def list_root(items: Sequence[bytes]) -> Hash32:
+    """The root of a block's transactions or receipts, natively if that is loaded."""
+    native = sys.modules.get("chandlery_native")
+    return Hash32(getattr(native, "list_root", trie.list_root)(items))
 
 
 def encoded_receipts(

@@ -141,7 +141,7 @@ def _raise_if_in_use(directory: Path) -> None:
         name
         for name in names
         if name.partition(".")[0] and name not in OWN_FILES
-        if not name.startswith(("safety.log.", "blocks."))
+        if not name.startswith(("safety.log.", "blocks.", "state."))
     ]
     if foreign:
         raise NetworkError(

@@ -11,7 +11,7 @@ path (150 us per key, against 20 us here). The tests compare the results with py
 Source: yellow paper, appendix D; appendix C for the hex-prefix encoding.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import TypeAlias
 
@@ -113,6 +113,25 @@ def prove(load: Load, root: Hash32, key: bytes) -> tuple[bytes, ...]:
         at += len(part)
         ref = node[1]
     return tuple(found)
+
+
+def leaves(load: Load, root: Hash32, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """(key, value) from the key `start` on, ascending, for keys of equal length."""
+    first = start.hex()
+    stack = [("", _ref_of(root))]
+    while stack:
+        path, ref = stack.pop()
+        if ref == EMPTY or path < first[: len(path)]:
+            continue
+        node = _resolve(load, ref)
+        if len(node) == BRANCH_ITEMS:
+            stack += [(path + DIGITS[at], node[at]) for at in reversed(range(VALUE))]
+            continue
+        part, is_leaf = _unpack(node[0])
+        if not is_leaf:
+            stack.append((path + part, node[1]))
+        elif path + part >= first:
+            yield bytes.fromhex(path + part), _decoded(node[1])
 
 
 def update(

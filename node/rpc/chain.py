@@ -39,6 +39,8 @@ MAX_RUN_FIRST = 50
 """Waiting transactions that are run to estimate the gas of another one. Whoever sends
 thousands before a block is made does not pay for each with all before it."""
 
+PRUNED_HISTORY = 4444
+
 T = TypeVar("T")
 
 
@@ -168,6 +170,28 @@ class Chain(ABC):
         _, view = await self.state_at(block_id)
         return await self.read(lambda: work(view))
 
+    def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
+        """Like `read`, for work over many blocks; a node runs it on a thread."""
+        return self.read(work)
+
+    def scan(self, work: Callable[[], T]) -> Awaitable[T]:
+        """Like `blocking`, for log scans, traces and old proofs; a node limits these
+        separately, so that they cannot starve calls."""
+        return self.blocking(work)
+
+    @property
+    def oldest(self) -> int:
+        """The height from which no block is pruned."""
+        return 0
+
+    def check_not_pruned(self, number: int) -> None:
+        """Raise RpcError, with geth's code and words, for a pruned block."""
+        if number < self.oldest:
+            raise RpcError(
+                PRUNED_HISTORY,
+                f"pruned history unavailable: the oldest block here is {self.oldest}",
+            )
+
     def view(self, digest: Hash32) -> StateView:
         """State after a block. Raises UnknownState."""
         return self.executor.view(digest)
@@ -223,6 +247,8 @@ class Chain(ABC):
         number = self.height_of(block_id)
         block = None if number is None else self.block(number)
         if block is None:
+            if number is not None:
+                self.check_not_pruned(number)
             raise _not_found(block_id)
         return block
 

@@ -3,12 +3,19 @@
 Source: go-ethereum eth/filters (api.go, filter.go).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from chandlery.node.chain.block import BLOOM_BYTES, Block, Log, bits_of, decode_receipt
+from chandlery.node.chain.block import (
+    BLOOM_BYTES,
+    Block,
+    Log,
+    bits_of,
+    decode_receipt,
+    log_count,
+)
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.formats import log_json, places_of
@@ -19,6 +26,8 @@ MAX_TOPIC_CHOICES = 1_000
 MAX_TOPICS = 4
 NO_LOGS = bytes(BLOOM_BYTES)
 CACHED_CRITERIA = 64
+MAX_SEARCHED = 8
+"""Maximum number of alternatives that are searched for in encoded receipts."""
 REVERSED_RANGE = "invalid block range params"
 
 
@@ -152,13 +161,23 @@ def logs_of(
     """The wanted logs of a block, in order."""
     if not criteria.is_possible(block.header.logs_bloom):
         return []
+    receipts = list(receipts)
+    positions: Sequence[int] = range(len(receipts))
+    # Searching the encoded receipts is much faster than decoding them.
+    for group in reversed((criteria.addresses, *criteria.topics)):
+        if 0 < len(group) <= MAX_SEARCHED:
+            found = {at for item in group for at in positions if item in receipts[at]}
+            positions = sorted(found)
+    if not positions:
+        return []
     answer = []
     hashes, places = block.transaction_hashes(), places_of(block)
-    index = 0
-    for position, raw in enumerate(receipts):
-        for log in decode_receipt(raw).logs:
+    index = counted = 0
+    for position in positions:
+        index += sum(map(log_count, receipts[counted:position]))
+        counted = position + 1
+        for log in decode_receipt(receipts[position]).logs:
             if criteria.is_match(log):
-                place = places[position]
-                answer.append(log_json(log, hashes[position], place, index))
+                answer.append(log_json(log, hashes[position], places[position], index))
             index += 1
     return answer

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from chandlery.node.config import PublicConfig, RpcConfig
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Dispatcher, Handler
+from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
 from chandlery.node.rpc.gate import RequestGate
 from chandlery.node.rpc.methods.blocks import BlockMethods
 from chandlery.node.rpc.methods.chain import ChainMethods, FillingMethods, ProofMethods
@@ -37,6 +37,7 @@ class RpcService:
         directory: Path | None = None,
         public: PublicConfig | None = None,
         new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
+        more_methods: Methods | None = None,
     ) -> None:
         """`directory` is the node's directory, for its pages; see node/rpc/pages.py.
         Each port gets its own scheduler, so that a burst on the public port does not
@@ -61,6 +62,7 @@ class RpcService:
             FillingMethods(chain, config.call_gas_cap).table(),
             self._transactions.table(),
             self._logs.table(),
+            more_methods or {},
         ):
             methods.update(table)
         self.call_at_once = state.call_at_once

@@ -5,17 +5,20 @@ One file in WAL mode with synchronous=FULL: a block survives a crash of the mach
 (bodies of prepared blocks, evidence), and the validator sets that headers refer to by
 hash. The transaction index is in a second file that can be rebuilt from this one
 (`TransactionIndex`).
+
+The log is complete from `oldest` on. Below that, a node that prunes or was started from
+a snapshot has only block 1 and the blocks that changed the validator set.
 """
 
 import sqlite3
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
 from itertools import accumulate, repeat
 from pathlib import Path
 from shlex import quote
-from threading import Lock
+from threading import Lock, get_ident
 from typing import Any
 
 from isal import isal_zlib
@@ -31,6 +34,10 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
 BUSY_TIMEOUT_S = 5.0
+
+
+class FileDamaged(StorageFailed):
+    """The content of a file is wrong, as opposed to a failure of the disk."""
 
 
 def connect(path: Path, synchronous: str) -> sqlite3.Connection:
@@ -58,26 +65,36 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
 
 
 class Reader:
-    """A connection that all threads read through, one statement at a time.
+    """Reads from any thread, one statement at a time per connection.
 
     Statements that overlap share the oldest one's view of the file: a block that was
-    stored meanwhile would not be found. Source: sqlite.org/isolation.html.
+    stored meanwhile would not be found. Source: sqlite.org/isolation.html. The thread
+    that opens the reader, which runs the event loop, has its own connection, so that it
+    never waits for another thread's long read.
     """
 
     def __init__(self, path: Path, synchronous: str) -> None:
         """`synchronous` as the writer's: whoever closes last writes the log back."""
         self._path = path
-        self._connection = connect(path, synchronous)
-        self._lock = Lock()
+        self._owner = get_ident()
+        with ExitStack() as opened:
+            self._own, self._shared = (
+                (opened.enter_context(closing(connect(path, synchronous))), Lock())
+                for _ in range(2)
+            )
+            opened.pop_all()
 
     def rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
         """All that the query finds. Raises StorageFailed."""
-        with translated(self._path), self._lock:
-            return self._connection.execute(query, arguments).fetchall()
+        connection, lock = self._own if get_ident() == self._owner else self._shared
+        with translated(self._path), lock:
+            return connection.execute(query, arguments).fetchall()
 
     def close(self) -> None:
-        """Close the connection."""
-        self._connection.close()
+        """Close the connections, after the statements in progress."""
+        for connection, lock in (self._own, self._shared):
+            with lock:
+                connection.close()
 
 
 def check_length(connection: sqlite3.Connection, path: Path) -> None:
@@ -125,7 +142,7 @@ def translated(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, error: object) -> StorageFailed:
     """The error for a file of `blocks/` whose content is wrong."""
-    return StorageFailed(f"{path} is damaged ({error}); {remedy(path)}")
+    return FileDamaged(f"{path} is damaged ({error}); {remedy(path)}")
 
 
 def remedy(path: Path) -> str:
@@ -237,6 +254,12 @@ class TransactionIndex:
         rows = self._reader.rows(query, transaction_hash)
         return rows[0] if rows else None
 
+    def remove(self, hashes: Sequence[Hash32]) -> None:
+        """Delete the transactions of pruned blocks. Raises StorageFailed."""
+        with transaction(self._writer, self._path):
+            delete = "DELETE FROM transactions WHERE hash = ?"
+            self._writer.executemany(delete, zip(sorted(hashes)))
+
     def close(self) -> None:
         """Close the file."""
         self._opened.close()
@@ -312,6 +335,12 @@ def unpack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
     return whole, rlp.encode_list((whole, block))
 
 
+def unpack_receipts(stored: bytes) -> tuple[bytes, ...]:
+    """A block's receipts from what is stored. Raises zlib.error and RlpError."""
+    items = rlp.to_list(rlp.decode(zlib.decompress(stored))) if stored else ()
+    return tuple(rlp.to_bytes(item) for item in items)
+
+
 BLOCKS_FILE = "blocks.db"
 LOOKUPS_FILE = "index.db"
 IDENTITY_BYTES = 16
@@ -337,11 +366,16 @@ CREATE TABLE validator_sets (digest BLOB PRIMARY KEY, addresses BLOB NOT NULL);
 CREATE TABLE evidence (digest BLOB PRIMARY KEY, content BLOB NOT NULL);
 """
 APPEND = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
+SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
+ADD_VALIDATORS = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
 DROP_BODIES = """
 CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
 BEGIN DELETE FROM bodies WHERE height <= new.height; END
 """
 """Of the writer's connection, not of the file. Most blocks are then one statement."""
+HEADER_UP_TO = (
+    "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
+)
 STORED = "SELECT height, digest, header, block, certificate FROM blocks"
 
 
@@ -362,6 +396,9 @@ class SqliteBlockStore:
             self._reader = opened.enter_context(closing(Reader(self._path, "FULL")))
             self._identity = self._meta("identity")
             self.genesis_hash = Hash32(self._meta("genesis"))
+            self.oldest = self._height_in_meta("oldest")
+            self.deleted_below = self._height_in_meta("deleted_below")
+            """Pruning has yet to delete the blocks from here up to `oldest`."""
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
             self._lookups = opened.enter_context(closing(lookups))
             # Clients request the receipts of a block one by one.
@@ -420,13 +457,7 @@ class SqliteBlockStore:
         expected = self._head.height + 1 if self._head else 1
         if height != expected:
             raise ValueError(f"block {height} does not follow {expected - 1}")
-        receipts = b""
-        if final.receipts:
-            plain = rlp.encode(final.receipts)
-            receipts = isal_zlib.compress(plain, RECEIPTS_COMPRESSION)
-        digest = final.header.digest
-        header, block = pack(final.header.encoded, final.encoded, self._first)
-        row = (height, digest, header, final.certificate, receipts, block)
+        digest, row = final.header.digest, self._row_of(final)
         if final.validators is self._named:
             with translated(self._path):
                 self._writer.execute(APPEND, row)
@@ -436,12 +467,67 @@ class SqliteBlockStore:
         self._first = self._first or final.header.encoded
         self._head = StoredBlock(height, digest, final.encoded, final.certificate)
 
+    def append_verified(self, finals: Iterable[FinalBlock]) -> None:
+        """Store the ascending blocks of a snapshot in one transaction. They start with
+        block 1 and may have gaps. Raises StorageFailed."""
+        with transaction(self._writer, self._path):
+            for final in finals:
+                height, signers = final.header.number, final.validators
+                self._writer.execute(APPEND, self._row_of(final))
+                if signers != self._named:
+                    self._named = signers
+                    named = signers.digest, b"".join(signers.addresses)
+                    self._writer.execute(ADD_VALIDATORS, named)
+                if self._head and height != self._head.height + 1:
+                    self.oldest = self.deleted_below = height
+                    for key in ("oldest", "deleted_below"):
+                        self._writer.execute(SET_META, (key, height))
+                self._first = self._first or final.header.encoded
+                digest = final.header.digest
+                self._head = StoredBlock(
+                    height, digest, final.encoded, final.certificate
+                )
+
+    def set_identity(self, identity: bytes) -> None:
+        """Bind the store to another safety log. Raises StorageFailed."""
+        with translated(self._path):
+            self._writer.execute(SET_META, ("identity", identity))
+        self._identity = identity
+
+    def set_oldest(self, height: int) -> None:
+        """Declare the blocks below a height pruned. Raises StorageFailed."""
+        with translated(self._path):
+            self._writer.execute(SET_META, ("oldest", height))
+        self.oldest = height
+
+    def unindex(self, hashes: Sequence[Hash32]) -> None:
+        """Remove transactions from the index; not concurrently with `flush`."""
+        if hashes:
+            self._lookups.remove(hashes)
+
+    def delete(self, heights: Sequence[int], deleted_below: int) -> None:
+        """Delete pruned blocks and record the progress. Raises StorageFailed."""
+        listed = ", ".join(map(str, heights))
+        with transaction(self._writer, self._path):
+            self._writer.execute(f"DELETE FROM blocks WHERE height IN ({listed})")
+            self._writer.execute(SET_META, ("deleted_below", deleted_below))
+        self.deleted_below = deleted_below
+
+    def _row_of(self, final: FinalBlock) -> tuple[object, ...]:
+        receipts = b""
+        if final.receipts:
+            plain = rlp.encode(final.receipts)
+            receipts = isal_zlib.compress(plain, RECEIPTS_COMPRESSION)
+        header, block = pack(final.header.encoded, final.encoded, self._first)
+        height, digest = final.header.number, final.header.digest
+        return height, digest, header, final.certificate, receipts, block
+
     def _append_with(self, validators: ValidatorSet, row: tuple[object, ...]) -> None:
         named = (validators.digest, b"".join(validators.addresses))
         with transaction(self._writer, self._path):
             run = self._writer.execute
             run(APPEND, row)
-            run("INSERT OR IGNORE INTO validator_sets VALUES (?, ?)", named)
+            run(ADD_VALIDATORS, named)
         self._named = validators
         self.signers |= validators.members
 
@@ -460,13 +546,24 @@ class SqliteBlockStore:
         row = self._row("SELECT header FROM blocks WHERE height = ?", height)
         return self._header(row[0]) if row else None
 
+    def header_up_to(self, height: int) -> Header | None:
+        """The newest stored header at or below a height."""
+        row = self._row(HEADER_UP_TO, height)
+        return self._header(row[0]) if row else None
+
+    def heights_with_transactions(self, first: int, last: int) -> list[int]:
+        """The stored blocks in a range that are not empty, ascending."""
+        query = "SELECT height FROM blocks WHERE height BETWEEN ? AND ? AND "
+        rows = self._reader.rows(f"{query} length(receipts) ORDER BY 1", first, last)
+        return [height for (height,) in rows]
+
     def receipts(self, height: int) -> tuple[bytes, ...] | None:
         if self._head is None or not 1 <= height <= self._head.height:
             return None
         return self._receipts(height)
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
-        if self._head is None or not 1 <= first <= self._head.height:
+        if self._head is None or not self.oldest <= first <= self._head.height:
             return []
         among = "WHERE height >= ? ORDER BY height LIMIT ?"
         query = f"SELECT length(block) FROM blocks {among}"
@@ -476,6 +573,8 @@ class SqliteBlockStore:
         size = 0
         for row in self._reader.rows(f"{STORED} {among}", first, count):
             stored = self._stored(row)
+            if stored.height != first + len(found):  # pruned during this call
+                break
             size += len(stored.block) + len(stored.certificate)
             if found and size > max_bytes:
                 break
@@ -553,11 +652,12 @@ class SqliteBlockStore:
         row = self._row("SELECT receipts FROM blocks WHERE height = ?", height)
         if row is None:
             return None
-        if not row[0]:
-            return ()
         with self._damage():
-            items = rlp.to_list(rlp.decode(zlib.decompress(row[0])))
-        return tuple(rlp.to_bytes(item) for item in items)
+            return unpack_receipts(row[0])
+
+    def _height_in_meta(self, key: str) -> int:
+        row = self._row("SELECT value FROM meta WHERE key = ?", key)
+        return int(row[0]) if row else 1
 
     def _meta(self, key: str) -> bytes:
         row = self._row("SELECT value FROM meta WHERE key = ?", key)

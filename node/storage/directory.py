@@ -9,6 +9,9 @@ migrates older ones, one version at a time.
 Where a validator's log was lost with its disk, a file `returning` lies in its place:
 the node follows until it knows from the others what the log cannot have held
 (`node.app.restarts`).
+
+A restore builds its files in `blocks.restoring` and commits by renaming that folder to
+`blocks.restored`. `open` completes a committed restore that was interrupted.
 """
 
 import fcntl
@@ -18,7 +21,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 
@@ -35,6 +38,7 @@ from chandlery.node.storage.safety_log import (
     FileSafetyLog,
     SafetyLogCorrupt,
     scan,
+    state_of,
 )
 from chandlery.node.storage.system import SYSTEM_FILES
 
@@ -55,6 +59,11 @@ RETURNING_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
+STAGING = "blocks.restoring"
+COMMITTED = "blocks.restored"
+REPLACED = ("blocks", "state")
+DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
+"""What it lists was signed, but it may lack later signatures."""
 
 
 class DirectoryInUse(Exception):
@@ -117,6 +126,7 @@ class StateDirectory:
                     raise StorageFailed(f"{path} has layout {step}, too old to migrate")
                 migrations[step](path)
                 _write_version(path, step + 1)
+            _complete_restore(path)
         except BaseException:
             os.close(lock)
             raise
@@ -131,6 +141,33 @@ class StateDirectory:
     def logs(self) -> Path:
         """The directory for log files."""
         return self.path / "logs"
+
+    def adopt(self, staged: Path, distrust_log: bool) -> None:
+        """Replace `blocks` and `state` with those in a `staging_folder`, atomically.
+        The former ones are kept as `blocks.replaced` and `state.replaced`."""
+        if distrust_log:
+            (staged / RETURNING).touch()
+        for path in _files(staged):
+            _sync(path)
+        staged.rename(self.path / COMMITTED)
+        SYSTEM_FILES.sync_folder(self.path)
+        _complete_restore(self.path)
+
+    def distrust_safety_log(self) -> None:
+        """Put the safety log aside; the validator then starts as after losing it."""
+        _distrust_safety_log(self.path)
+
+    def signed_before_restore(
+        self, genesis_hash: Hash32, validator: Address
+    ) -> SafetyState:
+        """What the safety log held that a restore put aside, if it is readable."""
+        path = self.path / DISTRUSTED_LOG
+        with suppress(FileNotFoundError, SafetyLogCorrupt):
+            found = scan(path.read_bytes(), str(path))
+            owner = found.binding.validator, found.binding.genesis_hash
+            if owner == (validator, genesis_hash):
+                return state_of(found.payloads)
+        return SafetyState()
 
     def follow_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
         """Take on another genesis file, as long as there is neither a block nor a
@@ -173,8 +210,8 @@ class StateDirectory:
 
         By default up to the height after the newest stored block, for which the
         validator may have signed. Never below the newest block. The old log is renamed
-        with the suffix `stamp`. Returns the height and the old log's path. Raises
-        StorageFailed.
+        with the suffix `stamp`. Signatures that are known from before a restore are
+        carried over. Returns the height and the old log's path. Raises StorageFailed.
         """
         path = self.path / SAFETY_LOG
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
@@ -186,10 +223,17 @@ class StateDirectory:
             if kept is not None:
                 path.rename(kept)
             binding = Binding(store.identity, validator, genesis_hash)
-            FileSafetyLog.create(path, binding)
-            log = FileSafetyLog(path, binding)
-            log.forbid(height)
-            log.close()
+            known = self.signed_before_restore(genesis_hash, validator)
+            height = max(height, known.sign_above)
+            # An empty log forbids nothing, so it gets its name only when complete.
+            fresh = path.with_name(f"{path.name}.new")
+            fresh.unlink(missing_ok=True)
+            FileSafetyLog.create(fresh, binding)
+            with closing(FileSafetyLog(fresh, binding)) as log:
+                log.forbid(height)
+                log.append(known.records if known.height > height else ())
+            fresh.replace(path)
+            SYSTEM_FILES.sync_folder(self.path)
             (self.path / RETURNING).unlink(missing_ok=True)
         finally:
             store.close()
@@ -242,8 +286,76 @@ def is_returning(path: Path) -> bool:
     return (path / RETURNING).exists()
 
 
+@contextmanager
+def staging_folder(directory: Path) -> Iterator[Path]:
+    """An empty folder in which to build a restore. It is removed afterwards, along with
+    any parents that were created for it and are empty. Raises DirectoryInUse."""
+    folder = directory / STAGING
+    created = [path for path in folder.parents if not path.exists()]
+    folder.mkdir(parents=True, exist_ok=True)
+    lock = _acquire(folder / "LOCK")
+    try:
+        for name in REPLACED:  # left by an interrupted restore
+            shutil.rmtree(folder / name, ignore_errors=True)
+        (folder / RETURNING).unlink(missing_ok=True)
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+        os.close(lock)
+        with suppress(OSError):
+            for path in created:
+                path.rmdir()
+
+
+def _complete_restore(path: Path) -> None:
+    """Move a committed restore into place. Every step can be repeated after a crash."""
+    committed = path / COMMITTED
+    if not committed.exists():
+        return
+    if (committed / RETURNING).exists():
+        _distrust_safety_log(path)
+    for name in REPLACED:
+        if (committed / name).exists():
+            if (path / name).exists():
+                aside = path / f"{name}.replaced"
+                shutil.rmtree(aside, ignore_errors=True)
+                (path / name).rename(aside)
+            (committed / name).rename(path / name)
+    SYSTEM_FILES.sync_folder(path)
+    shutil.rmtree(committed)
+    SYSTEM_FILES.sync_folder(path)
+
+
+def _distrust_safety_log(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        (path / SAFETY_LOG).replace(path / DISTRUSTED_LOG)
+    (path / RETURNING).write_text(RETURNING_TEXT)
+    SYSTEM_FILES.sync_folder(path)
+
+
+def _sync(path: Path) -> None:
+    file = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(file)
+    finally:
+        os.close(file)
+
+
+def check_not_in_use(directory: Path) -> None:
+    """Raise DirectoryInUse if a node runs there; changes no file."""
+    with suppress(FileNotFoundError):
+        os.close(_lock(directory / "LOCK", os.O_RDONLY))
+
+
 def _acquire(path: Path) -> int:
-    lock = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    lock = _lock(path, os.O_RDWR | os.O_CREAT)
+    os.ftruncate(lock, 0)
+    os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+    return lock
+
+
+def _lock(path: Path, flags: int) -> int:
+    lock = os.open(path, flags, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -253,8 +365,6 @@ def _acquire(path: Path) -> int:
             f"{path.parent} is used by process {holder or '?'}; two processes with one "
             "key would contradict each other: stop that one first"
         ) from None
-    os.ftruncate(lock, 0)
-    os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
 
 
@@ -264,7 +374,7 @@ def _read_version(path: Path) -> int:
     except FileNotFoundError:
         text = ""
     if not text.strip():
-        if (path / "blocks" / BLOCKS_FILE).exists():
+        if (path / "blocks" / BLOCKS_FILE).exists() or (path / STAGING).exists():
             return 1  # the number is lost: every migration may be repeated
         raise StorageFailed(
             f"{path} is not a node's directory (no VERSION); make one with "

@@ -31,6 +31,8 @@ from chandlery.node.storage.safety_log import (
 class MemoryBlockStore:
     """`node.driver.ports.BlockStore` in dictionaries."""
 
+    oldest = 1
+
     def __init__(self, identity: bytes = bytes(16)) -> None:
         self.identity = identity
         self.failure: StorageFailed | None = None

@@ -48,6 +48,8 @@ MAX_PENDING_NODES = 20 * FLUSH_NODES
 CACHED_NODES = 50_000
 """A branch takes a kilobyte, and an idle chain makes a few with each block."""
 CACHED_CODES = 256
+NO_STATE = Hash32(b"")
+"""The root of a block before an imported state: only its hash is known."""
 FILE_NAME = "state.sqlite"
 
 SCHEMA = """
@@ -202,6 +204,14 @@ class StateStore:
                 if len(self._pending_nodes) > MAX_PENDING_NODES:
                     raise
 
+    def write(self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]) -> None:
+        """Store nodes and code of an import immediately, without a head."""
+        try:
+            with self._lock, self._db:
+                self._insert(nodes, codes)
+        except sqlite3.Error as error:
+            raise self._failed(error) from error
+
     def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
         """This to read from, with one block more that is not committed."""
         other = copy(self)
@@ -230,14 +240,15 @@ class StateStore:
         with self._lock, closing(self._db):
             self.flush()
 
-    def _write_pending(self) -> None:
+    def _insert(self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]) -> None:
         self._db.executemany(
             "INSERT OR IGNORE INTO nodes VALUES (?, ?)",
-            sorted((at, join_node(node)) for at, node in self._pending_nodes.items()),
+            sorted((at, join_node(node)) for at, node in nodes.items()),
         )
-        self._db.executemany(
-            "INSERT OR IGNORE INTO codes VALUES (?, ?)", self._pending_codes.items()
-        )
+        self._db.executemany("INSERT OR IGNORE INTO codes VALUES (?, ?)", codes.items())
+
+    def _write_pending(self) -> None:
+        self._insert(self._pending_nodes, self._pending_codes)
         self._db.executemany(
             "INSERT INTO heads VALUES (?, ?, ?, ?)",
             [

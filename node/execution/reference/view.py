@@ -26,6 +26,7 @@ from chandlery.node.chain.transaction import (
     decode_authorization,
 )
 from chandlery.node.execution.calls import BaseView, timed_out
+from chandlery.node.execution.chunks import Chunk
 from chandlery.node.execution.executor import (
     BEACON_ROOTS,
     CONSOLIDATIONS,
@@ -57,6 +58,7 @@ from chandlery.node.execution.reference.machine import (
     ReferenceState,
     TimeLimit,
 )
+from chandlery.node.execution.reference.snapshot import export
 from chandlery.node.execution.reference.store import StateStore, StoredHead
 from chandlery.node.execution.reference.tracers import Budget, tracer_for
 from chandlery.node.execution.reference.world import (
@@ -331,6 +333,9 @@ class ReferenceView(BaseView):
         """(nonce, balance) of each."""
         found = [self._account(at) for at in accounts]
         return [(account.nonce, account.balance) for account in found]
+
+    def export(self, cursor: bytes, leaves: int) -> Chunk:
+        return export(self._store, self._head.root, cursor, leaves)
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node

@@ -274,7 +274,7 @@ class WorldState:
 
     def _leaf(self, account: Account | None) -> bytes:
         """What the state trie holds of an account; empty removes it."""
-        return b"" if account is None else _encode(account)
+        return b"" if account is None else encode_account(account)
 
     def _word(self, value: int) -> bytes:
         """The same of a slot."""
@@ -319,8 +319,11 @@ class StoreAdditions(NamedTuple):
 def load_account(source: Source, root: Hash32, at: Address) -> Account | None:
     """The account in the state of a root."""
     raw = trie.get(source.node, root, hash_address(at))
-    if not raw:
-        return None
+    return decode_account(raw) if raw else None
+
+
+def decode_account(raw: bytes) -> Account:
+    """An account from its leaf in the state trie."""
     nonce, balance, storage_root, code_hash = rlp.to_list(rlp.decode(raw), 4)
     return Account(
         rlp.to_int(nonce),
@@ -330,7 +333,8 @@ def load_account(source: Source, root: Hash32, at: Address) -> Account | None:
     )
 
 
-def _encode(account: Account) -> bytes:
+def encode_account(account: Account) -> bytes:
+    """The leaf of an account in the state trie."""
     nonce, balance, storage_root, code_hash = account
     return rlp.encode(
         [rlp.from_int(nonce), rlp.from_int(balance), storage_root, code_hash]

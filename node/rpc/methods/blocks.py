@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from itertools import accumulate
+from threading import Lock
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import orjson
@@ -36,6 +37,8 @@ from chandlery.node.rpc.formats import (
 from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
+SHORT_FEE_HISTORY = 20
+"""Wallets ask for up to this many of the newest blocks, which are cached."""
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
 FEW_SIGNATURES = 2
@@ -47,10 +50,11 @@ T = TypeVar("T")
 
 class PerBlock(Generic[T]):
     """A cache of values computed for recent blocks, by digest: at most
-    MAX_REMEMBERED."""
+    MAX_REMEMBERED. It may be used from any thread."""
 
     def __init__(self) -> None:
         self._known: dict[Hash32, T] = {}
+        self._lock = Lock()
 
     def get(self, digest: Hash32) -> T | None:
         """The value for the block, if cached."""
@@ -58,9 +62,10 @@ class PerBlock(Generic[T]):
 
     def put(self, digest: Hash32, value: T) -> None:
         """Cache a value; the oldest is evicted."""
-        self._known[digest] = value
-        if len(self._known) > MAX_REMEMBERED:
-            del self._known[next(iter(self._known))]
+        with self._lock:
+            self._known[digest] = value
+            if len(self._known) > MAX_REMEMBERED:
+                del self._known[next(iter(self._known))]
 
 
 class BlockMethods:
@@ -270,7 +275,10 @@ class BlockMethods:
         percentiles = _percentiles(params.raw(2))
         last = newest.block.header.number
         first = max(0, last - count + 1) if count else last + 1
-        below = await self._chain.read(
+        first = max(first, min(self._chain.oldest, last))
+        is_short = count <= SHORT_FEE_HISTORY and last >= self._chain.head.number
+        read = self._chain.read if is_short else self._chain.read_history
+        below = await read(
             lambda: [self._chain.block(number) for number in range(first, last)]
         )
         blocks = [block for block in below if block is not None]
@@ -294,7 +302,7 @@ class BlockMethods:
             fees.append(self._chain.rules.base_fee_after(blocks[-1].header))
             answer["baseFeePerGas"] = [hex(fee) for fee in fees]
         if percentiles is not None and blocks:
-            tips = await self._chain.read(
+            tips = await self._chain.read_history(
                 lambda: [self._tips(block, newest, percentiles) for block in blocks]
             )
             answer["reward"] = [[hex(tip) for tip in each] for each in tips]

@@ -129,7 +129,8 @@ class ChainMethods:
         available state is not named, which the specification allows."""
         Params(raw, 0)
         head = self._chain.head
-        oldest = self._chain.height_of(BlockId(tag="earliest")) or 0
+        earliest = self._chain.height_of(BlockId(tag="earliest")) or 0
+        oldest = max(earliest, self._chain.oldest)
         kept = {"disabled": False, "oldestBlock": hex(oldest)}
         return {
             "head": {"number": hex(head.number), "hash": hex_data(head.digest)},
@@ -212,7 +213,7 @@ class ChainMethods:
             number = self._chain.require_block(block_id).header.number
             return number, self._chain.validators(number)
 
-        number, found = await self._chain.read(find)
+        number, found = await self._chain.read_history(find)
         if not found:
             raise server_error(f"no validator set is known at block {number}")
         return [hex_data(address) for address in found]
@@ -389,7 +390,9 @@ class ProofMethods:
             lambda: prove_receipt(made.receipts, position)
         )
         return {
-            **await self._chain.read(lambda: self._finality(made.block.header.number)),
+            **await self._chain.read_history(
+                lambda: self._finality(made.header.number)
+            ),
             "transactionIndex": hex(position),
             "proof": [hex_data(node) for node in nodes],
         }

@@ -1,12 +1,13 @@
 """Methods for logs and polling filters: eth_getLogs, eth_newFilter and others.
 
-Range queries check the headers' blooms first, so that only possible matches are
-decoded. Filters are limited in number and memory, and expire when they are not polled.
+Range queries read only the blocks that the log index names, or whose bloom matches on a
+chain without an index. Filters are limited in number and memory, and expire when they
+are not polled.
 """
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,7 +33,7 @@ from chandlery.node.rpc.errors import (
     server_error,
 )
 from chandlery.node.rpc.formats import admitted_json, hex_data
-from chandlery.node.rpc.methods.ranges import heights_to_search
+from chandlery.node.rpc.methods.ranges import IndexesLogs, heights_to_search
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 
 MAX_FILTERS = 1_000
@@ -110,38 +111,43 @@ class LogMethods:
             request = {**request, "toBlock": "pending"}
         if request.get("toBlock") != "pending":
             head = self._chain.head.number
-            return await self._chain.blocking(
-                lambda: self._scan(self._range(request, head), criteria)
-            )
+            return await self._chain.scan(lambda: self._scan(request, head, criteria))
         to_come = (await self._chain.pending()).head
         head = to_come.block.header.number - 1
-        found = await self._chain.blocking(
-            lambda: self._scan(self._range(request, head), criteria)
-        )
+        found = await self._chain.scan(lambda: self._scan(request, head, criteria))
         return found + logs_of(to_come.block, to_come.receipts, criteria)
 
-    def _range(self, request: Mapping[str, Any], head: int) -> Sequence[int]:
-        """The blocks to search that are made."""
+    def _range(self, request: Mapping[str, Any], head: int) -> tuple[int, int]:
+        """The first and last existing block that the request names."""
         if not check_range_or_hash(request):
             digest = parse_hash(request["blockHash"], "blockHash")
             number = self._chain.number_of(digest)
             if number is None:
                 raise server_error("unknown block")
-            return range(number, number + 1)
+            return number, number
         first = self._bound(request.get("fromBlock"), head)
         last = self._bound(request.get("toBlock"), head)
         if first > last:
             raise invalid_params(REVERSED_RANGE)
         if last > head and request.get("toBlock") != "pending":
             raise invalid_params("block range extends beyond current head block")
-        last = min(last, head)
+        return first, min(last, head)
+
+    def _heights(self, criteria: Criteria, first: int, last: int) -> Iterable[int]:
+        """The blocks to read. With an index, a query for an address or topic may span
+        the whole chain, and the limit applies to the blocks that it has to read."""
+        chain = self._chain
+        if isinstance(chain, IndexesLogs) and len(criteria):
+            return chain.heights_with_logs(criteria, first, last)
         if last - first + 1 > self._max_blocks:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 f"block range is too wide: {last - first + 1} blocks, at most "
                 f"{self._max_blocks}; ask for smaller ranges",
             )
-        return heights_to_search(self._chain, first, last)
+        if isinstance(chain, IndexesLogs):
+            return chain.heights_with_logs(criteria, first, last)
+        return heights_to_search(chain, first, last)
 
     def _bound(self, value: Any, head: int) -> int:
         if value is None:
@@ -154,17 +160,29 @@ class LogMethods:
         found = self._chain.height_of(block_id)
         if found is None:
             raise server_error("unknown block")
-        return found
+        return max(found, self._chain.oldest) if block_id.tag == "earliest" else found
 
-    def _scan(self, numbers: Sequence[int], criteria: Criteria) -> list[dict[str, Any]]:
+    def _scan(
+        self, request: Mapping[str, Any], head: int, criteria: Criteria
+    ) -> list[dict[str, Any]]:
+        first, last = self._range(request, head)
+        self._chain.check_not_pruned(first)
         answer: list[dict[str, Any]] = []
         size, until = 0, time.monotonic() + SCAN_TIME_S
-        for number in numbers:
+        for count, number in enumerate(self._heights(criteria, first, last), 1):
+            time.sleep(0)  # hands the GIL to the event loop if that is waiting
             if time.monotonic() > until:
                 raise RpcError(
                     LIMIT_EXCEEDED,
-                    f"query timeout exceeded: {number - numbers[0]} blocks of "
-                    f"{len(numbers)} took {SCAN_TIME_S:g} s; ask for smaller ranges",
+                    f"query timeout exceeded: {number - first} blocks of "
+                    f"{last - first + 1} took {SCAN_TIME_S:g} s; ask for smaller "
+                    "ranges",
+                )
+            if count > self._max_blocks:
+                raise RpcError(
+                    LIMIT_EXCEEDED,
+                    f"block range is too wide: more than {self._max_blocks} blocks may "
+                    "match; ask for smaller ranges",
                 )
             block = self._chain.block(number)
             if block is None or not criteria.is_possible(block.header.logs_bloom):
@@ -179,6 +197,7 @@ class LogMethods:
                     f"query returned more than {min(self._max_results, len(answer))} "
                     "results; ask for smaller ranges",
                 )
+        self._chain.check_not_pruned(first)  # pruning may have overtaken the scan
         return answer
 
     async def new_filter(self, raw: Any) -> str:

@@ -1,7 +1,9 @@
 """The blocks that a search over a range of heights has to read."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol, runtime_checkable
+
+from chandlery.node.rpc.criteria import Criteria
 
 
 @runtime_checkable
@@ -9,6 +11,17 @@ class KnowsEmptyBlocks(Protocol):
     """A chain that can pass over its empty blocks, of which it may have millions."""
 
     def heights_with_transactions(self, heights: range) -> Sequence[int]: ...
+
+
+@runtime_checkable
+class IndexesLogs(Protocol):
+    """A chain with a log index."""
+
+    def heights_with_logs(
+        self, criteria: Criteria, first: int, last: int
+    ) -> Iterator[int]:
+        """The blocks in a range that may have a matching log, ascending."""
+        ...
 
 
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:

@@ -2,10 +2,10 @@
 
 import time
 from binascii import hexlify
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 import orjson
 
@@ -38,6 +38,9 @@ from chandlery.node.rpc.errors import (
 from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import BlockId, Params, parse_slot
 
+T = TypeVar("T")
+
+RECENT_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
 TURN_S = 0.005
 """Calls of one batch share a thread for so long; then others have it."""
@@ -113,7 +116,7 @@ class StateMethods:
         """The four fields of an account in the state trie."""
         params = Params(raw, 2)
         account = params.address(0)
-        _, view = await self._chain.state_at(params.block(1))
+        header, view = await self._chain.state_at(params.block(1))
 
         def read() -> dict[str, str]:
             root = ZERO_HASH  # a fork holds only a part of an account's storage
@@ -126,7 +129,12 @@ class StateMethods:
                 "storageRoot": hex_data(root),
             }
 
-        return await self._chain.blocking(read)
+        return await self._with_trie(header.number, read)
+
+    def _with_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
+        """Run work that needs a block's trie, which is slow to rebuild if it is old."""
+        is_recent = self._chain.head.number - number < RECENT_BLOCKS
+        return self._chain.blocking(work) if is_recent else self._chain.scan(work)
 
     async def get_account_info(self, raw: Any) -> dict[str, str]:
         """Balance, nonce and code in one request."""
@@ -154,7 +162,7 @@ class StateMethods:
                 "a proof needs a block that is made, as the pending one is not: name "
                 '"latest"'
             )
-        proof = await self._chain.blocking(lambda: view.proof(account, slots))
+        proof = await self._with_trie(header.number, lambda: view.proof(account, slots))
         return {
             "address": hex_data(account),
             "accountProof": [hex_data(node) for node in proof.account_proof],

@@ -415,7 +415,7 @@ class TracingMethods:
             raise server_error("unknown block")
         if height is None:  # it is yet to come
             return block_id.number or self._chain.head.number + 1
-        return height
+        return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
         """[hash, ["trace", "stateDiff"]]"""
@@ -492,7 +492,7 @@ class TracingMethods:
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
         try:
-            answers = await self._chain.blocking(
+            answers = await self._chain.scan(
                 lambda: view.trace_block(encoded, asked_of_executor(tracer), only)
             )
         except (BlockInvalid, UnknownState) as error:
@@ -517,7 +517,7 @@ class TracingMethods:
             self._chain, self._limits, params.object(0), params.block(1), overrides
         )
         try:
-            answer = await self._chain.blocking(
+            answer = await self._chain.scan(
                 lambda: asked.view.trace_call(
                     *asked.arguments, asked_of_executor(tracer)
                 )
@@ -535,7 +535,9 @@ class TracingMethods:
         if tracer.name == FLAT_TRACER:
             forks = await self._chain.read(lambda: self._chain.forks)
             fork = fork_at(forks, height)
-        return [answer_of(tracer, answer, fork) for answer in answers]
+        return await self._chain.read_history(
+            lambda: [answer_of(tracer, answer, fork) for answer in answers]
+        )
 
 
 def page_of(request: Mapping[str, Any]) -> slice:

@@ -101,7 +101,7 @@ def test_blocks_without_transactions_leave_nothing_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     few = 10 * BLOCK_BYTES
-    monkeypatch.setattr(chain_module, "RecentBlocks", lambda: RecentBlocks(few))
+    monkeypatch.setattr(chain_module, "RecentBlocks", lambda *_: RecentBlocks(few))
     loop = VirtualLoop()
     try:
         assert loop.run_until_complete(growth(loop)) < MOST_BYTES_A_BLOCK

@@ -54,7 +54,7 @@ async def test_the_mesh_hears_what_the_driver_tells_of_peers(tmp_path: Path) -> 
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:
-        ports, mesh = _open_ports(
+        ports, mesh, _ = _open_ports(
             stack, load_config(folder), load_genesis(folder), load_node_key(folder)
         )
         assert ports.on_wasted == mesh.on_wasted

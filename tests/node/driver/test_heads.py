@@ -3,6 +3,8 @@
 import asyncio
 from typing import TYPE_CHECKING
 
+import pytest
+
 from chandlery.node.driver.heads import Topic
 
 if TYPE_CHECKING:
@@ -53,3 +55,12 @@ async def test_what_is_published_soon_comes_in_order_after_what_is_due() -> None
     assert heard == []
     await asyncio.sleep(0)
     assert heard == [0, 1, 2]
+
+
+def test_a_failing_subscriber_does_not_affect_the_others() -> None:
+    topic, heard = Topic[int](), []
+    topic.subscribe(lambda number: 1 // number)
+    topic.subscribe(heard.append)
+    with pytest.raises(ZeroDivisionError):
+        topic.publish(0)
+    assert heard == [0]

@@ -280,13 +280,14 @@ def test_an_unknown_state_is_named_by_its_digest(chain):
 
 
 @pytest.mark.long
-def test_a_state_too_far_back_is_refused_with_what_to_do():
-    """An archive rewinds a million changes at most: no read takes all memory."""
+def test_a_distant_state_is_read_but_its_proof_is_refused():
+    """A proof rewinds a million changes at most, so that no read takes all memory."""
     with opened("native", 512) as (grown, orders):
         executor = grown.engine.executor
         grown.fill(orders, 200_000)
         genesis = grown.genesis.digest
         assert executor.view(genesis).slot(ORDERS, FIRST_FILLED + 1) == 0
         grown.fill(orders, 1_020_000)
+        assert executor.view(genesis).slot(ORDERS, FIRST_FILLED + 1) == 0
         with pytest.raises(UnknownState, match=r"block 0 lies too far back.*newer"):
-            executor.view(genesis)
+            executor.view(genesis).proof(ORDERS, [])

@@ -49,7 +49,7 @@ async def opened(node: Path) -> str:
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
-            ports, _ = _open_ports(stack, load_config(node), genesis, key)
+            ports, *_ = _open_ports(stack, load_config(node), genesis, key)
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
                 raise  # a fault of the program, not a sentence for people

@@ -4,7 +4,7 @@ use alloy_primitives::{Address, B256, U256, address, b256, keccak256};
 
 use crate::error::Fault;
 use crate::machine::{FORKS, Fork};
-use crate::state::{State, slot_of};
+use crate::state::State;
 
 const CHANGES_CONTRACT: Address =
     address!("0xbc0cd7e6d69f69d05b3d0daad4408d30e47d3313");
@@ -19,12 +19,14 @@ const HEIGHT: usize = 5;
 /// The rules of a block on the state of its parent; `first` are those of the genesis. Only
 /// the newest change can wait, so few slots are read.
 pub fn fork_at(state: &State, number: u64, first: Fork) -> Result<Fork, Fault> {
-    let contract = state.account(&CHANGES_CONTRACT)?;
+    let owner = keccak256(CHANGES_CONTRACT);
+    let contract = state.account_at(&owner)?;
     let Some(contract) = contract.filter(|found| found.code_hash == CODE_HASH) else {
         return Ok(first);
     };
-    let slot =
-        |at: u64| slot_of(&contract, &keccak256(U256::from(at).to_be_bytes::<32>()));
+    let slot = |at: u64| {
+        state.slot_in(&owner, &contract, &keccak256(U256::from(at).to_be_bytes::<32>()))
+    };
     let count = slot(0)?.min(U256::from(MAX_CHANGES)).to::<u64>();
     for at in (1..=count).rev() {
         let change = slot(at)?;

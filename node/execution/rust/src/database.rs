@@ -12,7 +12,7 @@ use revm::state::{AccountInfo, EvmState};
 use crate::error::Fault;
 use crate::keccak::{self, hash_all, takes_four};
 use crate::remote::has_words;
-use crate::state::{Account, AccountChange, Slot, State, slot_of, sort};
+use crate::state::{Account, AccountChange, Slot, State, sort};
 use crate::store::{Position, Store};
 use crate::trie::row::get_row;
 
@@ -125,6 +125,7 @@ impl<'a> StateDb<'a> {
         let is_row = last.is_some_and(|last| last.wrapping_add(U256::ONE) == slot);
         if is_row
             && remote.is_none()
+            && self.state.has_trie()
             && takes_four()
             && self.read_ahead(address, slot).is_none()
         {
@@ -134,12 +135,12 @@ impl<'a> StateDb<'a> {
             return Ok((found.hash, found.word));
         }
         let hash = keccak::hash(&slot.to_be_bytes::<32>());
-        let account = self.load(address)?.account.as_ref();
-        let Some(account) = account else {
+        let state = self.state;
+        let Known { key, account: Some(account), .. } = &*self.load(address)? else {
             return Ok((hash, U256::ZERO));
         };
         let word = match remote {
-            None => slot_of(account, &hash)?,
+            None => state.slot_in(key, account, &hash)?,
             Some(remote) => remote.slot(&address, &slot, Some(account), &hash)?,
         };
         Ok((hash, word))

@@ -177,6 +177,21 @@ impl Engine {
         self.lock().window.head()
     }
 
+    /// The state after a committed block, for reading values. Unlike `version`, an archive
+    /// does not rewind for it, and the state may have no trie.
+    pub fn readable(&self, digest: &B256) -> Result<Arc<Version>, Trouble> {
+        if let Some(version) = self.lock().window.recent(digest) {
+            return Ok(version);
+        }
+        if self.settings.is_archive {
+            let journey = self.lock().window.rewind(digest)?;
+            if let Some(version) = journey.indexed(&self.store)? {
+                return Ok(Arc::new(version));
+            }
+        }
+        self.version(digest)
+    }
+
     /// Makes an executed block the head. Committing a committed block does nothing.
     pub fn commit(&self, digest: &B256) -> Result<(), Trouble> {
         let _span = Span::begin(Phase::Commit);
@@ -274,10 +289,8 @@ impl Engine {
         let head = inner.window.head();
         let unsaved = std::mem::take(&mut inner.unsaved);
         let number = head.position.number;
-        let keep_from = match self.settings.is_archive {
-            true => 0,
-            false => number.saturating_sub(self.settings.window),
-        };
+        let oldest = number.saturating_sub(self.settings.window);
+        let keep_from = (!self.settings.is_archive).then_some(oldest);
         Checkpoint {
             old: std::mem::replace(&mut inner.saved, head.state.clone()),
             new: head.state.clone(),
@@ -363,7 +376,7 @@ fn begin(
         position: position.clone(),
         codes: first.codes,
         blocks: vec![Past { number: 0, digest: header.digest, undo: Arc::default() }],
-        keep_from: 0,
+        keep_from: None,
     };
     store.save(&checkpoint, header.digest)?;
     Ok((position, first.state))

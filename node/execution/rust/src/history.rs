@@ -3,10 +3,12 @@
 //! The newest states are whole versions in memory. An older one is made from the nearest
 //! newer version by putting back what the blocks between replaced; the cost follows those
 //! changes. Undo records lie in the store until pruning, so this works after a restart
-//! and, in an archive, for every block.
+//! and, in an archive, for every block. An archive also indexes the records by account and
+//! slot, so that single values are read without rewinding (`archive`).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::OnceLock;
 
 use alloy_primitives::{B256, U256};
 
@@ -35,7 +37,7 @@ pub fn encode(changes: &[(B256, AccountChange)]) -> Vec<u8> {
     out
 }
 
-fn decode(mut record: &[u8]) -> Result<Vec<(B256, AccountChange)>, Fault> {
+pub fn decode(mut record: &[u8]) -> Result<Vec<(B256, AccountChange)>, Fault> {
     let from = &mut record;
     let mut changes = Vec::new();
     while !from.is_empty() {
@@ -57,6 +59,66 @@ fn decode(mut record: &[u8]) -> Result<Vec<(B256, AccountChange)>, Fault> {
         changes.push((key, change));
     }
     Ok(changes)
+}
+
+/// The undo record of a block, decoded when it is first searched.
+#[derive(Default)]
+pub struct Undo {
+    pub record: Vec<u8>,
+    decoded: OnceLock<Result<Vec<(B256, AccountChange)>, Fault>>,
+}
+
+impl Undo {
+    pub fn new(record: Vec<u8>) -> Self {
+        Self { record, decoded: OnceLock::new() }
+    }
+
+    /// What the block replaced of one account, if it changed that account.
+    pub fn change_of(&self, key: &B256) -> Result<Option<&AccountChange>, Fault> {
+        let decoded = self.decoded.get_or_init(|| decode(&self.record));
+        let changes = decoded.as_ref().map_err(Fault::clone)?;
+        let at = changes.binary_search_by_key(key, |change| change.0).ok();
+        Ok(at.map(|at| &changes[at].1))
+    }
+}
+
+/// The low bits of a key of the history index, which hold the block number.
+pub const NUMBER_MASK: u128 = u32::MAX as u128;
+
+fn half(hash: &B256, at: usize) -> u128 {
+    u128::from_be_bytes(hash.as_chunks::<16>().0[at])
+}
+
+/// The history index key of an account, without a block number.
+pub fn account_key(owner: &B256) -> u128 {
+    half(owner, 0) & !NUMBER_MASK
+}
+
+/// The key under which the removal of an account's whole storage is indexed.
+pub fn wipe_key(owner: &B256) -> u128 {
+    !half(owner, 0) & !NUMBER_MASK
+}
+
+/// The history index key of a slot, without a block number.
+pub fn slot_key(owner: &B256, slot: &B256) -> u128 {
+    (half(owner, 1) ^ half(slot, 0)) & !NUMBER_MASK
+}
+
+/// Appends the history index keys of a block's undo record.
+pub fn index_keys(
+    number: u64,
+    record: &[u8],
+    keys: &mut Vec<u128>,
+) -> Result<(), Fault> {
+    let number = u128::from(number);
+    for (owner, change) in decode(record)? {
+        keys.push(account_key(&owner) | number);
+        if change.is_wiped && change.info.is_some() {
+            keys.push(wipe_key(&owner) | number);
+        }
+        keys.extend(change.slots.iter().map(|slot| slot_key(&owner, &slot.0) | number));
+    }
+    Ok(())
 }
 
 /// The changes that lead back over several blocks, given from the oldest to the newest:

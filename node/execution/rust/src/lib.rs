@@ -7,9 +7,9 @@
 //! ```text
 //! allocator error json simd keccak parallel phases
 //! signers rawtx receipts
-//! trie state remote genesis history store saver
+//! trie state remote genesis history store saver snapshot
 //! database limit watch evm continuation machine changes tx overlay
-//! block header version propose window engine dev
+//! block header version propose archive window engine dev
 //! view trace scratch brief statetest
 //! ```
 //!
@@ -22,6 +22,7 @@
 #![deny(unsafe_code)]
 
 pub mod allocator;
+pub mod archive;
 pub mod block;
 mod brief;
 pub mod changes;
@@ -49,6 +50,7 @@ pub mod saver;
 pub mod scratch;
 pub mod signers;
 pub mod simd;
+pub mod snapshot;
 pub mod state;
 pub mod statetest;
 pub mod store;

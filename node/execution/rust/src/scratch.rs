@@ -169,9 +169,12 @@ impl Scratch {
         self.overlay.edit(&mut below, edits)
     }
 
-    pub fn root(&self) -> Result<B256, Fault> {
+    /// The state root. If this scratch's own view has no trie, `with_trie` is a view of the
+    /// same block that has one.
+    pub fn root(&self, with_trie: Option<&View>) -> Result<B256, Fault> {
+        let view = with_trie.unwrap_or(&self.view);
         let remote = self.view.store().remote.as_ref();
-        Ok(self.overlay.applied(&self.view.version.state, remote)?.0.root())
+        Ok(self.overlay.applied(&view.version.state, remote)?.0.root())
     }
 
     /// Goes on in the next block, of which `parent` is the hash before it.

@@ -186,7 +186,7 @@ pub fn read_word(from: &mut &[u8]) -> Result<U256, Fault> {
 #[derive(Clone, Debug, Default)]
 pub struct AccountChange {
     /// Nonce, balance, code hash after the block; `None` removes the account.
-    pub info: Option<(u64, U256, B256)>,
+    pub info: Option<AccountInfo>,
     /// The storage of before is gone (the account was removed, or made again).
     pub is_wiped: bool,
     pub slots: Vec<(B256, U256)>,
@@ -198,29 +198,65 @@ pub fn sort<T>(changes: &mut [(B256, T)]) {
     changes.sort_unstable_by_key(|change| change.0);
 }
 
+/// Nonce, balance and code hash.
+pub type AccountInfo = (u64, U256, B256);
+
+/// The values of an older state where they differ from a newer one; none means unchanged.
+pub trait Earlier: Send + Sync {
+    /// The inner option is none for an account that did not exist.
+    fn account(&self, key: &B256) -> Result<Option<Option<AccountInfo>>, Fault>;
+    fn slot(&self, owner: &B256, key: &B256) -> Result<Option<U256>, Fault>;
+}
+
 /// A version of the state; cheap to clone, never changed.
 #[derive(Clone)]
 pub struct State {
     pub accounts: Option<Link<Account>>,
     space: Space,
+    /// If set, this is an older state, which has values but no trie of its own.
+    earlier: Option<Arc<dyn Earlier>>,
 }
 
 impl State {
     /// The state without accounts.
     pub fn empty(source: Arc<dyn Source>, parallel: bool) -> Self {
-        Self { accounts: None, space: Space { parallel, ..Space::new(source, None) } }
+        let space = Space { parallel, ..Space::new(source, None) };
+        Self { accounts: None, space, earlier: None }
     }
 
     /// The same over another chain's: what it does not hold may be there (`crate::remote`),
     /// so zeros and removed accounts are held too.
     pub fn over_another(source: Arc<dyn Source>) -> Self {
         let space = Space { is_over_another: true, ..Space::new(source, None) };
-        Self { accounts: None, space }
+        Self { accounts: None, space, earlier: None }
     }
 
     /// The state whose accounts have this root node.
     pub fn with_accounts(&self, accounts: Option<Link<Account>>) -> Self {
-        Self { accounts, space: self.space.clone() }
+        Self { accounts, space: self.space.clone(), earlier: None }
+    }
+
+    /// An older state that reads from this one whatever has not changed since.
+    pub fn as_of(&self, earlier: Arc<dyn Earlier>) -> Self {
+        Self { earlier: Some(earlier), ..self.clone() }
+    }
+
+    /// The same state, whose updates leave the thread pool to block execution.
+    pub fn single_threaded(&self) -> Self {
+        Self { space: Space { parallel: false, ..self.space.clone() }, ..self.clone() }
+    }
+
+    /// False for a state from `as_of`, which has no root and no proofs.
+    pub fn has_trie(&self) -> bool {
+        self.earlier.is_none()
+    }
+
+    /// The root of the accounts; a fault for a state from `as_of`.
+    pub fn trie(&self) -> Result<Option<&Link<Account>>, Fault> {
+        match self.has_trie() {
+            true => Ok(self.accounts.as_ref()),
+            false => Err(Fault::new("an archived state has no trie")),
+        }
     }
 
     pub fn space(&self) -> &Space {
@@ -242,14 +278,50 @@ impl State {
 
     /// The account by the hash of its address.
     pub fn account_at(&self, key: &B256) -> Result<Option<Account>, Fault> {
+        let newer = self.account_in_trie(key)?;
+        let Some(earlier) = &self.earlier else {
+            return Ok(newer);
+        };
+        let Some(info) = earlier.account(key)? else {
+            return Ok(newer);
+        };
+        // Only EIP-7610 looks at this storage; slots are read by `slot_in`.
+        let storage = newer.filter(Account::is_storage_only).and_then(|it| it.storage);
+        Ok(info.map(|(nonce, balance, code_hash)| Account {
+            nonce,
+            balance,
+            code_hash,
+            storage,
+        }))
+    }
+
+    fn account_in_trie(&self, key: &B256) -> Result<Option<Account>, Fault> {
         self.accounts.as_ref().map_or(Ok(None), |root| root.get(key))
     }
 
+    /// A slot of an account of this state; `owner` and `key` are hashes.
+    pub fn slot_in(
+        &self,
+        owner: &B256,
+        account: &Account,
+        key: &B256,
+    ) -> Result<U256, Fault> {
+        let Some(earlier) = &self.earlier else {
+            return slot_of(account, key);
+        };
+        if let Some(word) = earlier.slot(owner, key)? {
+            return Ok(word);
+        }
+        self.account_in_trie(owner)?
+            .map_or(Ok(U256::ZERO), |newer| slot_of(&newer, key))
+    }
+
     pub fn slot(&self, address: &Address, slot: &U256) -> Result<U256, Fault> {
-        let Some(account) = self.account(address)? else {
+        let owner = keccak256(address);
+        let Some(account) = self.account_at(&owner)? else {
             return Ok(U256::ZERO);
         };
-        slot_of(&account, &keccak256(slot.to_be_bytes::<32>()))
+        self.slot_in(&owner, &account, &keccak256(slot.to_be_bytes::<32>()))
     }
 
     /// The state after changes, sorted by the hash of the address.
@@ -286,7 +358,7 @@ impl State {
             .iter()
             .map(|(key, change)| Ok((*key, self.changed_account(space, key, change)?)))
             .collect();
-        let accounts = trie::update(space, self.accounts.as_ref(), &made?)?;
+        let accounts = trie::update(space, self.trie()?, &made?)?;
         Ok(self.with_accounts(accounts))
     }
 

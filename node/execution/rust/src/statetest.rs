@@ -57,7 +57,7 @@ pub fn run(
         position: position.clone(),
         codes: first.codes,
         blocks: Vec::new(),
-        keep_from: 0,
+        keep_from: None,
     };
     store.save(&checkpoint, B256::ZERO)?;
     let rules = crate::machine::rules(1, fork);

@@ -15,6 +15,7 @@ use chandlery_tables::{InMemoryBackend, Records, StateFile, StorageBackend, Tabl
 use revm::bytecode::Bytecode;
 
 use crate::error::{Fault, Trouble};
+use crate::history::{NUMBER_MASK, Undo, index_keys};
 use crate::remote::Remote;
 use crate::state::{Account, State, height_of};
 use crate::trie::{ErasedPage, Link, Meter, Sink, Source, Space, disk, take};
@@ -23,8 +24,10 @@ const FORMAT: &[u8] = b"chandlery-state-2";
 /// The same without patches.
 const OLDER_FORMAT: &[u8] = b"chandlery-state-1";
 
-/// Blocks whose hashes BLOCKHASH can see.
-pub const ANCESTORS: usize = 256;
+/// A block and the 256 before it, whose hashes BLOCKHASH sees in a call at that block.
+pub const ANCESTORS: usize = 257;
+/// Keys that one transaction adds when the history index catches up.
+const INDEX_STEP_KEYS: usize = 500_000;
 /// Code kept in memory, at most.
 const CODE_CACHE_BYTES: usize = 64 << 20;
 /// A committed block, as far as the state is concerned.
@@ -53,8 +56,8 @@ pub struct Checkpoint {
     pub position: Position,
     pub codes: Vec<(B256, Bytes)>,
     pub blocks: Vec<Past>,
-    /// What is known of lower blocks is removed.
-    pub keep_from: u64,
+    /// Undo records of lower blocks are removed. None in an archive, which indexes them.
+    pub keep_from: Option<u64>,
 }
 
 /// What is kept of a committed block to read the states before it.
@@ -63,7 +66,7 @@ pub struct Past {
     pub number: u64,
     pub digest: B256,
     /// `history::encode` of what the block replaced.
-    pub undo: Arc<Vec<u8>>,
+    pub undo: Arc<Undo>,
 }
 
 /// The file, and what is kept of it in memory.
@@ -175,8 +178,10 @@ impl Store {
             0 => None,
             _ => Some(disk::read_link(empty.space(), &[], from)?),
         };
-        let ancestors: Vec<B256> =
+        let mut ancestors: Vec<B256> =
             from.chunks_exact(32).map(B256::from_slice).collect();
+        // Earlier versions stored one hash fewer.
+        self.complete_ancestors(number, &mut ancestors)?;
         let state = empty.with_accounts(accounts);
         let digest = *ancestors.first().ok_or_else(|| Fault::corrupt("no head"))?;
         if state.root() != root {
@@ -213,6 +218,7 @@ impl Store {
         genesis: B256,
     ) -> Result<Vec<Arc<dyn ErasedPage>>, Fault> {
         let mut written = Vec::new();
+        let indexed = self.indexed()?;
         self.file.write(|tables| {
             let (old, new) = (&checkpoint.old, &checkpoint.new);
             let height = height_of(checkpoint.position.number)?;
@@ -226,9 +232,20 @@ impl Store {
                 tables.put(Records::Code, hash.as_slice(), bytes)?;
             }
             for past in &checkpoint.blocks {
-                tables.put_block(past.number, past.digest.as_slice(), &past.undo)?;
+                tables.put_block(
+                    past.number,
+                    past.digest.as_slice(),
+                    &past.undo.record,
+                )?;
             }
-            tables.keep_blocks_from(checkpoint.keep_from)?;
+            match checkpoint.keep_from {
+                None => index_blocks(tables, indexed, &checkpoint.blocks)?,
+                Some(number) => tables.keep_blocks_from(number, ANCESTORS as u64)?,
+            }
+            if checkpoint.keep_from.is_some() && indexed > 0 {
+                tables.clear_history()?;
+                put_index(tables, Vec::new(), 0)?;
+            }
             tables.put_meta("format", FORMAT)?;
             tables.put_meta("genesis", genesis.as_slice())?;
             tables.put_meta("head", &head_record(checkpoint))?;
@@ -247,9 +264,74 @@ impl Store {
         Ok(self.file.number(digest.as_slice())?)
     }
 
-    /// The hash of a committed block that is still held.
-    pub fn digest(&self, number: u64) -> Result<Option<B256>, Fault> {
-        Ok(self.file.digest(number)?.map(|digest| B256::from_slice(&digest)))
+    /// Extends the hashes of block `number` and its ancestors as far as the store has them.
+    pub fn complete_ancestors(
+        &self,
+        number: u64,
+        ancestors: &mut Vec<B256>,
+    ) -> Result<(), Fault> {
+        let first = number.saturating_sub(ANCESTORS as u64 - 1);
+        for (at, digest) in self.file.digests(first, number)?.iter().rev() {
+            if at + ancestors.len() as u64 == number {
+                ancestors.push(B256::from_slice(digest));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the hashes of the blocks before an imported state.
+    pub fn save_ancestors(&self, position: &Position) -> Result<(), Fault> {
+        self.file.write(|tables| {
+            let numbers = (0..=position.number).rev();
+            for (number, digest) in numbers.zip(&position.ancestors) {
+                tables.put_digest(number, digest.as_slice())?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The block up to which all stored undo records are in the history index.
+    pub fn indexed(&self) -> Result<u64, Fault> {
+        let stored = self.file.meta("indexed")?.and_then(|bytes| bytes.try_into().ok());
+        Ok(stored.map_or(0, u64::from_be_bytes))
+    }
+
+    /// Whether the undo records from `first` to `last` are all stored and indexed.
+    pub fn is_indexed(&self, first: u64, last: u64) -> Result<bool, Fault> {
+        let is_stored = self.file.first_undo()?.is_some_and(|oldest| oldest <= first);
+        Ok(is_stored && last <= self.indexed()?)
+    }
+
+    /// Indexes some of the undo records that an earlier version or a node without an archive
+    /// stored, and returns `indexed`. No checkpoint may be written concurrently.
+    pub fn extend_index(&self) -> Result<u64, Fault> {
+        let before = self.indexed()?;
+        let oldest = self.file.first_undo()?.unwrap_or_default();
+        let (mut last, mut keys) = (before.max(oldest.saturating_sub(1)), Vec::new());
+        while keys.len() < INDEX_STEP_KEYS
+            && let Some(record) = self.undo(last + 1)?
+        {
+            last += 1;
+            index_keys(last, &record, &mut keys)?;
+        }
+        if last > before {
+            self.file.write(|tables| put_index(tables, keys, last))?;
+        }
+        Ok(last)
+    }
+
+    /// The first block above `after`, up to `last`, that is indexed under a key.
+    pub fn next_change(
+        &self,
+        key: u128,
+        after: u64,
+        last: u64,
+    ) -> Result<Option<u64>, Fault> {
+        if after >= last {
+            return Ok(None);
+        }
+        let (first, last) = (key | u128::from(after + 1), key | u128::from(last));
+        Ok(self.file.next_history(first, last)?.map(|key| (key & NUMBER_MASK) as u64))
     }
 
     /// The code with a hash. A missing one is a fault: the state names it.
@@ -311,6 +393,32 @@ impl Store {
             }
         }
     }
+}
+
+/// Adds the blocks of a checkpoint to the history index, unless that would leave a gap.
+fn index_blocks(
+    tables: &mut Tables<'_>,
+    indexed: u64,
+    blocks: &[Past],
+) -> Result<(), Fault> {
+    let (mut last, mut keys) = (indexed, Vec::new());
+    for past in blocks {
+        if past.number == last + 1 {
+            last += 1;
+            index_keys(last, &past.undo.record, &mut keys)?;
+        }
+    }
+    put_index(tables, keys, last)
+}
+
+fn put_index(
+    tables: &mut Tables<'_>,
+    mut keys: Vec<u128>,
+    last: u64,
+) -> Result<(), Fault> {
+    keys.sort_unstable();
+    tables.put_history(&keys)?;
+    Ok(tables.put_meta("indexed", &last.to_be_bytes())?)
 }
 
 /// Code as the EVM runs it: analysed, or an EIP-7702 delegation. No transaction can leave a

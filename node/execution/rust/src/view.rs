@@ -38,13 +38,17 @@ pub struct Proof {
 
 impl View {
     pub fn open(chain: &impl Chain, digest: &B256) -> Result<Self, Trouble> {
-        Ok(Self {
-            version: chain.version(digest)?,
+        Ok(Self::of(chain, chain.version(digest)?))
+    }
+
+    pub fn of(chain: &impl Chain, version: Arc<Version>) -> Self {
+        Self {
+            version,
             checker: chain.checker().clone(),
             store: chain.store().clone(),
             codes: Arc::default(),
             chain_id: chain.checker().chain_id(),
-        })
+        }
     }
 
     /// Builds a block after this state, as `Chain::build` does, and gives the state after
@@ -114,7 +118,7 @@ impl View {
 
     /// Proofs of an account and of some of its slots.
     pub fn proof(&self, address: &Address, slots: &[U256]) -> Result<Proof, Fault> {
-        let root = self.version.state.accounts.as_ref();
+        let root = self.version.state.trie()?;
         let account = self.account(address)?;
         let account_proof = prove(root, &keccak256(address))?;
         let one = |slot: &U256| -> Result<(U256, U256, Vec<Vec<u8>>), Fault> {

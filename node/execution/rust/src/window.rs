@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use alloy_primitives::{B256, Bytes};
 
+use crate::archive::Archived;
 use crate::error::{Fault, Trouble};
-use crate::history::{self, Rewind};
+use crate::history::{self, Rewind, Undo};
 use crate::state::AccountChange;
 use crate::store::{ANCESTORS, Past, Position, Store};
 use crate::trie::{ErasedPage, Replaced, Source};
@@ -79,7 +80,7 @@ impl Window {
         before: &[(B256, AccountChange)],
     ) -> Vec<Arc<Version>> {
         let (number, digest) = (version.position.number, version.position.digest);
-        let undo = Arc::new(history::encode(before));
+        let undo = Arc::new(Undo::new(history::encode(before)));
         self.unsaved.insert(number, Past { number, digest, undo });
         self.numbers.insert(digest, number);
         self.change_count += version.change_count;
@@ -159,9 +160,7 @@ impl Window {
         let newer = all.filter(|version| version.position.number > number);
         let from =
             newer.min_by_key(|version| version.position.number).ok_or_else(unknown)?;
-        let range = number + 1..=from.position.number;
-        let unsaved =
-            self.unsaved.range(range).map(|(at, past)| (*at, past.clone())).collect();
+        let unsaved = self.unsaved.clone();
         Ok(Journey { from: from.clone(), number, digest: *digest, unsaved })
     }
 
@@ -230,6 +229,26 @@ pub struct Journey {
 }
 
 impl Journey {
+    /// The older version as the history index gives it, without a trie. None if the index
+    /// does not cover the blocks in between.
+    pub fn indexed(&self, store: &Arc<Store>) -> Result<Option<Version>, Fault> {
+        let newest = self.from.position.number;
+        let saved = self.unsaved.keys().next().map_or(newest, |first| first - 1);
+        if !store.is_indexed(self.number + 1, saved.min(newest))? {
+            return Ok(None);
+        }
+        let (newer, unsaved) = (self.from.clone(), self.unsaved.clone());
+        let earlier = Archived::new(store.clone(), self.number, newer, unsaved);
+        Ok(Some(Version {
+            position: self.position(store)?,
+            state: self.from.state.as_of(Arc::new(earlier)),
+            extra_data: Bytes::new(),
+            validators: None,
+            change_count: 0,
+            replaced: Mutex::default(),
+        }))
+    }
+
     pub fn run(self, store: &Store) -> Result<Version, Trouble> {
         let mut rewind = Rewind::default();
         let until = Instant::now() + REWIND_TIME;
@@ -238,7 +257,7 @@ impl Journey {
                 return Err(self.too_far());
             }
             match self.unsaved.get(&number) {
-                Some(past) => rewind.add(&past.undo)?,
+                Some(past) => rewind.add(&past.undo.record)?,
                 None => {
                     let undo = store.undo(number)?;
                     rewind.add(&undo.ok_or(Trouble::Unknown(self.digest))?)?;
@@ -246,7 +265,7 @@ impl Journey {
             }
         }
         let change_count = rewind.size();
-        let state = self.from.state.apply(&rewind.changes())?;
+        let state = self.from.state.single_threaded().apply(&rewind.changes())?;
         let validators = read_validators(&state)?;
         let extra_data = extra_data(validators.as_deref(), &Bytes::new());
         let position = self.position(store)?;
@@ -256,24 +275,19 @@ impl Journey {
 
     fn too_far(&self) -> Trouble {
         Trouble::Distant(format!(
-            "the state of block {} lies too far back: more than {REWOUND_CHANGES} accounts \
-             and slots changed since, or reading them takes more than {} s; ask for a newer \
-             block",
+            "block {} lies too far back for a proof or state root: more than {REWOUND_CHANGES} \
+             accounts and slots changed since, or reading them takes more than {} s; ask for a \
+             newer block",
             self.number,
             REWIND_TIME.as_secs(),
         ))
     }
 
     fn position(&self, store: &Store) -> Result<Position, Fault> {
-        let back = (self.from.position.number - self.number) as usize;
-        let known = self.from.position.ancestors.get(back..).map(<[B256]>::to_vec);
-        let mut ancestors = known.unwrap_or_else(|| vec![self.digest]);
-        while ancestors.len() < ANCESTORS && ancestors.len() as u64 <= self.number {
-            match store.digest(self.number - ancestors.len() as u64)? {
-                Some(digest) => ancestors.push(digest),
-                None => break,
-            }
-        }
+        let mut ancestors = vec![self.digest];
+        let unsaved = self.unsaved.range(..self.number).rev().take(ANCESTORS - 1);
+        ancestors.extend(unsaved.map(|(_, past)| past.digest));
+        store.complete_ancestors(self.number, &mut ancestors)?;
         Ok(Position { number: self.number, digest: self.digest, ancestors })
     }
 }

@@ -245,7 +245,7 @@ async def test_a_search_for_logs_is_bounded_in_blocks_results_and_time(
         with pytest.raises(Asked, match="range is too wide: 4 blocks, at most 3"):
             await ask("eth_getLogs", everything)
         monkeypatch.setattr(logs, "SCAN_TIME_S", -1.0)
-        with pytest.raises(Asked, match="query timeout exceeded: 0 blocks of 1"):
+        with pytest.raises(Asked, match="query timeout exceeded: 0 blocks of 2"):
             await ask("eth_getLogs", {"fromBlock": "0x2"})
 
 

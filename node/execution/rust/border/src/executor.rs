@@ -133,6 +133,19 @@ impl Executor {
         view_of(py, &*self.engine, &digest)
     }
 
+    /// Like `view`, but an old state is read through the history index and has no trie.
+    fn indexed_view(&self, py: Python<'_>, digest: &[u8]) -> PyResult<View> {
+        let digest = hash32(digest)?;
+        let version = py.detach(|| self.engine.readable(&digest)).map_err(raised)?;
+        Ok(View::new(native::view::View::of(&*self.engine, version)))
+    }
+
+    /// Extends the history index by one step and returns the height that it reaches. Call it
+    /// only before the first commit.
+    fn extend_index(&self, py: Python<'_>) -> PyResult<u64> {
+        py.detach(|| self.engine.store.extend_index()).map_err(raised)
+    }
+
     /// Makes everything committed durable.
     fn flush(&self, py: Python<'_>) -> PyResult<()> {
         py.detach(|| self.engine.flush()).map_err(raised)

@@ -10,6 +10,7 @@ mod errors;
 mod executor;
 mod receipts;
 mod scratch;
+mod snapshot;
 mod view;
 
 use alloy_primitives::keccak256;
@@ -34,6 +35,13 @@ fn phases() -> std::collections::HashMap<&'static str, u64> {
 #[pyo3(name = "keccak256")]
 fn keccak256_of<'py>(py: Python<'py>, data: &[u8]) -> Bound<'py, PyBytes> {
     PyBytes::new(py, keccak256(data).as_slice())
+}
+
+/// The root of the trie of a block's transactions or receipts.
+#[pyfunction]
+fn list_root<'py>(py: Python<'py>, items: Vec<PyBackedBytes>) -> Bound<'py, PyBytes> {
+    let root = native::trie::list::list_root(&convert::slices(&items));
+    PyBytes::new(py, root.as_slice())
 }
 
 /// Selects the code for signatures and keccak: "library", "avx2" or "avx512". Returns the
@@ -102,6 +110,7 @@ pub fn fill(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<dev::DevExecutor>()?;
     module.add_class::<view::View>()?;
     module.add_class::<scratch::Scratch>()?;
+    module.add_class::<snapshot::Importer>()?;
     module.add("Invalid", py.get_type::<Invalid>())?;
     module.add("Unknown", py.get_type::<Unknown>())?;
     module.add("Distant", py.get_type::<Distant>())?;
@@ -114,6 +123,7 @@ pub fn fill(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(phases, module)?)?;
     module.add_function(wrap_pyfunction!(keccak256_of, module)?)?;
+    module.add_function(wrap_pyfunction!(list_root, module)?)?;
     module.add_function(wrap_pyfunction!(recover_signer, module)?)?;
     module.add_function(wrap_pyfunction!(select_crypto, module)?)?;
     module.add_function(wrap_pyfunction!(inspect_transaction, module)?)?;

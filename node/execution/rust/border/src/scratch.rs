@@ -13,7 +13,7 @@ use crate::convert::{
     word,
 };
 use crate::errors::{Usage, raised};
-use crate::view::options_of;
+use crate::view::{View, options_of};
 
 /// A state to write to and to throw away.
 #[pyclass(frozen)]
@@ -158,8 +158,15 @@ impl Scratch {
         py.detach(|| self.lock().end_block()).map_err(raised)
     }
 
-    fn root<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
-        let root = py.detach(|| self.lock().root()).map_err(raised)?;
+    #[pyo3(signature = (with_trie=None))]
+    fn root<'py>(
+        &self,
+        py: Python<'py>,
+        with_trie: Option<&View>,
+    ) -> PyResult<Bound<'py, PyBytes>> {
+        let root = py
+            .detach(|| self.lock().root(with_trie.map(|view| &view.inner)))
+            .map_err(raised)?;
         Ok(PyBytes::new(py, root.as_slice()))
     }
 

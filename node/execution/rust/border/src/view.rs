@@ -1,12 +1,15 @@
 //! A view in Python.
 
 use alloy_primitives::Address;
+use native::error::Fault;
 use native::state::Account;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{PyBytes, PyInt};
 
-use crate::convert::{CallTuple, EnvTuple, address, call, env, number, slices, word};
+use crate::convert::{
+    CallTuple, EnvTuple, address, call, env, hash32, number, slices, word,
+};
 use crate::errors::{Usage, raised};
 use crate::executor::{BuiltTuple, built_tuple, limits_of};
 use crate::scratch::Scratch;
@@ -14,7 +17,7 @@ use crate::scratch::Scratch;
 /// Reads of one committed state.
 #[pyclass(frozen)]
 pub struct View {
-    inner: native::view::View,
+    pub inner: native::view::View,
 }
 
 type Nodes<'py> = Vec<Bound<'py, PyBytes>>;
@@ -34,8 +37,18 @@ impl View {
         Self { inner }
     }
 
-    fn account(&self, at: &[u8]) -> PyResult<Account> {
-        self.inner.account(&address(at)?).map_err(raised)
+    fn account(&self, py: Python<'_>, at: &[u8]) -> PyResult<Account> {
+        let at = address(at)?;
+        self.read(py, || self.inner.account(&at))
+    }
+
+    /// Reads of a trie are shorter than a handover of the GIL; reads of the archive are not.
+    fn read<T: Send>(
+        &self,
+        py: Python<'_>,
+        read: impl Send + FnOnce() -> Result<T, Fault>,
+    ) -> PyResult<T> {
+        if self.has_trie() { read() } else { py.detach(read) }.map_err(raised)
     }
 }
 
@@ -45,16 +58,40 @@ fn nodes<'py>(py: Python<'py>, nodes: &[Vec<u8>]) -> Nodes<'py> {
 
 #[pymethods]
 impl View {
-    fn balance<'py>(&self, py: Python<'py>, at: &[u8]) -> PyResult<Bound<'py, PyInt>> {
-        word(py, &self.account(at)?.balance)
+    /// False for a view that reads through the history index.
+    #[getter]
+    fn has_trie(&self) -> bool {
+        self.inner.version.state.has_trie()
     }
 
-    fn nonce(&self, at: &[u8]) -> PyResult<u64> {
-        Ok(self.account(at)?.nonce)
+    /// (accounts, codes, next cursor or None) of the chunk that starts at a 64-byte cursor.
+    fn export<'py>(
+        &self,
+        py: Python<'py>,
+        cursor: &[u8],
+        leaves: usize,
+    ) -> PyResult<(Bound<'py, PyBytes>, Nodes<'py>, Option<Bound<'py, PyBytes>>)> {
+        let (account, slot) = cursor.split_at(cursor.len() / 2);
+        let start = (hash32(account)?, hash32(slot)?);
+        let (state, store) = (&self.inner.version.state, self.inner.store());
+        let chunk = py.detach(|| native::snapshot::export(state, store, start, leaves));
+        let chunk = chunk.map_err(raised)?;
+        let codes = chunk.codes.iter().map(|code| PyBytes::new(py, code)).collect();
+        let next = chunk.next.map(|(a, b)| PyBytes::new(py, &[a.0, b.0].concat()));
+        Ok((PyBytes::new(py, &chunk.accounts), codes, next))
+    }
+
+    fn balance<'py>(&self, py: Python<'py>, at: &[u8]) -> PyResult<Bound<'py, PyInt>> {
+        word(py, &self.account(py, at)?.balance)
+    }
+
+    fn nonce(&self, py: Python<'_>, at: &[u8]) -> PyResult<u64> {
+        Ok(self.account(py, at)?.nonce)
     }
 
     fn code<'py>(&self, py: Python<'py>, at: &[u8]) -> PyResult<Bound<'py, PyBytes>> {
-        Ok(PyBytes::new(py, &self.inner.code(&address(at)?).map_err(raised)?))
+        let at = address(at)?;
+        Ok(PyBytes::new(py, &self.read(py, || self.inner.code(&at))?))
     }
 
     fn slot<'py>(
@@ -63,8 +100,8 @@ impl View {
         at: &[u8],
         slot: &Bound<'py, PyInt>,
     ) -> PyResult<Bound<'py, PyInt>> {
-        let found = self.inner.slot(&address(at)?, &number(slot)?);
-        word(py, &found.map_err(raised)?)
+        let (at, slot) = (address(at)?, number(slot)?);
+        word(py, &self.read(py, || self.inner.slot(&at, &slot))?)
     }
 
     /// (nonce, balance) of each.
@@ -96,6 +133,9 @@ impl View {
         asked: CallTuple<'py>,
         block_env: EnvTuple,
     ) -> PyResult<Option<Bound<'py, PyBytes>>> {
+        if !self.has_trie() {
+            return Ok(None);
+        }
         let (call, env) = (call(asked, None)?, env(&block_env)?);
         let output = self.inner.output_with_any_gas(&call, env).map_err(raised)?;
         Ok(output.map(|output| PyBytes::new(py, &output)))

@@ -1,5 +1,6 @@
 //! Nodes of the trie: immutable and shared once `seal` has hashed them.
 
+use std::cmp::Ordering;
 use std::sync::Arc as StdArc;
 
 use alloy_primitives::B256;
@@ -131,6 +132,43 @@ impl<V: Value> Link<V> {
         self.for_buckets(&mut |leaves| {
             leaves.iter().try_for_each(|leaf| visit(&leaf.key, &leaf.value))
         })
+    }
+
+    /// Calls `visit` for each leaf from the key `start` on, in ascending order, until it
+    /// returns false. Returns whether it reached the end. The node hangs at `depth`.
+    pub fn visit_from(
+        &self,
+        start: &B256,
+        depth: usize,
+        visit: &mut dyn FnMut(&B256, &V) -> Result<bool, Fault>,
+    ) -> Result<bool, Fault> {
+        match &self.node {
+            Node::Page(page) => return page.content()?.visit_from(start, depth, visit),
+            Node::Bucket(bucket) => {
+                for leaf in bucket.slice.iter().filter(|leaf| leaf.key >= *start) {
+                    if !visit(&leaf.key, &leaf.value)? {
+                        return Ok(false);
+                    }
+                }
+            }
+            Node::Branch(branch) => {
+                let head = &branch.header.header;
+                let below = depth + head.prefix.len() + 1;
+                for (part, child) in present(head.mask).zip(&branch.slice) {
+                    let path = head.prefix.iter().copied().chain([part]);
+                    let start =
+                        match path.cmp((depth..below).map(|at| nibble(start, at))) {
+                            Ordering::Less => continue,
+                            Ordering::Equal => start,
+                            Ordering::Greater => &B256::ZERO,
+                        };
+                    if !child.visit_from(start, below, visit)? {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Calls `visit` for the leaves of each bucket, as `for_each` does.

@@ -1,7 +1,7 @@
 //! What is in the file, and how it is read and written.
 
 use redb::{
-    Key, ReadableDatabase, ReadableTable, Table, TableDefinition, Value,
+    Key, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, TableDefinition, Value,
     WriteTransaction,
 };
 
@@ -19,6 +19,9 @@ const UNDO: TableDefinition<u64, Bytes> = TableDefinition::new("undo");
 /// Block hash by number, and back.
 const DIGESTS: TableDefinition<u64, Bytes> = TableDefinition::new("digests");
 const NUMBERS: TableDefinition<Bytes, u64> = TableDefinition::new("numbers");
+/// The history index. Each key is 96 bits that identify an account or slot, followed by the
+/// number of a block that changed it.
+const HISTORY: TableDefinition<u128, ()> = TableDefinition::new("history");
 const META: TableDefinition<&str, Bytes> = TableDefinition::new("meta");
 
 /// The tables of bytes by bytes.
@@ -40,6 +43,7 @@ pub struct Tables<'a> {
     undo: Table<'a, u64, Bytes>,
     digests: Table<'a, u64, Bytes>,
     numbers: Table<'a, Bytes, u64>,
+    history: Table<'a, u128, ()>,
     meta: Table<'a, &'static str, Bytes>,
 }
 
@@ -52,6 +56,7 @@ impl<'a> Tables<'a> {
             undo: writing.open_table(UNDO)?,
             digests: writing.open_table(DIGESTS)?,
             numbers: writing.open_table(NUMBERS)?,
+            history: writing.open_table(HISTORY)?,
             meta: writing.open_table(META)?,
         })
     }
@@ -97,12 +102,30 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Forgets all blocks below a number.
-    pub fn keep_blocks_from(&mut self, number: u64) -> Result<(), Error> {
+    /// Stores the hash of a block whose state is not kept.
+    pub fn put_digest(&mut self, number: u64, digest: &[u8]) -> Result<(), Error> {
+        self.digests.insert(number, digest)?;
+        Ok(())
+    }
+
+    /// Adds keys to the history index; sorted keys are the fastest.
+    pub fn put_history(&mut self, keys: &[u128]) -> Result<(), Error> {
+        for key in keys {
+            self.history.insert(key, ())?;
+        }
+        Ok(())
+    }
+
+    pub fn clear_history(&mut self) -> Result<(), Error> {
+        Ok(self.history.retain(|_, ()| false)?)
+    }
+
+    /// Removes the undo records below `number`, and the hashes more than `hashes` below it.
+    pub fn keep_blocks_from(&mut self, number: u64, hashes: u64) -> Result<(), Error> {
         while is_first_below(&self.undo, number)? {
             self.undo.pop_first()?;
         }
-        while is_first_below(&self.digests, number)? {
+        while is_first_below(&self.digests, number.saturating_sub(hashes))? {
             if let Some((_, digest)) = self.digests.pop_first()? {
                 self.numbers.remove(digest.value())?;
             }
@@ -167,9 +190,30 @@ impl StateFile {
         self.get(UNDO, number, <[u8]>::to_vec)
     }
 
-    /// The hash of the block with a number.
-    pub fn digest(&self, number: u64) -> Result<Option<Vec<u8>>, Error> {
-        self.get(DIGESTS, number, <[u8]>::to_vec)
+    /// The lowest block that has an undo record.
+    pub fn first_undo(&self) -> Result<Option<u64>, Error> {
+        self.read(UNDO, |table| Ok(table.first()?.map(|(number, _)| number.value())))
+    }
+
+    /// The lowest key of the history index from `first` to `last`.
+    pub fn next_history(&self, first: u128, last: u128) -> Result<Option<u128>, Error> {
+        self.read(HISTORY, |table| {
+            let found = table.range(first..=last)?.next().transpose()?;
+            Ok(found.map(|(key, _)| key.value()))
+        })
+    }
+
+    /// The stored block hashes from `first` to `last`, with their numbers.
+    pub fn digests(&self, first: u64, last: u64) -> Result<Vec<(u64, Vec<u8>)>, Error> {
+        let found = self.read(DIGESTS, |table| {
+            let mut found = Vec::new();
+            for row in table.range(first..=last)? {
+                let (number, digest) = row?;
+                found.push((number.value(), digest.value().to_vec()));
+            }
+            Ok(Some(found))
+        })?;
+        Ok(found.unwrap_or_default())
     }
 
     /// The number of the block with a hash.
@@ -184,13 +228,22 @@ impl StateFile {
         key: K::SelfType<'_>,
         read: impl FnOnce(V::SelfType<'_>) -> T,
     ) -> Result<Option<T>, Error> {
+        self.read(table, |table| Ok(table.get(key)?.map(|found| read(found.value()))))
+    }
+
+    /// Runs a read of one table; a missing table yields none.
+    fn read<K: Key, V: Value, T>(
+        &self,
+        table: TableDefinition<K, V>,
+        run: impl FnOnce(&ReadOnlyTable<K, V>) -> Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
         self.with(|database| {
             let reading = database.begin_read()?;
             let table = match reading.open_table(table) {
                 Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
                 table => table?,
             };
-            Ok(table.get(key)?.map(|found| read(found.value())))
+            run(&table)
         })
     }
 }

@@ -5,7 +5,7 @@ import { decodeResult, keyOf } from "./abi.js";
 import { one } from "./rpc.js";
 import { amount, moment, names } from "./show.js";
 
-const BLOCKS_A_QUERY = 1_000; // what a node answers at most
+const BLOCKS_A_QUERY = 1_000; // the first query, and all if the node refuses a wider one
 const CATALOGUE = ["(uint256,bool,string[],string[],string[])"];
 const KINDS = ["shape", "size", "scent"];
 const MONEY = ["price", "unit_price", "maximum_price", "total", "amount", "value"];
@@ -40,20 +40,29 @@ export function inWords(name, value) {
   return MONEY.includes(name) ? amount(value) : null;
 }
 
-// What happened to an order, as logs, the oldest first.
+// What happened to an order, as logs, the oldest first. After the newest blocks, all older
+// ones are searched in one request, which the node answers from its log index.
 export async function orderLogs(id) {
   const topics = ["OrderPlaced", "OrderMoved"].map((name) => keyOf("shop", "events", name));
   if (!shop || topics.includes(null)) return [];
   const word = `0x${id.toString(16).padStart(64, "0")}`;
-  let found = [];
   const hex = (number) => `0x${number.toString(16)}`;
+  const query = (fromBlock, to) =>
+    one("eth_getLogs", { address: shop.address, topics: [topics, word], fromBlock, toBlock: hex(to) });
+  const first = shop.block ?? 0;
+  let [found, span, widest] = [[], BLOCKS_A_QUERY, Infinity];
   let to = Number(await one("eth_blockNumber"));
-  while (to >= (shop.block ?? 0) && !found.some((log) => log.topics[0] === topics[0])) {
-    const from = Math.max(shop.block ?? 0, to - BLOCKS_A_QUERY + 1);
-    const range = { fromBlock: hex(from), toBlock: hex(to) };
-    const logs = await one("eth_getLogs", { address: shop.address, topics: [topics, word], ...range });
-    found = [...logs, ...found];
-    to = from - 1;
+  while (to >= first && !found.some((log) => log.topics[0] === topics[0])) {
+    const from = Math.max(first, to - span + 1);
+    try {
+      found = [...(await query(hex(from), to)), ...found];
+      to = from - 1;
+    } catch (error) {
+      if (error.message.includes("pruned history")) return [...(await query("earliest", to)), ...found];
+      if (to - from < BLOCKS_A_QUERY) throw error;
+      widest = BLOCKS_A_QUERY;
+    }
+    span = widest;
   }
   return found;
 }

@@ -58,8 +58,9 @@ const byName = new Map(Object.keys(FUNCTIONS).map((s) => [s.slice(0, s.indexOf("
 const POLL_MS = 200;
 const PATIENCE_MS = 30_000; // with a transaction that is in no block
 const SILENCE_MS = 8_000; // of the node, until its answer is given up
-const BLOCKS_A_QUERY = 1_000; // what a node answers at most
+const BLOCKS_A_QUERY = 1_000; // the first queries, and all if a node refuses a wider one
 const QUERIES_A_BATCH = 10;
+const PRUNED_HISTORY = 4444; // the error code of a node that no longer has the blocks
 
 export const topicOf = (event) => toHex(keccak_256(utf8(EVENTS[event])));
 
@@ -179,24 +180,38 @@ export class Contract {
     return new Refused("the transaction failed in its block");
   }
 
-  // Logs from the newest block backwards, oldest first, until `enough(logs)`, as the node
-  // tells them that is asked.
+  // Matching logs, oldest first, as the asked node reports them. The newest blocks are searched
+  // first. Unless that is `enough(logs)`, one request covers all older blocks, which a node
+  // answers from its log index.
   async logsBack(ask, topics, enough) {
+    const hex = (number) => "0x" + number.toString(16);
+    const query = (fromBlock, last) => [
+      "eth_getLogs",
+      { address: this.address, topics, fromBlock, toBlock: hex(last) },
+    ];
     let to = Number((await this.state.head()).number);
-    let found = [];
+    let [found, span, widest] = [[], BLOCKS_A_QUERY, Infinity];
     while (to >= this.firstBlock && !enough(found)) {
       const queries = [];
-      for (let n = 0; n < QUERIES_A_BATCH && to >= this.firstBlock; n += 1) {
-        const from = Math.max(this.firstBlock, to - BLOCKS_A_QUERY + 1);
-        const range = {
-          fromBlock: "0x" + from.toString(16),
-          toBlock: "0x" + to.toString(16),
-        };
-        queries.push(["eth_getLogs", { address: this.address, topics, ...range }]);
-        to = from - 1;
+      let next = to;
+      while (queries.length < QUERIES_A_BATCH && next >= this.firstBlock) {
+        const from = Math.max(this.firstBlock, next - span + 1);
+        queries.push(query(hex(from), next));
+        next = from - 1;
       }
-      const pages = await ask(queries);
-      found = [...pages.reverse().flat(), ...found];
+      try {
+        found = [...(await ask(queries)).reverse().flat(), ...found];
+        to = next;
+      } catch (error) {
+        if (error.code === PRUNED_HISTORY) {
+          found = [...(await ask([query("earliest", to)]))[0], ...found];
+          if (enough(found)) return found;
+          throw error;
+        }
+        if (!(error instanceof Refused) || span === BLOCKS_A_QUERY) throw error;
+        widest = BLOCKS_A_QUERY;
+      }
+      span = widest;
     }
     return found;
   }

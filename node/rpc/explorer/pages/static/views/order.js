@@ -9,6 +9,9 @@ import { addressLink, amount, blockLink, moment, transactionLink } from "../show
 export async function order(wanted) {
   const logs = await orderLogs(BigInt(wanted));
   if (!logs.length) throw new Refused(`The shop on this chain has no order ${wanted}.`);
+  if (decodeEvent(logs[0])?.name !== "OrderPlaced") {
+    throw new Refused(`This node has pruned the block in which order ${wanted} was placed.`);
+  }
   const blocks = await ask(logs.map((log) => ["eth_getBlockByNumber", log.blockNumber, false]));
   const events = logs.map((log) => Object.fromEntries(decodeEvent(log)?.values ?? []));
   const [placed] = events;

@@ -1,0 +1,126 @@
+"""Background work on a running node's history: extending the log index, and pruning.
+
+Pruning first records the new oldest block, and then deletes what lies below it in small
+steps, index entries before blocks. A crash at any point leaves a complete chain from
+that block on, and the next start resumes the deletion.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.driver.ports import DiskFull, Lanes
+from chandlery.node.execution.executor import Executor
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.storage.block_store import SqliteBlockStore
+from chandlery.node.storage.log_index import LogIndex, entries_of
+from chandlery.node.storage.system import ThreadOffload
+
+log = logging.getLogger("chandlery")
+
+INTERVAL_S = 5.0
+"""Each write touches pages all over the index, so new blocks are indexed in batches."""
+PROGRESS_S = 10.0
+PRUNE_STEP_BLOCKS = 256
+PRUNE_STEP_TRANSACTIONS = 2_000
+"""One step deletes at most about this much, because commits wait for it."""
+
+
+@dataclass(slots=True)
+class _Expired:
+    """What one step of pruning deletes; `end` is the height after its last block."""
+
+    end: int
+    heights: list[int] = field(default_factory=list)
+    transactions: list[Hash32] = field(default_factory=list)
+    log_entries: list[int] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class Maintenance:
+    """`keep_blocks` is `[storage] keep_blocks`; 0 disables pruning."""
+
+    genesis: Genesis
+    store: SqliteBlockStore
+    index: LogIndex
+    executor: Executor
+    lanes: Lanes
+    keep_blocks: int
+
+    @contextlib.asynccontextmanager
+    async def running(self, fail: Callable[[Exception], None]) -> AsyncIterator[None]:
+        """Work in the background; `fail` stops the node. No write is in progress after
+        the context has ended."""
+        thread = ThreadOffload("maintenance")
+        task = asyncio.create_task(self._run(thread, fail))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            for lane in (thread, self.lanes.disk, self.lanes.background):
+                await lane(lambda: None)
+            thread.close()
+
+    async def _run(
+        self, thread: ThreadOffload, fail: Callable[[Exception], None]
+    ) -> None:
+        while True:
+            try:
+                await self.prune(thread)
+                await self._index(thread)
+            except DiskFull as error:
+                log.warning("indexing and pruning are paused: %s", error)
+            except Exception as error:
+                fail(error)
+                return
+            await asyncio.sleep(INTERVAL_S)
+
+    async def _index(self, thread: ThreadOffload) -> None:
+        reported_s = time.monotonic()
+        while await thread(self.index.extend):
+            if time.monotonic() - reported_s > PROGRESS_S:
+                reported_s = time.monotonic()
+                log.info("the log index has reached block %d", self.index.height)
+
+    async def prune(self, thread: ThreadOffload) -> None:
+        """Delete the blocks that are older than the newest `keep_blocks`. They are
+        counted from the durable state, since a restart replays the blocks after it."""
+        store, lanes = self.store, self.lanes
+        if self.keep_blocks:
+            durable, _ = await thread(lambda: self.executor.head)
+            oldest = min(durable, store.indexed_height()) - self.keep_blocks + 1
+            if oldest > store.oldest:
+                await lanes.disk(partial(store.set_oldest, oldest))
+        while store.deleted_below < store.oldest:
+            expired = await thread(self._expired)
+            await thread(partial(self.index.remove, expired.log_entries))
+            await lanes.background(partial(store.unindex, expired.transactions))
+            await lanes.disk(partial(store.delete, expired.heights, expired.end))
+
+    def _expired(self) -> _Expired:
+        """The next blocks to delete. Block 1 stays because headers are compressed
+        against it, and changes of the validator set stay because proofs need them."""
+        store = self.store
+        expired = _Expired(store.deleted_below)
+        needed = {1, *(record.height for record in self.genesis.continued)}
+        parent = store.header_up_to(expired.end - 1) or self.genesis.header
+        end = min(store.oldest, expired.end + PRUNE_STEP_BLOCKS)
+        while expired.end < end and len(expired.transactions) < PRUNE_STEP_TRANSACTIONS:
+            height = expired.end
+            expired.end += 1
+            if stored := store.at(height):
+                block = Block.decode(stored.block)
+                expired.transactions += block.transaction_hashes()
+                expired.log_entries += entries_of(height, store.receipts(height) or ())
+                is_change = block.header.extra_data != parent.extra_data
+                if not is_change and height not in needed:
+                    expired.heights.append(height)
+                parent = block.header
+        return expired

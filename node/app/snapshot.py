@@ -1,0 +1,155 @@
+"""Takes a snapshot of a node, running or stopped (`node.storage.snapshot_file`).
+
+A snapshot has the state after one block, and the blocks up to that one. It has nothing
+that is private to the node: no key, password, safety log or pending transaction.
+"""
+
+import time
+from base64 import b64decode
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from chandlery.common.commands import CommandError, Exit
+from chandlery.common.endpoints import url_here
+from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.node.app.main import open_state, state_settings
+from chandlery.node.chain.genesis import Genesis, load_genesis
+from chandlery.node.config import NodeConfig
+from chandlery.node.driver.recovery import check_replayable
+from chandlery.node.execution.chunks import (
+    ANCESTORS,
+    CHUNK_LEAVES,
+    START,
+    Chunk,
+    Exportable,
+)
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED
+from chandlery.node.storage.block_export import BlockExport, export_blocks
+from chandlery.node.storage.block_store import SqliteBlockStore
+from chandlery.node.storage.directory import DirectoryInUse, StateDirectory
+from chandlery.node.storage.snapshot_file import (
+    Manifest,
+    Part,
+    StatePart,
+    write_snapshot,
+)
+
+TIMEOUT_S = 60.0
+ATTEMPTS = 30
+RETRY_S = 1.0
+"""An overloaded node refuses reads, so a request is repeated."""
+
+Progress: TypeAlias = Callable[[str], None]
+ReadChunk: TypeAlias = Callable[[bytes], Chunk]
+
+
+def take_snapshot(
+    config: NodeConfig,
+    path: Path,
+    blocks: int | None = None,
+    endpoint: str | None = None,
+    progress: Progress = lambda _: None,
+) -> tuple[Manifest, int]:
+    """Write a snapshot with the newest `blocks` blocks, by default all that the node
+    has. Returns its manifest and the height from which it has every block.
+
+    `endpoint` is the private JSON-RPC port of a running node, if that is not the one in
+    node.toml. Raises CommandError, StorageFailed and ExecutorFailed.
+    """
+    genesis = load_genesis(config.directory)
+    with ExitStack() as stack:
+        try:
+            directory = stack.enter_context(
+                closing(StateDirectory.open(config.directory))
+            )
+        except DirectoryInUse:
+            manifest, read = _state_of_running(config, genesis, endpoint)
+        else:
+            manifest, read = _state_of_stopped(stack, directory, config, genesis)
+        if not manifest.height:
+            raise CommandError("the node has no blocks yet", Exit.CHECK_FAILED)
+        log = stack.enter_context(export_blocks(config.directory / "blocks", genesis))
+        if not log.has(manifest.height, manifest.digest):
+            raise CommandError(
+                f"the node that answered does not belong to {config.directory}: name "
+                "its JSON-RPC address with --endpoint"
+            )
+        count = max(blocks or manifest.height, ANCESTORS)
+        first = max(log.oldest, manifest.height - count + 1)
+        if first > max(1, manifest.height - ANCESTORS + 1):
+            raise CommandError("the node has just pruned needed blocks; try again")
+        parts = _parts(read, log, range(first, manifest.height + 1), progress)
+        write_snapshot(path, manifest, stack.enter_context(closing(parts)))
+    return manifest, first
+
+
+def _parts(
+    read: ReadChunk, log: BlockExport, heights: range, progress: Progress
+) -> Generator[Part, None, None]:
+    cursor: bytes | None = START
+    size = 0
+    while cursor is not None:
+        accounts, codes, cursor = read(cursor)
+        yield StatePart(accounts, codes)
+        size += len(accounts)
+        progress(f"state: {size / 1e6:,.0f} MB")
+    written = 0
+    for batch in log.batches(heights[0], heights[-1]):
+        yield batch
+        written += len(batch)
+        progress(f"blocks: {written:,} of about {len(heights):,}")
+
+
+def _state_of_stopped(
+    stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
+) -> tuple[Manifest, ReadChunk]:
+    """Open the state and bring it up to the block log, as a start would."""
+    store = SqliteBlockStore.open(directory.path / "blocks", genesis.digest)
+    stack.callback(store.close)
+    settings = state_settings(config)
+    executor = open_state(directory.state, genesis, config.executor, settings, store)
+    stack.callback(executor.close)
+    height, digest = executor.head
+    check_replayable(store, height)
+    while stored := store.at(height + 1):
+        executor.execute(stored.block)
+        executor.commit(stored.digest)
+        height, digest = stored.height, stored.digest
+    view = executor.view(digest)
+    assert isinstance(view, Exportable)
+    return Manifest(genesis.digest, height, digest), lambda cursor: view.export(
+        cursor, CHUNK_LEAVES
+    )
+
+
+def _state_of_running(
+    config: NodeConfig, genesis: Genesis, endpoint: str | None
+) -> tuple[Manifest, ReadChunk]:
+    url = endpoint or url_here(config.rpc.host, config.rpc.port)
+    request = partial(_request, url, config.rpc.token or None)
+    export = request("admin_beginStateExport")
+
+    def read(cursor: bytes) -> Chunk:
+        chunk = request("admin_readStateExport", export["id"], f"0x{cursor.hex()}")
+        codes = [b64decode(code) for code in chunk["codes"]]
+        following = chunk["next"] and bytes.fromhex(chunk["next"][2:])
+        return Chunk(b64decode(chunk["accounts"]), codes, following)
+
+    digest = Hash32(bytes.fromhex(export["hash"][2:]))
+    return Manifest(genesis.digest, int(export["number"], 16), digest), read
+
+
+def _request(url: str, token: str | None, method: str, *params: str) -> Any:
+    attempts = 0
+    while True:
+        try:
+            return call(url, method, *params, timeout_s=TIMEOUT_S, token=token)
+        except RpcAnswerError as error:
+            attempts += 1
+            if error.code != LIMIT_EXCEEDED or attempts == ATTEMPTS:
+                raise
+        time.sleep(RETRY_S)

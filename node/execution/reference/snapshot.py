@@ -1,0 +1,87 @@
+"""Export and import of the reference executor's state (`node.execution.chunks`)."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.block import Header
+from chandlery.node.execution.chunks import (
+    CODE_BYTES_PER_LEAF,
+    AccountRecord,
+    Chunk,
+    ChunkInvalid,
+    decode_accounts,
+    encode_accounts,
+)
+from chandlery.node.execution.reference.store import NO_STATE, StateStore, StoredHead
+from chandlery.node.execution.reference.world import (
+    EMPTY_CODE_HASH,
+    Account,
+    decode_account,
+    encode_account,
+)
+from chandlery.node.primitives import trie
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import ZERO_HASH, Hash32
+
+
+def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk:
+    """About `leaves` accounts and slots of a state, from the cursor on."""
+    records: list[AccountRecord] = []
+    codes: dict[bytes, bytes] = {}
+    room, following = max(leaves, 2), None
+    for key, encoded in trie.leaves(store.node, root, cursor[:32]):
+        if room <= 0:
+            following = key + ZERO_HASH
+            break
+        room -= 1
+        nonce, balance, storage_root, code_hash = decode_account(encoded)
+        slots: list[tuple[bytes, int]] = []
+        first = cursor[32:] if key == cursor[:32] else ZERO_HASH
+        for slot, value in trie.leaves(store.node, storage_root, first):
+            if room <= 0:
+                following = key + slot
+                break
+            room -= 1
+            slots.append((slot, rlp.to_int(rlp.decode(value))))
+        if code_hash != EMPTY_CODE_HASH and code_hash not in codes:
+            codes[code_hash] = store.code(code_hash)
+            room -= len(codes[code_hash]) // CODE_BYTES_PER_LEAF
+        records.append(AccountRecord(key, nonce, balance, code_hash, slots))
+        if following:
+            break
+    return Chunk(encode_accounts(records), list(codes.values()), following)
+
+
+class ReferenceImporter:
+    """The `Importer` of the reference executor."""
+
+    def __init__(self, directory: Path, genesis: Hash32) -> None:
+        self._store = StateStore(directory, genesis)
+        self._root = trie.EMPTY_TRIE_ROOT
+
+    def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
+        by_hash: dict[bytes, bytes] = {keccak256(code): code for code in codes}
+        load, nodes, changes = self._store.node, dict[bytes, trie.Node](), {}
+        for key, nonce, balance, code_hash, slots in decode_accounts(accounts):
+            if code_hash != EMPTY_CODE_HASH and code_hash not in by_hash:
+                raise ChunkInvalid
+            begun = trie.get(load, self._root, key)
+            root = decode_account(begun).storage_root if begun else trie.EMPTY_TRIE_ROOT
+            values = {slot: rlp.encode_int(value) for slot, value in slots}
+            root = trie.update(load, root, values, nodes)
+            account = Account(nonce, balance, root, Hash32(code_hash))
+            changes[key] = encode_account(account)
+        self._root = trie.update(load, self._root, changes, nodes)
+        self._store.write(nodes, by_hash)
+
+    def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
+        for age, digest in enumerate(digests):
+            root = NO_STATE if age else self._root
+            head = StoredHead(header.number - age, digest, root, header.extra_data)
+            self._store.add(head, {}, {})
+        self._store.flush()
+        return self._root
+
+    def close(self) -> None:
+        self._store.close()

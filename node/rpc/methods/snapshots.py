@@ -1,0 +1,89 @@
+"""The methods by which `chandlery snapshot` reads the state of a running node.
+
+They are not offered on the public port. The node only exports the state: the command
+reads the blocks from the node's folder and writes the file in its own process.
+"""
+
+import asyncio
+import secrets
+from base64 import b64encode
+from typing import Any
+
+from chandlery.node.execution.chunks import CHUNK_LEAVES, START, Exportable
+from chandlery.node.execution.executor import ExecutorFailed
+from chandlery.node.rpc.chain import Chain
+from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.errors import (
+    LIMIT_EXCEEDED,
+    RpcError,
+    invalid_params,
+    server_error,
+)
+from chandlery.node.rpc.formats import hex_data
+from chandlery.node.rpc.params import Params, parse_data
+
+MAX_EXPORTS = 4
+IDLE_S = 60.0
+"""An export pins its state in memory; an abandoned one ends after this time."""
+
+
+class SnapshotMethods:
+    """admin_beginStateExport and admin_readStateExport."""
+
+    def __init__(self, chain: Chain) -> None:
+        self._chain = chain
+        self._exports: dict[str, tuple[Exportable, asyncio.TimerHandle]] = {}
+
+    def table(self) -> Methods:
+        """Name -> handler."""
+        return {
+            "admin_beginStateExport": self.begin,
+            "admin_readStateExport": self.read,
+        }
+
+    async def begin(self, raw: Any) -> dict[str, str]:
+        """[] -> {id, number, hash} of the head, whose state is now pinned."""
+        Params(raw, 0)
+        if len(self._exports) >= MAX_EXPORTS:
+            message = f"{MAX_EXPORTS} snapshots are in progress; retry in a minute"
+            raise RpcError(LIMIT_EXCEEDED, message)
+        head = self._chain.head
+        view = self._chain.state_after(head)
+        if not isinstance(view, Exportable):
+            raise server_error("this chain cannot export its state")
+        name = "0x" + secrets.token_hex(16)
+        self._keep(name, view)
+        return {"id": name, "number": hex(head.number), "hash": hex_data(head.digest)}
+
+    async def read(self, raw: Any) -> dict[str, Any]:
+        """[id, cursor] -> {accounts, codes, next}: a `node.execution.chunks.Chunk`,
+        with accounts and codes in base64. The last chunk ends the export."""
+        params = Params(raw, 2)
+        name, cursor = str(params.required(0)), parse_data(params.required(1), "cursor")
+        if len(cursor) != len(START):
+            raise invalid_params(f"invalid argument 1: a cursor has {len(START)} bytes")
+        if name not in self._exports:
+            raise server_error("the export has ended; take the snapshot again")
+        view, _ = self._exports[name]
+        self._keep(name, view)
+        try:
+            chunk = await self._chain.scan(lambda: view.export(cursor, CHUNK_LEAVES))
+        except ExecutorFailed as error:
+            self._end(name)
+            raise server_error(str(error)) from error
+        if chunk.next is None:
+            self._end(name)
+        return {
+            "accounts": b64encode(chunk.accounts).decode(),
+            "codes": [b64encode(code).decode() for code in chunk.codes],
+            "next": chunk.next and hex_data(chunk.next),
+        }
+
+    def _keep(self, name: str, view: Exportable) -> None:
+        self._end(name)
+        timer = asyncio.get_running_loop().call_later(IDLE_S, self._end, name)
+        self._exports[name] = view, timer
+
+    def _end(self, name: str) -> None:
+        if found := self._exports.pop(name, None):
+            found[1].cancel()

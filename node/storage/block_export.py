@@ -1,0 +1,108 @@
+"""Reads a block log for a snapshot, also while a node in another process writes it."""
+
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from sqlite3 import Connection
+from typing import Any
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.block import Header
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.proofs import set_changes
+from chandlery.node.chain.validators import successors
+from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.storage.block_store import (
+    BLOCKS_FILE,
+    HEADER_UP_TO,
+    connect,
+    damaged,
+    translated,
+    unpack,
+    unpack_header,
+    unpack_receipts,
+)
+from chandlery.node.storage.snapshot_file import BlockRecord
+
+BATCH_BYTES = 1 << 20
+RECORDS = "SELECT header, block, certificate, receipts FROM blocks WHERE height"
+
+
+class BlockExport:
+    """One read transaction: blocks that are pruned meanwhile stay visible to it."""
+
+    def __init__(self, path: Path, connection: Connection, genesis: Genesis) -> None:
+        self._path = path
+        self._connection = connection
+        self._genesis = genesis
+        connection.execute("BEGIN")
+        meta = dict(connection.execute("SELECT key, value FROM meta"))
+        self.oldest: int = meta.get("oldest", 1)
+        self._sets = dict(connection.execute("SELECT * FROM validator_sets"))
+        self._sets[genesis.validators.digest] = b"".join(genesis.validators.addresses)
+        first = connection.execute(HEADER_UP_TO, (1,)).fetchone()
+        self._first: bytes = first[0] if first else b""
+
+    def has(self, height: int, digest: Hash32) -> bool:
+        """Whether the log has this block."""
+        query = "SELECT 1 FROM blocks WHERE height = ? AND digest = ?"
+        return bool(self._connection.execute(query, (height, digest)).fetchall())
+
+    def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
+        """The blocks from `first` to `last`, preceded by those that link them to the
+        genesis: block 1 and the changes of the validator set."""
+        continued = [record.height for record in self._genesis.continued]
+        links = {1, *continued, *set_changes(self._digest_after, first)}
+        for height in sorted(links):
+            if 0 < height < first:
+                yield from self.between(height, height)
+        yield from self.between(first, last)
+
+    def between(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
+        """The stored blocks in a range, about a megabyte at a time."""
+        batch: list[BlockRecord] = []
+        size = 0
+        query = f"{RECORDS} BETWEEN ? AND ? ORDER BY height"
+        with _reading(self._path):
+            for row in self._connection.execute(query, (first, last)):
+                batch.append(record := self._record(*row))
+                size += len(record.block) + sum(map(len, record.receipts))
+                if size >= BATCH_BYTES:
+                    yield batch
+                    batch, size = [], 0
+        if batch:
+            yield batch
+
+    def _record(self, *row: Any) -> BlockRecord:
+        header, block = unpack(row[0], row[1], self._first)
+        members = self._sets.get(Header.decode(header).extra_data, b"")
+        return BlockRecord(block, row[2], unpack_receipts(row[3]), members)
+
+    def _digest_after(self, height: int) -> bytes:
+        row = self._connection.execute(HEADER_UP_TO, (height,)).fetchone()
+        header = self._genesis.header
+        if row is not None:
+            header = Header.decode(unpack_header(row[0], self._first))
+        others = successors(self._genesis.continued, header.number, header.digest)
+        return others.digest if others else header.extra_data
+
+
+@contextmanager
+def export_blocks(folder: Path, genesis: Genesis) -> Iterator[BlockExport]:
+    """Open the folder `blocks/` of a node for reading. Raises StorageFailed."""
+    path = folder / BLOCKS_FILE
+    if not path.is_file():
+        raise StorageFailed(f"{path} is missing")
+    with closing(connect(path, "FULL")) as connection, _reading(path):
+        yield BlockExport(path, connection, genesis)
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        with translated(path):
+            yield
+    except (zlib.error, rlp.RlpError) as error:
+        raise damaged(path, error) from error

@@ -1,0 +1,227 @@
+"""An index of logs by address and topic, which is derived from the block log.
+
+    index = LogIndex(directory / "blocks", store)
+    while index.extend(): ...                      # on one thread, in the background
+    for height in index.heights(addresses, topics, first, last): ...   # on any thread
+
+The index names the blocks that may have a matching log, and the caller reads those.
+Each row is one integer: a 31-bit checksum of an address or of a topic with its
+position, followed by a 32-bit height. A collision only costs the read of a block.
+A file that is missing, damaged or of another chain is built again, and until then
+queries scan the blocks that it does not cover.
+"""
+
+import logging
+import sqlite3
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from zlib import crc32
+
+import orjson
+
+from chandlery.node.chain.block import BLOOM_BYTES
+from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.storage.block_store import (
+    FileDamaged,
+    Reader,
+    SqliteBlockStore,
+    check_length,
+    connect,
+    transaction,
+    translated,
+)
+
+log = logging.getLogger(__name__)
+
+FILE = "logs.db"
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS logs (entry INTEGER PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS progress (genesis BLOB PRIMARY KEY, height INTEGER NOT NULL);
+"""
+HEIGHT_BITS = 32
+HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
+KEY_MASK = (1 << 31) - 1
+ANY_LOG = 0
+"""The key under which every block with a log is listed."""
+STEP_BLOCKS = 5_000
+STEP_ENTRIES = 100_000
+"""One transaction indexes at most about this many blocks and entries."""
+PAGE = 64
+"""Heights that a query reads per key at a time."""
+
+
+class LogIndex:
+    """The file `logs.db`, next to the block log."""
+
+    def __init__(self, folder: Path, store: SqliteBlockStore) -> None:
+        self._path = folder / FILE
+        self._store = store
+        self._is_damaged = False
+        self.height = self._saved = 0
+        """All blocks up to `height` are indexed; the file records `_saved`."""
+        try:
+            self._open()
+        except (StorageFailed, sqlite3.Error) as error:
+            self._replace(error)
+
+    def extend(self) -> bool:
+        """Index some new blocks and return whether more are left. Raises
+        StorageFailed."""
+        if self._is_damaged:
+            self.close()
+            self._replace("a read or write found it damaged")
+        head = self._store.head()
+        first = max(self.height + 1, self._store.oldest)
+        if head is None or first > head.height:
+            return False
+        last = min(head.height, first + STEP_BLOCKS - 1)
+        entries: list[int] = []
+        for height in self._store.heights_with_transactions(first, last):
+            entries += entries_of(height, self._store.receipts(height) or ())
+            if len(entries) >= STEP_ENTRIES:
+                last = height
+                break
+        # An idle chain does not write for every few empty blocks.
+        if entries or last - self._saved >= STEP_BLOCKS:
+            insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
+            self._write(insert, entries, last)
+        self.height = last
+        return last < head.height or self._is_damaged
+
+    def remove(self, entries: list[int]) -> None:
+        """Delete the `entries_of` pruned blocks. Raises StorageFailed."""
+        if entries:
+            delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
+            self._write(delete, entries, self.height)
+
+    def heights(
+        self,
+        addresses: Collection[bytes],
+        topics: Sequence[Collection[bytes]],
+        first: int,
+        last: int,
+    ) -> Iterator[int]:
+        """The blocks from `first` to `last` that may have a log from one of the
+        addresses, with one of the topics at each position; ascending. An empty
+        collection matches anything."""
+        groups = [
+            {crc32(item, position) & KEY_MASK for item in group}
+            for position, group in enumerate((addresses, *topics))
+            if group
+        ]
+        while first <= (indexed := min(last, self.height)) and not self._is_damaged:
+            try:
+                found, reached = self._page(groups or [{ANY_LOG}], first, indexed)
+            except FileDamaged:
+                self._is_damaged = True
+                break
+            if self.height < reached:  # the file was replaced during the query
+                break
+            yield from found
+            first = reached + 1
+        for start in range(first, last + 1, STEP_BLOCKS):
+            end = min(last, start + STEP_BLOCKS - 1)
+            yield from self._store.heights_with_transactions(start, end)
+
+    def close(self) -> None:
+        """Close the file."""
+        self._opened.close()
+
+    def _page(
+        self, groups: list[set[int]], first: int, last: int
+    ) -> tuple[list[int], int]:
+        """The first blocks that are listed under a key of every group, and the height
+        up to which that list is complete. The rarest group leads, so that a frequent
+        address or event costs one page per query and not one row per block."""
+        pages = [self._listed(keys, first, last) for keys in groups]
+        heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
+        query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
+        for keys in groups if len(groups) > 1 else ():
+            wanted = [key << HEIGHT_BITS | at for key in keys for at in heights]
+            rows = self._reader.rows(query, _json(wanted))
+            heights = {entry & HEIGHT_MASK for (entry,) in rows}
+        return sorted(heights), reached
+
+    def _listed(self, keys: set[int], first: int, last: int) -> tuple[set[int], int]:
+        """The first PAGE blocks under any of the keys, and the height they reach."""
+        query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
+        heights: set[int] = set()
+        for key in keys:
+            base = key << HEIGHT_BITS
+            rows = self._reader.rows(query, base | first, base | last, PAGE)
+            heights.update(entry & HEIGHT_MASK for (entry,) in rows)
+            if len(heights) >= PAGE:
+                ordered = sorted(heights)[:PAGE]
+                heights, last = set(ordered), ordered[-1]
+        return heights, last
+
+    def _write(self, statement: str, entries: list[int], height: int) -> None:
+        """One statement for all entries, because each statement has to reacquire the
+        GIL. They are sorted so that no page is written twice."""
+        progress = "INSERT OR REPLACE INTO progress VALUES (?, ?)"
+        try:
+            with transaction(self._writer, self._path):
+                self._writer.execute(statement, (_json(sorted(entries)),))
+                self._writer.execute(progress, (self._store.genesis_hash, height))
+        except FileDamaged:
+            self._is_damaged = True
+        self._saved = height
+
+    def _open(self) -> None:
+        with translated(self._path), ExitStack() as opened:
+            self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
+            check_length(self._writer, self._path)
+            self._writer.executescript(SCHEMA)
+            progress = dict(self._writer.execute("SELECT * FROM progress"))
+            if progress.keys() - {self._store.genesis_hash}:
+                raise StorageFailed("it belongs to another chain")
+            self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
+            self._opened = opened.pop_all()
+        self.height = self._saved = progress.get(self._store.genesis_hash, 0)
+
+    def _replace(self, cause: object) -> None:
+        reason = getattr(cause, "__cause__", None) or cause
+        log.warning("rebuilding the log index %s: %s", self._path, reason)
+        self.height = 0
+        for suffix in ("-wal", "-shm", ""):
+            self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
+        self._open()
+        self._is_damaged = False
+
+
+def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
+    """The index rows of a block.
+
+    The receipts come from an executor, so they are walked without validation, which
+    is several times faster than decoding them.
+    """
+    keys = set()
+    for raw in receipts:
+        at = _payload(raw, int(raw[0] < 0xC0))[0] + 1  # skips the type and the status
+        at = _payload(raw, at)[1] + 3 + BLOOM_BYTES  # skips the gas and the bloom
+        at, end = _payload(raw, at)
+        while at < end:
+            start, at = _payload(raw, at)
+            keys.add(ANY_LOG)
+            keys.add(crc32(raw[start + 1 : start + 21]) & KEY_MASK)
+            first, last = _payload(raw, start + 21)
+            for position, topic in enumerate(range(first + 1, last, 33), 1):
+                keys.add(crc32(raw[topic : topic + 32], position) & KEY_MASK)
+    return [key << HEIGHT_BITS | height for key in keys]
+
+
+def _payload(raw: bytes, at: int) -> tuple[int, int]:
+    """The start and end of the payload of the RLP item at an offset."""
+    first = raw[at]
+    if first < 0x80:
+        return at, at + 1
+    size = first & 0x3F
+    if size < 56:
+        return at + 1, at + 1 + size
+    start = at + size - 54
+    return start, start + int.from_bytes(raw[at + 1 : start], "big")
+
+
+def _json(numbers: list[int]) -> str:
+    return orjson.dumps(numbers).decode()

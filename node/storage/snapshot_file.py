@@ -1,0 +1,201 @@
+"""The file format of snapshots.
+
+    file    MAGIC | file length (8) | SHA-256 of all frames (32) | frame...
+    frame   length (4) | zlib(RLP [kind, content])
+
+The first frame is the manifest. Chunks of the state follow, and then batches of blocks
+in ascending order; the last block is the one whose state the snapshot has. The length
+and the checksum detect accidents. They do not make a file trustworthy, which is why
+`node.app.restore` verifies all of its content against the genesis file.
+"""
+
+import fcntl
+import hashlib
+import os
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, NamedTuple, TypeAlias
+
+from isal import isal_zlib
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.storage.system import SYSTEM_FILES
+
+FORMAT_NAME = b"chandlery snapshot "
+MAGIC = FORMAT_NAME + b"1\n"
+HEADER_BYTES = len(MAGIC) + 8 + 32
+MAX_FRAME_BYTES = 1 << 30
+"""Maximum size of a frame, also after decompression; a frame has at least one block."""
+COMPRESSION = 1
+MANIFEST, STATE, BLOCKS = b"manifest", b"state", b"blocks"
+
+
+class SnapshotInvalid(Exception):
+    """The file cannot be used; the message names the cause."""
+
+    exit_code = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The chain of a snapshot, and the block whose state it has."""
+
+    genesis_hash: Hash32
+    height: int
+    digest: Hash32
+
+
+class StatePart(NamedTuple):
+    """A chunk of the state (`node.execution.chunks`)."""
+
+    accounts: bytes
+    codes: Sequence[bytes]
+
+
+class BlockRecord(NamedTuple):
+    """A block as encoded; `validators` are the joined addresses of the next set."""
+
+    block: bytes
+    certificate: bytes
+    receipts: Sequence[bytes]
+    validators: bytes
+
+
+Part: TypeAlias = StatePart | list[BlockRecord]
+
+
+def write_snapshot(path: Path, manifest: Manifest, parts: Iterable[Part]) -> None:
+    """Write a snapshot durably. An existing file is replaced only by a complete one."""
+    partial = path.with_name(f"{path.name}.partial")
+    checksum = hashlib.sha256()
+    with open(os.open(partial, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StorageFailed(f"another process is writing {path}") from None
+        try:
+            file.truncate()  # a killed process may have left the file
+            file.write(bytes(HEADER_BYTES))
+            for frame in _frames(manifest, parts):
+                checksum.update(frame)
+                file.write(frame)
+            length = file.tell()
+            file.seek(0)
+            file.write(MAGIC + length.to_bytes(8, "big") + checksum.digest())
+            file.flush()
+            SYSTEM_FILES.sync(file.fileno())
+        except BaseException:
+            partial.unlink()
+            raise
+        partial.replace(path)
+    SYSTEM_FILES.sync_folder(path.parent)
+
+
+def _frames(manifest: Manifest, parts: Iterable[Part]) -> Iterator[bytes]:
+    height = rlp.from_int(manifest.height)
+    yield _frame(MANIFEST, [manifest.genesis_hash, height, manifest.digest])
+    for part in parts:
+        if isinstance(part, StatePart):
+            yield _frame(STATE, list(part))
+        else:
+            yield _frame(BLOCKS, [list(record) for record in part])
+
+
+def _frame(kind: bytes, content: rlp.Item) -> bytes:
+    packed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION)
+    return len(packed).to_bytes(4, "big") + packed
+
+
+class SnapshotReader:
+    """An open snapshot whose length and checksum are correct. Raises
+    SnapshotInvalid."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._length = self._check()
+        kind, content = self._read()
+        try:
+            if kind != MANIFEST:
+                raise rlp.RlpError("the manifest is missing")
+            genesis, height, digest = rlp.to_list(content, 3)
+            self.manifest = Manifest(
+                Hash32(rlp.to_bytes(genesis, 32)),
+                rlp.to_int(height, 8),
+                Hash32(rlp.to_bytes(digest, 32)),
+            )
+        except rlp.RlpError as error:
+            raise _malformed(error) from error
+
+    @property
+    def percent(self) -> int:
+        """How much of the file has been read."""
+        return 100 * self._file.tell() // self._length
+
+    def parts(self) -> Iterator[Part]:
+        """The frames after the manifest. Raises SnapshotInvalid."""
+        while self._file.tell() < self._length:
+            try:
+                yield _part(*self._read())
+            except rlp.RlpError as error:
+                raise _malformed(error) from error
+
+    def _check(self) -> int:
+        header = self._file.read(HEADER_BYTES)
+        if not MAGIC.startswith(header[: len(MAGIC)]):
+            if header.startswith(FORMAT_NAME):
+                raise SnapshotInvalid("its format is unknown; upgrade chandlery")
+            raise SnapshotInvalid("it is not a chandlery snapshot")
+        length = int.from_bytes(header[len(MAGIC) : -32], "big")
+        size = self._file.seek(0, os.SEEK_END)
+        if size < max(length, HEADER_BYTES):
+            raise SnapshotInvalid(f"it is truncated after {size:,} bytes")
+        self._file.seek(HEADER_BYTES)
+        checksum = hashlib.sha256()
+        while piece := self._file.read(1 << 20):
+            checksum.update(piece)
+        if size != length or checksum.digest() != header[-32:]:
+            raise SnapshotInvalid("it is altered or damaged: the checksum is wrong")
+        self._file.seek(HEADER_BYTES)
+        return length
+
+    def _read(self) -> tuple[rlp.Decoded, rlp.Decoded]:
+        size = int.from_bytes(self._file.read(4), "big")
+        packed = self._file.read(min(size, MAX_FRAME_BYTES, self._length))
+        unpacker = zlib.decompressobj()
+        try:
+            plain = unpacker.decompress(packed, MAX_FRAME_BYTES)
+            kind, content = rlp.to_list(rlp.decode(plain), 2)
+        except (zlib.error, rlp.RlpError) as error:
+            raise _malformed(error) from error
+        return kind, content
+
+
+def _part(kind: rlp.Decoded, content: rlp.Decoded) -> Part:
+    if kind == STATE:
+        accounts, codes = rlp.to_list(content, 2)
+        return StatePart(rlp.to_bytes(accounts), _strings(codes))
+    if kind != BLOCKS:
+        raise rlp.RlpError("a frame is of an unknown kind")
+    return [_record(item) for item in rlp.to_list(content)]
+
+
+def _record(item: rlp.Decoded) -> BlockRecord:
+    block, certificate, receipts, validators = rlp.to_list(item, 4)
+    return BlockRecord(
+        rlp.to_bytes(block),
+        rlp.to_bytes(certificate),
+        _strings(receipts),
+        rlp.to_bytes(validators),
+    )
+
+
+def _strings(items: rlp.Decoded) -> list[bytes]:
+    return [rlp.to_bytes(item) for item in rlp.to_list(items)]
+
+
+def _malformed(cause: object) -> SnapshotInvalid:
+    return SnapshotInvalid(f"it is malformed: {cause}")

@@ -1,0 +1,266 @@
+"""Snapshots: what they restore, what is refused, and what an interruption leaves."""
+
+import asyncio
+import os
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from importlib.util import find_spec
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from chandlery.node.app.restore import staged_snapshot
+from chandlery.node.app.snapshot import take_snapshot
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.validators import CommitCertificate, MessageCode
+from chandlery.node.cli.main import main
+from chandlery.node.config import load_config
+from chandlery.node.execution.chunks import decode_accounts, encode_accounts
+from chandlery.node.storage.directory import StateDirectory, is_returning
+from chandlery.node.storage.keystore import node_address
+from chandlery.node.storage.snapshot_file import (
+    SnapshotReader,
+    StatePart,
+    write_snapshot,
+)
+from tests.node.app.history import (
+    CHANGE_HEIGHT,
+    LOGGER,
+    History,
+    logs_filter,
+    new_node,
+    opened,
+    rpc,
+    write_history,
+)
+from tests.node.execution.signing import address_of
+from tests.node.storage.samples import record
+
+pytestmark = pytest.mark.slow
+
+HEIGHT = 300
+KINDS = ["pyevm", *(["native"] if find_spec("chandlery_native") else [])]
+PEER = f"0x{address_of('v1').hex()}@127.0.0.1:30301"
+
+
+def run(*words: object) -> int:
+    return main([str(word) for word in words])
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory: pytest.TempPathFactory) -> History:
+    return write_history(tmp_path_factory.mktemp("history") / "node", HEIGHT)
+
+
+@pytest.fixture(scope="module")
+def snapshot(history: History) -> Path:
+    path = history.directory.with_name("all.snapshot")
+    assert run("snapshot", history.directory, path) == 0
+    return path
+
+
+@pytest.fixture
+def folder(history: History, tmp_path: Path) -> Path:
+    return shutil.copytree(history.directory, tmp_path / "node")
+
+
+def contents(directory: Path) -> dict[Path, bytes | None]:
+    paths = directory.rglob("*")
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}
+
+
+def stores(directory: Path):
+    with closing(StateDirectory.open(directory)) as locked:
+        genesis = load_genesis(directory).digest
+        store, safety = locked.open_stores(genesis, node_address(directory))
+    return closing(store), closing(safety)
+
+
+def head_and_signing(directory: Path) -> tuple[int, bool]:
+    store, safety = stores(directory)
+    with store as blocks, safety as log:
+        return blocks.head().height if blocks.head() else 0, log.load().can_sign
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_restored_node_has_the_state_and_the_receipts(tmp_path, snapshot, kind):
+    directory = new_node(tmp_path / "node", **{"executor.kind": kind})
+    assert run("restore", directory, snapshot) == 0
+    assert head_and_signing(directory) == (HEIGHT, False)
+    assert is_returning(directory)
+    async with opened(directory) as node:
+        assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
+        [log] = await rpc(node, "eth_getLogs", logs_filter(10))
+        assert await rpc(node, "eth_getTransactionReceipt", log["transactionHash"])
+
+
+async def test_a_running_node_gives_the_same_file_as_a_stopped_one(folder, snapshot):
+    path = folder.with_name("running.snapshot")
+    async with opened(folder) as node:
+        url = f"http://127.0.0.1:{node.rpc.port}"
+        await asyncio.to_thread(take_snapshot, load_config(folder), path, None, url)
+        assert run("restore", folder, snapshot) == 3  # in use
+    assert path.read_bytes() == snapshot.read_bytes()
+
+
+async def test_a_short_snapshot_is_verified_through_the_validator_changes(
+    folder, tmp_path
+):
+    short, again, joined = (tmp_path / name for name in ("short", "again", "joined"))
+    assert run("snapshot", folder, short, "--blocks", 1) == 0
+    join = ("join", folder / "genesis.json", "--dir", joined, "--peer", PEER)
+    for _ in range(2):  # the same command starts the node again later
+        assert run(*join, "--snapshot", short, "--no-start") == 0
+    assert head_and_signing(joined) == (HEIGHT, True)
+    async with opened(joined, **{"rpc.port": 0, "metrics.port": 0}) as node:
+        assert node.chain.oldest == HEIGHT - 256
+        assert node.driver.store.at(CHANGE_HEIGHT)
+        assert not node.driver.store.at(CHANGE_HEIGHT + 1)
+    assert run("snapshot", joined, again) == 0
+    assert again.read_bytes() == short.read_bytes()
+
+
+def forged(source: Path, target: Path, cause: str) -> None:
+    """Change the content and write the file with a correct checksum."""
+    with source.open("rb") as file:
+        reader = SnapshotReader(file)
+        manifest, (state, blocks) = reader.manifest, reader.parts()
+    match cause:
+        case "another chain":
+            manifest = replace(manifest, genesis_hash=bytes(32))
+        case "state root":
+            first, *others = decode_accounts(state.accounts)
+            richer = [first._replace(balance=first.balance + 1), *others]
+            state = StatePart(encode_accounts(richer), state.codes)
+        case "malformed":
+            state = StatePart(state.accounts, [])
+        case "receipts":
+            blocks[9] = blocks[9]._replace(receipts=blocks[19].receipts)
+        case "quorum":
+            seals = CommitCertificate.decode(blocks[-1].certificate)
+            fewer = replace(seals, seals=seals.seals[:1]).encode()
+            blocks[-1] = blocks[-1]._replace(certificate=fewer)
+        case "validator set":
+            change = blocks[CHANGE_HEIGHT - 1]
+            blocks[CHANGE_HEIGHT - 1] = change._replace(validators=bytes(20))
+        case "more seals than validators":
+            del blocks[CHANGE_HEIGHT - 1]
+        case "missing":
+            del blocks[-5]
+    write_snapshot(target, manifest, [state, blocks])
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        *("truncated", "checksum", "not a chandlery snapshot", "another chain"),
+        *("state root", "malformed", "receipts", "quorum", "validator set"),
+        *("more seals than validators", "missing"),
+    ],
+)
+def test_a_bad_snapshot_is_refused_and_changes_nothing(
+    folder, snapshot, tmp_path, capsys, cause
+):
+    bad, data = tmp_path / "bad", snapshot.read_bytes()
+    forged(snapshot, bad, cause)
+    damaged = {
+        "truncated": data[:-1],
+        "checksum": data[:900] + bytes([data[900] ^ 1]) + data[901:],
+        "not a chandlery snapshot": b"{}",
+    }
+    if cause in damaged:
+        bad.write_bytes(damaged[cause])
+    before = contents(tmp_path)
+    join = ("join", folder / "genesis.json", "--dir", tmp_path / "new", "--peer", PEER)
+    for words in (("restore", folder, bad), (*join, "--no-start", "--snapshot", bad)):
+        assert run(*words) == 1
+        assert cause in capsys.readouterr().err
+        assert contents(tmp_path) == before
+
+
+def test_a_failed_snapshot_keeps_the_former_file_and_no_other_file_is_replaced(
+    folder, snapshot, tmp_path
+):
+    def interrupt(_: str) -> None:
+        raise KeyboardInterrupt
+
+    path = Path(shutil.copy(snapshot, tmp_path))
+    with pytest.raises(KeyboardInterrupt):
+        take_snapshot(load_config(folder), path, progress=interrupt)
+    assert path.read_bytes() == snapshot.read_bytes()
+    key = (folder / "key.json").read_bytes()
+    assert run("snapshot", folder, folder / "key.json") == 2
+    assert (folder / "key.json").read_bytes() == key
+
+
+def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
+    """Restore in a child that dies before a rename; whether it finished instead."""
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+    left = count(renames, -1)
+
+    def dying(original):
+        return lambda *paths: original(*paths) if next(left) else os._exit(9)
+
+    try:
+        os.rename, os.replace = dying(os.rename), dying(os.replace)
+        executors = replace(load_config(directory).executor, kind="pyevm")
+        genesis = load_genesis(directory)
+        with staged_snapshot(snapshot, directory, genesis, executors) as staged:
+            staged.install(distrust_log=True)
+        os._exit(0)
+    finally:
+        os._exit(1)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_kill_during_a_restore_leaves_the_old_node_or_the_new_one(tmp_path, snapshot):
+    old = write_history(tmp_path / "old", 5).directory
+    outcomes = []
+    for renames in range(10):
+        directory = shutil.copytree(old, tmp_path / str(renames))
+        is_finished = restore_until_killed(directory, snapshot, renames)
+        outcomes.append(head_and_signing(directory))
+        assert (directory / "state").is_dir()
+        if is_finished:
+            break
+    assert is_finished
+    assert outcomes == [(5, True)] + [(HEIGHT, False)] * renames
+    assert run("restore", tmp_path / "0", snapshot) == 0
+
+
+async def test_blocks_newer_than_the_snapshot_are_kept(folder, tmp_path):
+    older = tmp_path / "older.snapshot"
+    assert run("snapshot", write_history(tmp_path / "old", 40).directory, older) == 0
+    assert run("restore", folder, older) == 0
+    async with opened(folder) as node:
+        assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_signatures_from_before_a_restore_still_bind_the_validator(
+    folder, snapshot, is_copied
+):
+    signed = record(HEIGHT + 1, 0, MessageCode.PREPARE, bytes(32))
+    store, safety = stores(folder)
+    with store, safety as log:
+        log.append([signed])
+    assert run("restore", folder, "--copied" if is_copied else snapshot) == 0
+    assert head_and_signing(folder) == (HEIGHT, False)
+    assert run("recover", folder, "--above", HEIGHT, "--i-understand") == 0
+    store, safety = stores(folder)
+    with store, safety as log:
+        assert log.load().records == (signed,)
+
+
+def test_a_needed_validator_is_not_recovered_below_what_it_signed(
+    folder, snapshot, capsys
+):
+    store, safety = stores(folder)
+    with store, safety as log:
+        log.append([record(HEIGHT + 50, 0, MessageCode.PREPARE, bytes(32))])
+    assert run("restore", folder, snapshot) == 0
+    assert run("recover", folder, "--above", HEIGHT, "--i-understand") == 3
+    assert f"signed at height {HEIGHT + 50}" in capsys.readouterr().err

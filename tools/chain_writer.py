@@ -1,0 +1,84 @@
+"""Writes certified blocks straight into the folder of a stopped node.
+
+    with closing(ChainWriter(directory, keys)) as writer:
+        writer.add(raw_transactions)
+
+Tests and benchmarks get a long history this way without waiting for consensus. The
+blocks are executed and signed as real ones; the node builds its indexes when it starts.
+"""
+
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from chandlery.node.app.main import state_settings
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    MessageCode,
+    SigningDomain,
+    ValidatorSet,
+    commit_payload,
+)
+from chandlery.node.config import load_config
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.execution.executor import BlockEnv, BuildLimits
+from chandlery.node.execution.select import open_executor
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.storage.block_store import SqliteBlockStore
+
+
+class ChainWriter:
+    """Starts on a node without blocks. `keys` must include a quorum of every set."""
+
+    def __init__(self, directory: Path, keys: Sequence[PrivateKey]) -> None:
+        self.genesis = genesis = load_genesis(directory)
+        self.head = FinalBlock.of_genesis(genesis)
+        self._keys = keys
+        config = load_config(directory)
+        with ExitStack() as opened:
+            self._store = SqliteBlockStore.open(directory / "blocks", genesis.digest)
+            opened.enter_context(closing(self._store))
+            kind, settings = config.executor.kind, state_settings(config)
+            self.executor = open_executor(
+                kind, directory / "state", genesis, "", settings
+            )
+            opened.enter_context(closing(self.executor))
+            self._opened = opened.pop_all()
+
+    def add(self, raws: Sequence[bytes] = ()) -> FinalBlock:
+        """Append a block with all of these transactions. Raises RuntimeError."""
+        parent, signers = self.head.header, self.head.validators
+        consensus = self.genesis.consensus
+        env = BlockEnv.after(
+            parent,
+            consensus.header_rules,
+            timestamp=parent.timestamp,
+            coinbase=signers.proposer(parent.coinbase, 0),
+        )
+        limits = BuildLimits(env.gas_limit, consensus.max_block_bytes, 600_000)
+        built = self.executor.build(parent, env, raws, limits)
+        if len(built.included) != len(raws):
+            raise RuntimeError(f"not all transactions fit: {built.refused[:1]}")
+        digest = built.executed.digest
+        domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
+        signed = domain.digest(
+            MessageCode.COMMIT, commit_payload(env.number, 0, digest)
+        )
+        keys = [key for key in self._keys if key.address in signers][: signers.quorum]
+        seals = tuple(key.sign(signed) for key in keys)
+        self.head = FinalBlock(
+            block=Block.decode(built.block),
+            receipts=built.executed.receipts,
+            validators=ValidatorSet(built.executed.validators or signers.addresses),
+            encoded=built.block,
+            certificate=CommitCertificate(env.number, 0, digest, seals).encode(),
+        )
+        self._store.append(self.head)
+        self.executor.commit(digest)
+        return self.head
+
+    def close(self) -> None:
+        """Flush the state and release the files."""
+        self._opened.close()
