@@ -53,6 +53,8 @@ LABELS = {
     "peer_bytes_received": ("kind", "bytes received from peers, by message"),
     "peer_refusals": ("reason", "peers and messages refused, by reason"),
     "commit_rounds": ("round", "blocks committed, by round"),
+    "proposed_blocks": ("validator", "final blocks, by proposer"),
+    "missed_blocks": ("validator", "turns to propose that a validator missed"),
     "late_messages": ("kind", "consensus messages of heights that were final already"),
     "standby": ("outcome", "retired: it has no samples"),
     "evidence": ("kind", "double signatures noticed since the start"),
@@ -78,9 +80,16 @@ def _signing(status: Status) -> int:
     )
 
 
+def _head_age_s(status: Status) -> float:
+    """Return the head's age, by its timestamp if it is from before the restart."""
+    head = status["head"]
+    is_restored = head.get("restored") and head["height"]
+    return float(max(head["age_s"], -head["ahead_s"] if is_restored else 0))
+
+
 GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     "height": ("height of the newest final block", lambda s: s["head"]["height"]),
-    "head_age_seconds": ("age of that block", lambda s: s["head"]["age_s"]),
+    "head_age_seconds": ("age of that block", _head_age_s),
     "consensus_round": (
         "round of the height in work",
         lambda s: s["consensus"]["round"],
@@ -109,6 +118,7 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     ),
     "peers": ("connected peers", lambda s: len(s["peers"])),
     "syncing": ("1 while catching up", lambda s: bool(s["syncing"])),
+    "ready": ("whether /ready answers 200", lambda s: s["ready"]),
     "pool_executable": (
         "waiting transactions that could be executed",
         lambda s: s["pool"]["executable"],

@@ -9,7 +9,7 @@ groups:
           summary: "{{ $labels.instance }} got no block for {{ $value | humanizeDuration }}"
           action: "chandlery doctor says why"
       - alert: ChandleryOneMoreLossStopsTheChain
-        expr: chandlery_validators_signing == chandlery_quorum and chandlery_validators > chandlery_quorum and chandlery_validator == 1
+        expr: chandlery_validators_signing <= chandlery_quorum and chandlery_validators > chandlery_quorum and chandlery_validator == 1
         for: 1m
         labels: {severity: critical}
         annotations:

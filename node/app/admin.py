@@ -81,9 +81,9 @@ class AdminServer:
         return web.json_response({"live": True})
 
     async def _ready(self, request: web.Request) -> web.Response:
-        """503 while the node catches up or its head is old."""
+        """Answer 200 only while the node knows that it is at the head of the chain."""
         status = self._status()
-        ready = not status["syncing"] and not status["head"]["overdue"]
+        ready = status["ready"]
         body = {"ready": ready, "height": status["head"]["height"]}
         return web.json_response(body, status=200 if ready else 503)
 

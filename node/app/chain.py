@@ -9,6 +9,7 @@ from importlib.metadata import version
 from threading import Lock
 from typing import Any, TypeVar
 
+from chandlery.node.app.gas_cap import submit_capped
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.app.watches import DiskSpace
 from chandlery.node.chain.block import Block, Header, HeaderRules
@@ -254,12 +255,12 @@ class NodeChain(Chain):
     def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
         """Reads only the header of a block that is not cached."""
         number = self.height_of(block_id)
-        header = None if number is None else self._header(number)
+        header = None if number is None else self.stored_header(number)
         if header is None:
             return super().require_state(block_id)
         return header, self.state_after(header)
 
-    def _header(self, number: int) -> Header | None:
+    def stored_header(self, number: int) -> Header | None:
         found = self._cached(number)
         return found.header if found else self._store.header_at(number)
 
@@ -298,7 +299,7 @@ class NodeChain(Chain):
         return asyncio.get_running_loop().run_in_executor(self._scanners, run)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        return await self._driver.submit(raws)
+        return await submit_capped(self, self._driver, raws)
 
     async def pending(self) -> Pending:
         async with self._pending_turn:
@@ -373,7 +374,7 @@ class NodeChain(Chain):
     def validators(self, number: int) -> tuple[Address, ...]:
         if number > self.head.number:
             return ()
-        header = self._header(number)
+        header = self.stored_header(number)
         if header is None and isinstance(self._store, SqliteBlockStore):
             # Pruning keeps every block that changed the set.
             header = self._store.header_up_to(number)

@@ -18,6 +18,18 @@ from chandlery.node.chain.changes import Change
 
 Status = dict[str, Any]
 
+# Subjects of findings, or their beginnings, that the log needs to recognise.
+MISSING = "missing: "
+CLOCK = "the clock of "
+LEFT_BEHIND = "left behind at block "
+NO_LINKS = "links are missing"
+NO_PEERS = "connected to nobody"
+NOT_DIALLABLE = "nobody can dial this node"
+CATCHING_UP = "catching up"
+NOT_SIGNING = "this node does not sign"
+DISK_FILLING = "the disk will be full soon"
+CERTIFICATE = "the public certificate"
+
 CLOCK_OFF_S = 5.0
 """A clock this far off is a fault; blocks are refused from `max_clock_drift_s` on."""
 CLOCK_REMARKED_S = 2.0
@@ -37,14 +49,11 @@ def clocks_off(
     others, right_s = _ahead_s(status), -clock_offset_s(status)
     if len(others) == 1:  # nobody can tell which of the two is right
         remedy = "this machine's: set both by NTP"
-        off = [(f"the clock of {a}", s, remedy) for a, s in others.items()]
+        off = [(CLOCK + a, s, remedy) for a, s in others.items()]
     else:
         remedy = "most validators': set it by NTP"
-        off = [("the clock of this machine", -right_s, remedy)]
-        off += [
-            (f"the clock of {a}", s - right_s, f"{remedy} there")
-            for a, s in others.items()
-        ]
+        off = [(f"{CLOCK}this machine", -right_s, remedy)]
+        off += [(CLOCK + a, s - right_s, f"{remedy} there") for a, s in others.items()]
     size = f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
     limit_s = status.get("max_clock_drift_s", 15)
     for clock, off_s, remedy in off:
@@ -169,7 +178,7 @@ def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
         return
     height = told["height"]
     yield (
-        f"left behind at block {height}",
+        f"{LEFT_BEHIND}{height}",
         f"the settings change at block {height}, where {', '.join(behind)} would stop: "
         f"an earlier release, or not connected; {loss(status, behind)}. Upgrade them "
         "first, or withdraw the change: `chandlery changes withdraw`",
@@ -328,7 +337,7 @@ def _validators(status: Status) -> Iterator[Finding]:
     if not gone or _is_cut_off(status) or _has_a_double(status) or countdown(status):
         return
     missing = ", ".join(_shown_absence(row, status) for row in gone)
-    subject = f"missing: {', '.join(row['address'] for row in gone)}"
+    subject = MISSING + ", ".join(row["address"] for row in gone)
     if present < quorum:
         sentence = (
             f"no quorum: {present} of {len(rows)} validators are here, {quorum} are "
@@ -354,6 +363,19 @@ def _margin(status: Status, margin: int) -> str:
         )
     more = f"{margin} more may go" if margin else "one more loss stops the chain"
     return f"blocks are still made, {more}"
+
+
+def is_taking_part(address: str, status: Status) -> bool:
+    """Return whether a validator that was missing is seen to sign again, or has been
+    removed from the validator set."""
+    row = next((r for r in status["validators"] if r["address"] == address), None)
+    if row is None:
+        return True
+    if _is_gone(row, status, _is_validator(status)):
+        return False
+    # A new connection alone does not show that the validator works.
+    signed = row.get("signed_height")
+    return bool(row.get("self") or (signed or 0) >= status["head"]["height"] - 1)
 
 
 def _gone(status: Status) -> list[Status]:
@@ -435,16 +457,16 @@ def _start(status: Status) -> Iterator[Finding]:
 def _own_links(status: Status) -> Iterator[Finding]:
     """A node without peers, or one that is behind."""
     if _is_validator(status) and (why := hindrance(status)):
-        yield Finding("nobody can dial this node", why)
+        yield Finding(NOT_DIALLABLE, why)
     if _is_cut_off(status):
-        yield Finding("connected to nobody", _isolation(status))
+        yield Finding(NO_PEERS, _isolation(status))
     elif _is_validator(status):
         reasons = status.get("unreachable") or {}
         apart = [r["address"] for r in status["validators"] if _is_apart(r)]
         if apart:
             whom = [f"{a} ({reasons[a]})" if a in reasons else a for a in apart]
             yield Finding(
-                "links are missing",
+                NO_LINKS,
                 f"this node has no link to {', '.join(whom)}, though blocks show that "
                 "it signs: check the network between them; others pass messages on",
             )
@@ -452,7 +474,7 @@ def _own_links(status: Status) -> Iterator[Finding]:
         now, goal = (
             int(status["syncing"][k], 16) for k in ("currentBlock", "highestBlock")
         )
-        yield Finding("catching up", f"catching up: block {now} of {goal}")
+        yield Finding(CATCHING_UP, f"catching up: block {now} of {goal}")
 
 
 def _is_apart(row: Status) -> bool:
@@ -490,7 +512,7 @@ def _own_signing(status: Status) -> Iterator[Finding]:
     elif countdown(status):
         return
     elif _is_validator(status) and signing not in ("yes", "observer"):
-        yield Finding("this node does not sign", f"this node does not sign: {signing}")
+        yield Finding(NOT_SIGNING, f"this node does not sign: {signing}")
 
 
 def _own_machine(status: Status) -> Iterator[Finding]:
@@ -506,7 +528,7 @@ def _own_machine(status: Status) -> Iterator[Finding]:
         )
     elif (days := disk.get("days_left")) is not None and days < FEW_DAYS:
         yield Finding(
-            "the disk will be full soon",
+            DISK_FILLING,
             f"the disk of this node ({free / 1e9:.0f} GB free) is full in {days:.1f} "
             "days at the last day's pace: make room, or see what fills it",
         )
@@ -527,7 +549,7 @@ def _certificate(status: Status) -> Iterator[Finding]:
         f"expires in {days:.0f} days" if days > 0 else "has expired: browsers refuse it"
     )
     yield Finding(
-        "the public certificate",
+        CERTIFICATE,
         f"the certificate of the public port {when}; renew it, the node takes the new "
         "one without a restart",
     )

@@ -26,6 +26,7 @@ import uvloop
 
 from chandlery.common.log_files import reopen_on_hangup
 from chandlery.node.app.admin import AdminServer
+from chandlery.node.app.admin_methods import AdminMethods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
     StartWatch,
@@ -309,13 +310,12 @@ async def open_node(
         if is_returning(config.directory):
             chain.why_silent = WHY_SILENT
         scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
+        private = {
+            **SnapshotMethods(chain).table(),
+            **AdminMethods(chain, mesh).table(),
+        }
         rpc = RpcService(
-            chain,
-            config.rpc,
-            config.directory,
-            config.public,
-            scheduler,
-            SnapshotMethods(chain).table(),
+            chain, config.rpc, config.directory, config.public, scheduler, private
         )
         rpc.dispatcher.cache = ResponseCache(chain, rpc.call_at_once)
         collector = _collector(chain, driver, rpc, mesh)
@@ -404,7 +404,9 @@ def _open_ports(
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 
     tls = config.directory / "tls"
-    mesh = Mesh(config.p2p, key, genesis, tls, invited=invited)
+    mesh = Mesh(
+        config.p2p, key, genesis, tls, invited=invited, revoked=invitations.revoked
+    )
     agent = AGENT_OF.format(wire_version_with(executor.newest_fork))
     mesh.settings = replace(mesh.settings, agent=agent)
     mesh.book.restore(kept.load(domain, verifier))
@@ -499,6 +501,7 @@ def _collector(
             "rpc_refusals": rpc.refusals,
             "pool_dropped": driver.status().pool_dropped,
             **driver.measures.counters(),
+            **driver.measures.validator_counters(driver.head.validators),
             **mesh.counters(),
         }
 

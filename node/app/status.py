@@ -45,6 +45,7 @@ def status_json(
     engine = status.engine
     expected_s = status.consensus.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
+    is_overdue = age_s > OVERDUE_FACTOR * expected_s
     return {
         "node": hex_data(own),
         "role": _role(status, own),
@@ -57,7 +58,8 @@ def status_json(
             "hash": hex_data(status.digest),
             "age_s": age_s,
             "expected_s": expected_s,
-            "overdue": age_s > OVERDUE_FACTOR * expected_s,
+            "overdue": is_overdue,
+            "restored": not status.has_new_block,
             "timestamp": status.timestamp,
             "ahead_s": None if wall_s is None else status.timestamp - wall_s,
         },
@@ -85,6 +87,7 @@ def status_json(
             if known.unreachable
         },
         "syncing": _syncing(status),
+        "ready": status.is_at_head and not is_overdue,
         "pool": {"executable": status.pool_executable, "gapped": status.pool_gapped},
         "disk_full": status.disk_full,
         "dropped_events": status.dropped_events,

@@ -9,15 +9,27 @@
 import shutil
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from chandlery.node.app.diagnosis import (
+    CATCHING_UP,
+    CERTIFICATE,
+    CLOCK,
+    DISK_FILLING,
+    LEFT_BEHIND,
+    MISSING,
+    NO_LINKS,
+    NO_PEERS,
+    NOT_DIALLABLE,
+    NOT_SIGNING,
     STALL,
     START,
     Status,
+    clocks_off,
     findings,
+    is_taking_part,
     remarks_by_subject,
     shown,
 )
@@ -40,6 +52,8 @@ class StallWatch:
         """What the log should say now, if anything."""
         age_s = status["head"]["age_s"]
         if not status["head"]["overdue"]:
+            if not status.get("ready", True):  # The blocks may be old ones from sync.
+                return None
             stood_s, self._stood_s, self._next_age_s = self._stood_s, 0.0, 0.0
             return f"blocks are made again, after {stood_s:.0f} s" if stood_s else None
         self._stood_s = age_s
@@ -59,22 +73,69 @@ class TroubleWatch:
 
     def __init__(self) -> None:
         self._polls: dict[str, int] = {}
+        self._warned: dict[str, None] = {}
+        """Subjects of the faults that were logged and are not known to be over."""
 
     def sentences(self, status: Status) -> list[str]:
         """What the log should say now: a fault after LASTING looks, then whenever their
         number has doubled; what is no fault once."""
         if status["head"]["overdue"]:
             return []
-        faults, notes = dict(findings(status)), dict(remarks_by_subject(status))
+        faults, notes = dict(_faults(status)), dict(remarks_by_subject(status))
         faults.pop("disk", None)  # `DiskSpace` tells it
         notes.pop("follower", None)  # it was made one, and knows
         notes.pop(START, None)  # `StartWatch` tells it
         polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
-        ended = [s for s, n in self._polls.items() if n >= LASTING and s not in polls]
         self._polls = polls
-        told = [f"no longer: {subject}" for subject in ended]
-        told += [s for at, s in faults.items() if _is_due(polls[at])]
-        return told + [s for at, s in notes.items() if polls[at] == LASTING]
+        ended = [s for s in self._warned if s not in faults and _is_over(s, status)]
+        for subject in ended:
+            del self._warned[subject]
+        due = {at: sentence for at, sentence in faults.items() if _is_due(polls[at])}
+        self._warned |= dict.fromkeys(due)
+        return [
+            *(f"no longer: {subject}" for subject in ended),
+            *dict.fromkeys(due.values()),
+            *(sentence for at, sentence in notes.items() if polls[at] == LASTING),
+        ]
+
+
+def _faults(status: Status) -> Iterator[tuple[str, str]]:
+    """Yield the findings, with a separate subject for each missing validator."""
+    for subject, sentence in findings(status):
+        if subject.startswith(MISSING):
+            for address in subject.removeprefix(MISSING).split(", "):
+                yield MISSING + address, sentence
+        else:
+            yield subject, sentence
+
+
+def _is_over(subject: str, status: Status) -> bool:
+    """Return whether the status shows that the cause of a warning is gone.
+
+    A finding also disappears when a worse fault replaces it, or when this node can no
+    longer observe its cause. Neither is a reason to clear the warning.
+    """
+    others = [row for row in status["validators"] if not row.get("self")]
+    named = [row for row in others if row["address"] in subject]
+    if subject.startswith(MISSING):
+        return is_taking_part(subject.removeprefix(MISSING), status)
+    if subject.startswith(CLOCK):
+        unknown = [row for row in named or others if row.get("clock_ahead_s") is None]
+        is_seen = not unknown or (not named and len(unknown) < len(others))
+        return is_seen and not any(clocks_off(status))
+    if subject.startswith(LEFT_BEHIND):  # From that height on, they are left behind.
+        return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
+    signing, disk = status["consensus"]["signing"], status.get("disk")
+    is_over = {
+        NO_LINKS: all(row["connected"] for row in others),
+        NO_PEERS: bool(status["peers"]),
+        NOT_DIALLABLE: bool(status.get("endpoint")),
+        CATCHING_UP: status.get("ready", True),
+        NOT_SIGNING: signing == "yes" or status.get("role") != "validator",
+        DISK_FILLING: bool(disk and not disk["is_low"]),
+        CERTIFICATE: status.get("certificate_days_left") is not None,
+    }
+    return bool(is_over.get(subject, True))
 
 
 def _is_due(polls: int) -> bool:

@@ -80,6 +80,14 @@ class ValidatorSet:
             at += 1
         return self.addresses[(at + round_) % len(self.addresses)]
 
+    def skipped(self, parent_coinbase: Address, coinbase: Address) -> list[Address]:
+        """Return the validators that missed their turn before `coinbase` proposed."""
+        missed: list[Address] = []
+        if coinbase in self.members:
+            while (turn := self.proposer(parent_coinbase, len(missed))) != coinbase:
+                missed.append(turn)
+        return missed
+
 
 DOMAIN = b"chandlery/qbft/1"
 

@@ -145,6 +145,13 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
     allow.add_argument("line", help="its address, or its line 0x...@HOST:PORT")
     add_json_flag(allow)
     allow.set_defaults(run=run_allow)
+    remove = actions.add_parser(
+        "remove", help="disconnect a node and keep it out, without a restart"
+    )
+    remove.add_argument("directory", type=Path, metavar="NODE_DIR", help="your node")
+    remove.add_argument("line", help="the other node's address or 0x...@HOST:PORT")
+    add_json_flag(remove)
+    remove.set_defaults(run=run_remove)
     listing = actions.add_parser("list", help="who is invited")
     listing.add_argument("directory", type=Path, metavar="NODE_DIR")
     add_json_flag(listing)
@@ -159,12 +166,32 @@ def run_allow(arguments: argparse.Namespace) -> int:
 
     _check_is_node(arguments.directory)
     address = account(arguments.line.partition("@")[0])
-    is_new = Invitations(arguments.directory).add(address)
+    is_new = Invitations(arguments.directory).allow(address)
     give_to_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
     else:
         print(f"0x{address.hex()} {'may follow now' if is_new else 'was invited'}")
+    return 0
+
+
+def run_remove(arguments: argparse.Namespace) -> int:
+    """Withdraw an invitation; the running node applies it within a second."""
+    from chandlery.node.cli.arguments import account
+    from chandlery.node.storage.directory import give_to_owner
+    from chandlery.node.transport.settings import Invitations
+
+    _check_is_node(arguments.directory)
+    address = account(arguments.line.partition("@")[0])
+    is_new = Invitations(arguments.directory).revoke(address)
+    give_to_owner(arguments.directory)
+    if arguments.json:
+        print_json({"address": f"0x{address.hex()}", "new": is_new})
+    else:
+        print(
+            f"0x{address.hex()} may not connect to this node, except while it is a "
+            "validator or candidate. Other nodes keep their own invitations."
+        )
     return 0
 
 

@@ -74,13 +74,22 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
-    """Raises CommandError for one that is in no block."""
+    """Return the receipt. Raises CommandError with the reason if there is none."""
+    from chandlery.node.devchain.sources.interfaces import printable
+
     receipt = call(url, "eth_getTransactionReceipt", transaction)
     if isinstance(receipt, dict):
         return receipt
+    status = _status(url, transaction)
+    why = printable(str(status.get("message") or ""))
+    if status.get("status") == "dropped":
+        raise CommandError(
+            f"the transaction was dropped ({why}); it can be sent again",
+            Exit.CHECK_FAILED,
+        )
     if call(url, "eth_getTransactionByHash", transaction):
         raise CommandError(
-            "the transaction waits for a block: trace it when it is in one",
+            f"the transaction waits for a block: {why or 'trace it when it is in one'}",
             Exit.CHECK_FAILED,
         )
     chain_id = int(call(url, "eth_chainId"), 16)
@@ -89,6 +98,15 @@ def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
         "name another node with --url",
         Exit.CHECK_FAILED,
     )
+
+
+def _status(url: str, transaction: str) -> Mapping[str, Any]:
+    """Ask why a transaction is in no block. Other clients do not offer the method."""
+    try:
+        status = call(url, "chandlery_getTransactionStatus", transaction)
+    except RpcAnswerError:
+        return {}
+    return status if isinstance(status, dict) else {}
 
 
 def _traced(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:

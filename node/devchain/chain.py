@@ -59,8 +59,9 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import MAX_RUN_FIRST, Chain, Pending
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.params import BlockId
+from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import DropReason, Entry, PoolLimits
+from chandlery.node.txpool.queues import Dropped, DropReason, Entry, PoolLimits
 
 T = TypeVar("T")
 
@@ -83,9 +84,9 @@ MAX_EXECUTED_BLOCKS = 1_000
 `skipped`).
 """
 MAX_TIMESTAMP = 2**63 - 1
-BUILD_TIME_MS = 10_000
+BUILD_TIME_MS = 120_000
+"""Time limit of one transaction. It is only reached if the gas limit is huge."""
 BUILD_BYTES = 7_000_000
-SELECTED_GAS_FACTOR = 2
 MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
 MAX_QUICK_TRANSACTIONS = 8
 """Blocks within these gas and transaction limits are built on the event loop. That
@@ -139,6 +140,8 @@ class MiningChain(Chain):
         self._pending: tuple[object, Pending] | None = None
         """The cached pending block with its inputs. Any change to the chain clears it.
         """
+        self._drops = RecentDrops()
+        """The reasons for recent drops, which outlive a rebuilt pool."""
         self._stand_on(base)
         self.home: ForkBase | None = None
         """The base of the latest checkpoint, kept open when the chain switches to
@@ -435,6 +438,7 @@ class MiningChain(Chain):
         dropped = [at for at in transactions if at in self.pool]
         if dropped:
             gone = frozenset(dropped)
+            self._drops.record(Dropped(at, DropReason.REMOVED) for at in dropped)
             self.fill_pool([e for e in self.waiting if e.info.hash not in gone])
         return dropped
 
@@ -447,11 +451,17 @@ class MiningChain(Chain):
         self._pool = self._empty_pool()
         if entries:
             raws = [entry.raw for entry in entries]
-            self._admit(raws, self.executor.recover(raws))
+            self._drops.record(
+                Dropped(answer.hash, DropReason.INVALID, answer.message)
+                for answer in self._admit(raws, self.executor.recover(raws))
+                if isinstance(answer, TxError)
+            )
 
     def _empty_pool(self) -> TxPool:
         limits = PoolLimits(transaction_gas=self.environment.gas_limit)
-        return TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
+        pool = TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
+        pool.drops = self._drops
+        return pool
 
     # -- sealing
 
@@ -564,7 +574,7 @@ class MiningChain(Chain):
     def draft(self, is_empty: bool = False) -> Draft:
         """Select the next block's transactions, without building the block yet."""
         env = self.next_env()
-        gas = 0 if is_empty else SELECTED_GAS_FACTOR * env.gas_limit
+        gas = 0 if is_empty else env.gas_limit
         chosen = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
         limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
         build = partial(self.executor.build, self.head, env, tuple(chosen.raws), limits)
@@ -583,15 +593,24 @@ class MiningChain(Chain):
         self.sealed.add(sealed)
         self.tell(("block", block))
         for position, error in built.refused:
-            self.pool.quarantine(chosen[position], error.message)
+            self.pool.drop(chosen[position], DropReason.INVALID, error.message)
             self.on_refused.publish(error)
         self.pool.on_block(hashes, executed.touched, _now_ms())
+        if hashes and len(self.pool):
+            self._refresh_accounts(executed.digest)
         self.clock.sealed(draft.timestamp)
         env = self.environment
         if env.next_base_fee is not None or env.next_prev_randao is not None:
             self.environment = replace(env, next_base_fee=None, next_prev_randao=None)
         self._settle_waiver()
         self.heads.publish(sealed)
+
+    def _refresh_accounts(self, digest: Hash32) -> None:
+        """Give the pool the nonces and balances of all its senders, which other
+        senders' transactions can change (EIP-7702)."""
+        senders = list(self.pool.accounts())
+        found = zip(senders, self.view(digest).accounts(senders), strict=True)
+        self.pool.on_block((), [(at, *account) for at, account in found], _now_ms())
 
     async def pending(self) -> Pending:
         async with self.lock:
@@ -640,6 +659,10 @@ class MiningChain(Chain):
         """Change the chain id; pending transactions are dropped."""
         async with self.lock:
             self.do(("chain_id", chain_id))
+            self._drops.record(
+                Dropped(entry.info.hash, DropReason.INVALID, "the chain id has changed")
+                for entry in self.waiting
+            )
             self._pool = self._empty_pool()
 
     async def set_gas_limit(self, gas_limit: int) -> None:

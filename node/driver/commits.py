@@ -192,10 +192,12 @@ class Commits:
         """Update everything that is in memory, in one step."""
         context, header = self._context, final.header
         changed = final.validators != context.head.validators
-        context.head = final
+        context.measures.proposed(
+            context.head.validators, context.head.header.coinbase, header.coinbase
+        )
+        context.head, context.has_new_block = final, True
         if int.from_bytes(header.logs_bloom, "big") & CHANGES_BITS == CHANGES_BITS:
             context.read_schedule()
-        context.apply_schedule()
         context.head_since_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
         context.participation.note((header.coinbase,), header.number)
@@ -208,6 +210,7 @@ class Commits:
         context.note_dropped(
             context.pool.on_block(final.hashes, body.executed.touched, context.now_ms)
         )
+        context.apply_schedule()
         self._on_head(changed)
         if self.begun:
             context.post(self._new_height(len(final.hashes)))

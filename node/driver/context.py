@@ -7,7 +7,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
 from chandlery.node.chain.block import Block, HeaderRules
@@ -313,9 +313,6 @@ class Bodies:
         self._bodies = {d: b for d, b in self._bodies.items() if b.height > height}
 
 
-MAX_REASON_CHARACTERS = 300
-"""What is remembered of a refusal: it may repeat the whole transaction."""
-
 log = logging.getLogger(__name__)
 
 
@@ -414,6 +411,8 @@ class Context:
     dropped_counts: Counter[DropReason] = field(default_factory=Counter)
     measures: Measures = field(default_factory=Measures)
     head_since_ms: int = 0
+    has_new_block: bool = False
+    """Whether a block became final since this node started."""
     disk_full: bool = False
     unadmitted: Callable[[], int] = _none_wait
     """Counts the transactions that have arrived and are not in the pool yet; set once
@@ -461,7 +460,7 @@ class Context:
         self.consensus, self.rules = consensus, consensus.header_rules
         self.ports.on_settings(consensus)
         most = min(consensus.gas_limit, consensus.rules.max_gas)
-        self.pool.limits = replace(self.pool.limits, transaction_gas=most)
+        self.note_dropped(self.pool.set_gas_limit(most))
 
     @property
     def now_ms(self) -> int:
@@ -511,11 +510,6 @@ class Context:
     def has_executable(self) -> bool:
         """True if the pool has a transaction for the next block."""
         return self.pool.has_executable(self.next_base_fee)
-
-    def quarantine(self, transaction_hash: Hash32, reason: str) -> None:
-        """Remove an invalid transaction from the pool permanently."""
-        reason = reason[:MAX_REASON_CHARACTERS]
-        self.note_dropped(self.pool.quarantine(transaction_hash, reason))
 
     def note_dropped(self, dropped: Sequence[Dropped]) -> None:
         """Log transactions that the pool dropped, and keep them no longer."""

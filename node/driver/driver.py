@@ -26,6 +26,7 @@ from chandlery.node.consensus.effects import (
 from chandlery.node.consensus.engine import Engine, EngineStatus
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.consensus.timers import EngineConfig
+from chandlery.node.driver.accounts import AccountRefresher
 from chandlery.node.driver.commits import Commits
 from chandlery.node.driver.context import (
     Context,
@@ -94,6 +95,10 @@ class DriverStatus:
     """What changes them later."""
     foreign_signature_age_ms: int | None
     """Since peers last held a signature of this validator that its log lacks."""
+    is_at_head: bool = False
+    """Whether peers confirm that the head is the network's newest block."""
+    has_new_block: bool = False
+    """Whether a block became final since this node started."""
 
 
 class Driver:
@@ -153,6 +158,7 @@ class Driver:
         self.pacing = pacing = Pacing(context, spreading.hurry)
         self._fetching = fetching = Fetching(context)
         self._proposals = Proposals(context, fetching)
+        self._accounts = AccountRefresher(context, pacing.on_admitted)
         self._commits = commits = Commits(context, pacing, self._on_head)
         self._admission = admission = TransactionIntake(
             context, spreading, fetching, pacing
@@ -185,6 +191,11 @@ class Driver:
     def rules(self) -> HeaderRules:
         """What the header after the head is checked against."""
         return self._context.rules
+
+    @property
+    def consensus(self) -> ConsensusConfig:
+        """The consensus settings of the height after the head."""
+        return self._context.consensus
 
     async def start(self) -> None:
         """Recover. Raises StorageFailed (exit code 4)."""
@@ -253,6 +264,8 @@ class Driver:
             validators=context.head.validators.addresses,
             pool_dropped={k.name.lower(): n for k, n in context.dropped_counts.items()},
             evidence=self._evidence_count,
+            is_at_head=self.inbox.catching_up.is_at_head(),
+            has_new_block=context.has_new_block,
             lost_logs=self.inbox.lost_logs.lost,
             participation=context.participation.report(own, context.head, peers),
             consensus=context.consensus,
@@ -301,6 +314,7 @@ class Driver:
         if has_new_validators:
             self.inbox.routes.on_changed()
         self.inbox.spreading.on_head()
+        self._accounts.on_head()
         self._begin()
 
     def _admit(self) -> None:

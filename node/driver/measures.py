@@ -18,6 +18,7 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     RoundChangeMessage,
 )
+from chandlery.node.primitives.types import Address
 
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 """Upper bounds of the buckets of every histogram; above the last comes infinity."""
@@ -63,6 +64,10 @@ class Measures:
         """Transactions that were not admitted, by reason."""
         self.evidence: Counter[str] = Counter()
         """Double signatures noticed since the start, by kind of message."""
+        self.proposed_blocks: Counter[Address] = Counter()
+        """Final blocks by their proposer."""
+        self.missed_blocks: Counter[Address] = Counter()
+        """Turns in which another validator's block became final, by validator."""
         self.round_s = Histogram()
         self.write_s = Histogram()
         """Durable writes: waiting for the disk's turn, writing, fsync."""
@@ -77,6 +82,26 @@ class Measures:
         """A block became final by COMMITs of this round."""
         label = str(round_) if round_ < FIRST_ROUNDS else f"{FIRST_ROUNDS}+"
         self.commit_rounds[label] += 1
+
+    def proposed(
+        self, validators: ValidatorSet, parent_coinbase: Address, coinbase: Address
+    ) -> None:
+        """Count a final block for its proposer, and the turns missed before it."""
+        self.proposed_blocks[coinbase] += 1
+        for validator in validators.skipped(parent_coinbase, coinbase):
+            self.missed_blocks[validator] += 1
+
+    def validator_counters(self, validators: ValidatorSet) -> dict[str, dict[str, int]]:
+        """Return the counters by validator, including zeros for current validators."""
+        return {
+            family: {
+                f"0x{at.hex()}": counts[at] for at in (*validators.addresses, *counts)
+            }
+            for family, counts in (
+                ("proposed_blocks", self.proposed_blocks),
+                ("missed_blocks", self.missed_blocks),
+            )
+        }
 
     def entered(self, height: int, round_: int, now_ms: int) -> None:
         """The engine is in this round; if it is new, the previous one has ended."""

@@ -185,6 +185,12 @@ def _size(answer: Blocks | BlockByDigest) -> int:
     return sum(max(size, LEAST_BLOCK_BYTES) for size in sizes)
 
 
+STATUS_INTERVALS = 5
+"""Status intervals after which a silent peer no longer confirms the head."""
+OVERDUE_PERIODS = 3
+"""Empty block periods after which the head is too old to be taken for the newest."""
+
+
 class SyncRunner:
     """Runs the machine that catches up (`node.gossip.catch_up`): sends its requests,
     applies its blocks."""
@@ -200,6 +206,41 @@ class SyncRunner:
             SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
         )
         self._alarm = context.alarm(self._on_due)
+        self._reported: dict[Address, tuple[int, int]] = {}
+        """The height in each connected peer's last status, and when that arrived."""
+
+    def is_at_head(self) -> bool:
+        """Return whether this node has evidence that no newer block exists.
+
+        A quorum of validators at this height is evidence. A node with fewer links needs
+        a recent head and a peer at its height. That peer may be stale itself, so a new
+        block must also have arrived since the start, unless this node only follows and
+        the peer is a validator.
+        """
+        context, validators = self._context, self._context.head.validators
+        # While blocks are being made, some peer always commits a moment earlier.
+        highest = context.height + int(context.has_new_block)
+        if self.machine.is_active or self.machine.target > highest:
+            return False
+        max_age_ms = STATUS_INTERVALS * context.settings.status_interval_ms
+        peers = [
+            peer
+            for peer, (height, at_ms) in self._reported.items()
+            if height <= highest and context.now_ms - at_ms <= max_age_ms
+        ]
+        confirming = sum(peer in validators for peer in peers)
+        if confirming + int(context.is_validator) >= validators.quorum:
+            return True
+        follows_validator = confirming > 0 and not context.is_validator
+        is_fed = bool(peers) and (context.has_new_block or follows_validator)
+        return is_fed and self._is_head_recent()
+
+    def _is_head_recent(self) -> bool:
+        """Judge the head by its timestamp: it may have arrived only now, yet be old."""
+        context, consensus = self._context, self._context.consensus
+        age_s = context.ports.clock.wall_s() - context.head.header.timestamp
+        periods_s = OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
+        return age_s <= periods_s + consensus.max_clock_drift_s
 
     def resume(self) -> None:
         """Continue from the head, by the rules of the height after it."""
@@ -226,8 +267,9 @@ class SyncRunner:
 
     def on_status(self, peer: Address, status: Status) -> None:
         """A peer's current height."""
+        now_ms = self._context.now_ms
+        self._reported[peer] = status.height, now_ms
         if self.machine.concerns(peer, status.height):
-            now_ms = self._context.now_ms
             self._perform(self.machine.on_status(peer, status.height, now_ms))
 
     def on_blocks(self, peer: Address, answer: Blocks) -> None:
@@ -236,6 +278,7 @@ class SyncRunner:
 
     def on_disconnected(self, peer: Address) -> None:
         """A peer has disconnected."""
+        self._reported.pop(peer, None)
         self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
 
     def _on_due(self) -> None:

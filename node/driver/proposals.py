@@ -20,22 +20,26 @@ from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
+from chandlery.node.consensus.timers import MAX_HALVINGS
 from chandlery.node.driver.context import Body, Context, Requests, reference_of
+from chandlery.node.driver.transactions import drop_refused
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
     BuildLimits,
     BuiltBlock,
+    ErrorKind,
     Executed,
     ExecutionTimeout,
     ExecutorFailed,
+    TxError,
 )
 from chandlery.node.gossip.catch_up import body_matches
 from chandlery.node.gossip.gossip import Fetcher, Outgoing
 from chandlery.node.gossip.messages import BlockByDigest, GetBlockByDigest, Transactions
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import Selection
+from chandlery.node.txpool.queues import MINIMUM_GAS, Selection
 
 ADMISSION_S, ADMITTED_MEANWHILE = 0.005, 16
 """So many that have just arrived are in the pool by then, also on a busy machine, and
@@ -230,9 +234,6 @@ class Fetching:
         return [p for p in peers if p == first] + [p for p in peers if p != first]
 
 
-SELECTED_GAS_FACTOR = 2
-"""Transactions use less than their gas limits: offer the builder more than fits."""
-
 log = logging.getLogger(__name__)
 
 
@@ -241,13 +242,15 @@ def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> 
 
     Above its target it raises the base fee (EIP-1559), so it goes there only for those
     that could pay that too, and for the first. A crowd would else raise the fee above
-    its own offer, and wait for an empty block after each full one.
+    its own offer, and wait for an empty block after each full one. A transaction needs
+    room for its declared gas, so half of the target is added to that of the first.
     """
     step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
     able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
     if len(able) == len(waiting):
         return gas_limit
-    return max(gas_limit // ELASTICITY, sum(able), waiting[0].gas_limit)
+    target = gas_limit // ELASTICITY
+    return min(gas_limit, max(target, sum(able), waiting[0].gas_limit + target // 2))
 
 
 class Proposals:
@@ -281,15 +284,12 @@ class Proposals:
         parent = context.head.header
         if effect.height != parent.number + 1:
             return
-        env, limits = self._env(parent), self._limits(effect)
-        gas = SELECTED_GAS_FACTOR * limits.gas
-        selected = context.pool.select(gas, limits.bytes, env.base_fee_per_gas)
-        infos = [e.info for e in map(context.pool.get, selected.hashes) if e]
-        most = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
-        limits = replace(limits, gas=min(limits.gas, most))
+        env = self._env(parent)
+        selected, limits = self._select(effect, env)
         built = await self._build_without_breakers(parent, env, selected, limits)
-        for position, error in built.refused:
-            context.quarantine(selected.hashes[position], error.message)
+        built = await self._retry_slow(parent, env, selected, limits, built)
+        for _, error in built.refused:
+            context.note_dropped(drop_refused(context.pool, error))
         header = Header.decode(rlp.split_list(built.block)[0])
         hashes = tuple(selected.hashes[position] for position in built.included)
         raws = tuple(selected.raws[position] for position in built.included)
@@ -297,6 +297,56 @@ class Proposals:
         self._keep(Body(reference, built.block, raws, built.executed))
         now_ms = context.now_ms
         context.post(BlockBuilt(now_ms, effect.height, effect.round, reference))
+
+    def _select(
+        self, effect: BuildBlock, env: BlockEnv
+    ) -> tuple[Selection, BuildLimits]:
+        """Choose the candidates and the limits of a new block.
+
+        Late rounds build smaller blocks. The gas that is used shrinks, but a
+        transaction that only declares much still has room, except in the last size.
+        """
+        pool, limits = self._context.pool, self._limits(effect)
+        gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
+        selected = pool.select(gas, limits.bytes, env.base_fee_per_gas)
+        infos = [entry.info for entry in map(pool.get, selected.hashes) if entry]
+        if limits.gas < gas and infos:
+            largest = max(info.gas_limit for info in infos)
+            gas = min(gas, limits.gas + largest - MINIMUM_GAS)
+        most = affordable_gas(infos, env.base_fee_per_gas, env.gas_limit)
+        return selected, replace(limits, gas=min(gas, most))
+
+    async def _retry_slow(
+        self,
+        parent: Header,
+        env: BlockEnv,
+        selected: Selection,
+        limits: BuildLimits,
+        built: BuiltBlock,
+    ) -> BuiltBlock:
+        """Build again if a transaction ran out of build time, with it as the last one.
+
+        The build time only decides when a block is closed. A transaction is dropped for
+        its duration only if it exceeds the time that validators give a whole block.
+        """
+        slow = [
+            at for at, error in built.refused if error.kind is ErrorKind.UNBUILDABLE
+        ]
+        if not slow or limits.time_ms >= self._execution_ms:
+            return built
+        if self._context.bodies.get(built.executed.digest) is None:
+            await self._discard([built.executed.digest])
+        shorter = Selection(
+            selected.hashes[: slow[0] + 1], selected.raws[: slow[0] + 1]
+        )
+        limits = replace(limits, time_ms=self._execution_ms)
+        return await self._build_without_breakers(parent, env, shorter, limits)
+
+    @property
+    def _execution_ms(self) -> int:
+        """The time limit for executing a proposal: half of the longest round."""
+        consensus = self._context.consensus
+        return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
     async def _build_without_breakers(
         self, parent: Header, env: BlockEnv, selected: Selection, limits: BuildLimits
@@ -321,9 +371,18 @@ class Proposals:
                 if not raws:
                     raise ExecutorFailed(f"an empty block: {error!r}") from error
                 if len(raws) == 1:
+                    is_slow = isinstance(error, ExecutionTimeout)
+                    if is_slow and limits.time_ms < self._execution_ms:
+                        limits = replace(limits, time_ms=self._execution_ms)
+                        continue
                     found = selected.raws.index(raws[0])
-                    reason = f"building failed: {error!r}"
-                    self._context.quarantine(selected.hashes[found], reason)
+                    why = f"building failed: {error!r}"
+                    refusal = TxError(
+                        selected.hashes[found], ErrorKind.UNBUILDABLE, why
+                    )
+                    self._context.note_dropped(
+                        drop_refused(self._context.pool, refusal)
+                    )
                     log.warning("a transaction broke the builder", exc_info=error)
                 offered = offered[: len(offered) // 2]
 
@@ -426,11 +485,9 @@ class Proposals:
         block a slow executor; without limit if a quorum has committed the block. Raises
         ExecutionTimeout."""
         executor, lane = self._context.ports.executor, self._context.executor_lane
-        consensus = self._context.consensus
-        longest_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
         if not self._checking[digest].certified:
             try:
-                work = partial(executor.execute, block, longest_ms // 2)
+                work = partial(executor.execute, block, self._execution_ms)
                 return await lane(work, gas)
             except ExecutionTimeout:
                 if not self._checking[digest].certified:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -21,7 +21,8 @@ from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import Admission, Refusal
+from chandlery.node.txpool.pool import TxPool
+from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 
 if TYPE_CHECKING:  # a dev chain has pool answers, but no consensus
     from chandlery.node.driver.context import Context
@@ -110,8 +111,15 @@ class GossipRunner:
             self._set_alarm()
         elif now_ms >= self._overdue_at_ms:
             self._overdue_at_ms = now_ms + OVERDUE_MS
-            self.gossip.send_again(context.pool.overdue(now_ms - OVERDUE_MS))
-            self._set_alarm()
+            # A follower that serves other followers is their way to the validators.
+            is_relay = bool(self.gossip.routes) and not context.is_validator
+            since_ms, base_fee = now_ms - OVERDUE_MS, context.next_base_fee
+            self.send_again(context.pool.overdue(since_ms, base_fee, not is_relay))
+
+    def send_again(self, hashes: Iterable[Hash32]) -> None:
+        """Offer pending transactions to all peers, which may have dropped them."""
+        self.gossip.send_again(hashes)
+        self._set_alarm()
 
     def on_admitted(
         self, transactions: Sequence[tuple[Hash32, bytes]], origin: Address | None
@@ -149,6 +157,8 @@ LOOKED_AT_WHEN_FULL = 256
 MAX_JUNK = 16
 """Transactions in one batch that nobody could have admitted, before its sender is
 reported. A few may be decoded otherwise by another executor: an error of ours."""
+MAX_DETAIL_CHARACTERS = 300
+"""Maximum remembered length of an error, which may quote the whole transaction."""
 JUNK = (ErrorKind.MALFORMED, ErrorKind.BAD_SIGNATURE, ErrorKind.WRONG_CHAIN)
 
 log = logging.getLogger(__name__)
@@ -165,6 +175,7 @@ class _Waiting:
     raws: list[bytes]
     origin: Address | None
     answer: "asyncio.Future[list[Answer]] | None"
+    gas_cap: int | None = None
 
 
 class TransactionIntake:
@@ -201,16 +212,22 @@ class TransactionIntake:
         self._looked_at = (-1, 0)
         self._is_running = False
 
-    async def submit(self, raws: Sequence[bytes]) -> list[Answer]:
-        """Transactions of a client: one answer each, in order. Admitted ones are in the
-        journal by then; they are final once `Context.heads` tells of their block."""
+    async def submit(
+        self, raws: Sequence[bytes], gas_cap: int | None = None
+    ) -> list[Answer]:
+        """Admit a client's transactions and return one answer for each, in order.
+
+        Admitted transactions are in the journal on return. One that declares more gas
+        than `gas_cap` gets `Refusal.GAS_CAP`; the caller may check how much it really
+        uses and submit it again without a cap.
+        """
         if not self._has_room(raws) or self._is_overrun(len(raws)):
             waiting = self._count + len(self._context.pool)
             busy = f"{Refusal.POOL_FULL}: {waiting} transactions wait; try again"
             return _refuse_all(raws, busy)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[list[Answer]] = loop.create_future()
-        self._enqueue(_Waiting(list(raws), None, answer))
+        self._enqueue(_Waiting(list(raws), None, answer, gas_cap))
         return await answer
 
     def _has_room(self, raws: Sequence[bytes]) -> bool:
@@ -237,6 +254,11 @@ class TransactionIntake:
             hashes = [a.hash if isinstance(a, TxError) else a for a in answers]
             gone = [digest for digest in hashes if digest not in self._context.pool]
             self._context.ports.journal.forget(gone)
+            self._context.pool.drops.record(
+                Dropped(answer.hash, DropReason.INVALID, answer.message)
+                for answer in answers
+                if isinstance(answer, TxError)
+            )
             restored += len(answers) - len(gone)
         if restored:
             log.info("%d transactions accepted before the restart wait again", restored)
@@ -309,8 +331,10 @@ class TransactionIntake:
             )
         self._count -= len(raws)
         self._bytes -= sum(map(len, raws))
-        at = sum(len(waiting.raws) for waiting in clients)
-        answers = iter(self._add(None, raws[:at], infos[:at], accounts))
+        caps = [waiting.gas_cap for waiting in clients for _ in waiting.raws]
+        at = len(caps)
+        capped = list(map(self._capped, infos[:at], caps))
+        answers = iter(self._add(None, raws[:at], capped, accounts))
         for waiting in peers:
             end = at + len(waiting.raws)
             said = self._add(waiting.origin, waiting.raws, infos[at:end], accounts)
@@ -323,6 +347,16 @@ class TransactionIntake:
             own = list(islice(answers, len(waiting.raws)))
             if waiting.answer is not None and not waiting.answer.done():
                 waiting.answer.set_result(own)
+
+    def _capped(self, info: TxInfo | TxError, cap: int | None) -> TxInfo | TxError:
+        """Refuse a transaction above the cap, unless the pool has its own refusal."""
+        if cap is None or isinstance(info, TxError) or info.gas_limit <= cap:
+            return info
+        pool = self._context.pool
+        if info.gas_limit > pool.limits.transaction_gas or info.hash in pool:
+            return info
+        why = f"{Refusal.GAS_CAP}: it uses more than {cap} gas; split up its work"
+        return TxError(info.hash, Refusal.GAS_CAP, why)
 
     def _add(
         self,
@@ -343,10 +377,12 @@ class TransactionIntake:
         result = context.pool.add(good, accounts, fee, now_ms, is_local=origin is None)
         answers, new = answers_of(infos, result.admissions), dict[Hash32, bytes]()
         for answer, raw in zip(answers, raws, strict=True):
-            if isinstance(answer, TxError):
-                context.measures.pool_refused[str(answer.kind)] += 1
-            else:
+            if not isinstance(answer, TxError):
                 new[answer] = raw
+            elif answer.kind is not Refusal.GAS_CAP:  # That refusal is not final yet.
+                context.measures.pool_refused[str(answer.kind)] += 1
+                if origin is None and answer.kind is Refusal.ALREADY_KNOWN:
+                    self._spreading.send_again([answer.hash])
         if new:
             self._spreading.on_admitted(list(new.items()), origin)
             self._fetching.on_admitted(new)
@@ -381,6 +417,18 @@ def answers_of(
         else:
             answers.append(info.hash)
     return answers
+
+
+def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
+    """Remove a transaction that the block builder refused."""
+    detail = error.message[:MAX_DETAIL_CHARACTERS]
+    if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
+        return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
+    if error.kind is ErrorKind.NONCE_TOO_LOW:
+        return pool.drop(error.hash, DropReason.NONCE_USED, detail)
+    if error.kind is ErrorKind.GAS_LIMIT:
+        return pool.drop(error.hash, DropReason.INVALID, detail)
+    return pool.quarantine(error.hash, detail)
 
 
 def _refuse_all(raws: Sequence[bytes], message: str) -> list[Answer]:

@@ -65,7 +65,7 @@ from chandlery.node.rpc.dispatch import Handler
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import PoolLimits
+from chandlery.node.txpool.queues import Dropped, DropReason, PoolLimits
 
 T = TypeVar("T")
 
@@ -345,6 +345,16 @@ class GatewayChain(Chain):
                 [info] = self.executor.recover([raw])
                 if isinstance(info, TxInfo):
                     return PooledTransaction(info, raw, executable=True)
+        return None
+
+    def dropped(self, transaction_hash: Hash32) -> Dropped | None:
+        """Return the first reason that a node reports; it cannot be verified."""
+        wanted = "0x" + transaction_hash.hex()
+        question: Question = ("chandlery_getTransactionStatus", [wanted])
+        for [found] in self._proven.nodes.each([question]):
+            code = str(found.get("reason")) if isinstance(found, dict) else ""
+            if reason := DropReason.__members__.get(code.upper()):
+                return Dropped(transaction_hash, reason, "according to one node")
         return None
 
     async def pending(self) -> Pending:

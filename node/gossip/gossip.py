@@ -168,6 +168,10 @@ class PoolView(Protocol):
         """Up to `count` transactions in the order of their admission."""
         ...
 
+    def recent(self, count: int, at_ms: int) -> list[Hash32]:
+        """Return up to `count` recently admitted transactions, oldest first."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
@@ -273,13 +277,15 @@ class Gossip:
             entry.lacking_since_ms = at_ms
             entry.resend = True
             entry.backlog.clear()
-            entry.backlog.extend(h for h, _ in self._pool.oldest(MAX_BACKLOG))
+            entry.backlog.extend(self._pool.recent(MAX_BACKLOG, at_ms))
             return True
         return False
 
     def on_evicted(self, raw: bytes) -> None:
-        """The pool had no room for a transaction; it may have when it comes again."""
+        """Forget a transaction that the pool dropped, so that it can arrive again."""
         self._seen.forget(raw)
+        if raw in self._fresh:
+            self._fresh.remove(raw)
 
     def send_again(self, hashes: Iterable[Hash32]) -> None:
         """Repair these also for peers that were sent them, unless they wait because

@@ -41,7 +41,7 @@ After=network-online.target
 StartLimitIntervalSec=0
 
 [Service]
-User=$user
+$account
 ExecStart=$command
 Restart=always
 RestartSec=2
@@ -227,7 +227,7 @@ def _systemd(directory: Path, config: NodeConfig) -> str:
     low = _has_low_port(config)
     return Template(SYSTEMD).substitute(
         _common(directory, config),
-        user=pwd.getpwuid(directory.stat().st_uid).pw_name,
+        account=_account_settings(directory),
         command=" ".join(_quoted(word).replace("$", "$$") for word in words),
         folder_quoted=_quoted(str(directory)),
         folder_plain=str(directory).replace("%", "%%"),
@@ -235,6 +235,15 @@ def _systemd(directory: Path, config: NodeConfig) -> str:
         stays_down=" ".join(map(str, STAYS_DOWN)),
         ports_below_1024="AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if low else "",
     )
+
+
+def _account_settings(directory: Path) -> str:
+    """Return the unit's settings that run the node as the owner of its folder."""
+    status = directory.stat()
+    try:
+        return f"User={pwd.getpwuid(status.st_uid).pw_name}"
+    except KeyError:  # Without a passwd entry, the user has no default group either.
+        return f"User={status.st_uid}\nGroup={status.st_gid}"
 
 
 def _quoted(word: str) -> str:

@@ -211,7 +211,7 @@ READS = (
     *("eth_estimateGas", "eth_simulateV1", "net_version", "web3_"),
     "qbft_getCommitCertificate",
     *("qbft_getValidatorsByBlockNumber", "qbft_getReceiptProof"),
-    "chandlery_publicNodes",
+    *("chandlery_publicNodes", "chandlery_getTransactionStatus"),
 )
 """How the names of public methods begin; all others are the operator's."""
 SENDING = "eth_sendRawTransaction"

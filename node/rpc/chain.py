@@ -33,7 +33,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import RpcError, server_error
 from chandlery.node.rpc.params import PENDING, BlockId
 from chandlery.node.txpool.pool import TxPool
-from chandlery.node.txpool.queues import Entry
+from chandlery.node.txpool.queues import Dropped, Entry
 
 MAX_RUN_FIRST = 50
 """Waiting transactions that are run to estimate the gas of another one. Whoever sends
@@ -201,6 +201,11 @@ class Chain(ABC):
         found = self.made(number)
         return None if found is None else found.block
 
+    def stored_header(self, number: int) -> Header | None:
+        """Return the header at a height, without loading the block where possible."""
+        block = self.block(number)
+        return None if block is None else block.header
+
     def senders(self, raws: Sequence[bytes]) -> list[Address]:
         """Recover senders in bulk; blocks."""
         found = self.executor.recover(raws)
@@ -325,6 +330,10 @@ class Chain(ABC):
         ready_end = self.pool.next_nonce(entry.info.sender)
         is_executable = ready_end is not None and entry.info.nonce < ready_end
         return PooledTransaction(entry.info, entry.raw, is_executable)
+
+    def dropped(self, transaction_hash: Hash32) -> Dropped | None:
+        """Return why a transaction recently left the pool without being included."""
+        return self.pool.drops.get(transaction_hash)
 
     def pool_content(self) -> list[PooledTransaction]:
         """All that wait, executable ones first."""

@@ -40,6 +40,8 @@ class PeerAdmission:
 
     def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
         self._observers = frozenset(observers)
+        self._invited: frozenset[Address] = frozenset()
+        self._revoked: frozenset[Address] = frozenset()
         self.is_open = is_open
         self._members: frozenset[Address] = frozenset()
         self._removed: dict[Address, None] = {}
@@ -56,13 +58,22 @@ class PeerAdmission:
         for address in listed:
             self._removed.pop(address, None)
 
-    def invite(self, observers: Iterable[Address]) -> None:
-        """Also admit these."""
-        self._observers = self._observers.union(observers)
+    def invite(
+        self, observers: Iterable[Address], revoked: Iterable[Address] = ()
+    ) -> bool:
+        """Set the nodes that are invited in addition to the configured observers, and
+        the nodes that the operator has shut out. Return whether they changed."""
+        before = self._invited, self._revoked
+        self._invited, self._revoked = frozenset(observers), frozenset(revoked)
+        return before != (self._invited, self._revoked)
+
+    def is_revoked(self, address: Address) -> bool:
+        """Return whether a node is shut out. Validators and candidates never are."""
+        return address in self._revoked and address not in self._members
 
     def may_connect(self, address: Address) -> bool:
         """True if an incoming peer is admitted (bans are checked separately)."""
-        return self.is_open or self.is_known(address)
+        return (self.is_open or self.is_known(address)) and not self.is_revoked(address)
 
     @property
     def members(self) -> frozenset[Address]:
@@ -76,7 +87,8 @@ class PeerAdmission:
     def is_known(self, address: Address) -> bool:
         """True for validators, candidates and the allowlist, whom strangers must not
         displace."""
-        return address in self._members or address in self._observers
+        is_listed = address in self._observers or address in self._invited
+        return address in self._members or (is_listed and address not in self._revoked)
 
     def may_dial(self, address: Address) -> bool:
         """True if an address of the operator's list should be dialled.
@@ -84,7 +96,8 @@ class PeerAdmission:
         An address that was never a member may be one in a state that this node has yet
         to reach.
         """
-        return self.is_known(address) or address not in self._removed
+        is_wanted = self.is_known(address) or address not in self._removed
+        return is_wanted and not self.is_revoked(address)
 
     def ban_left_ms(self, address: Address, at_ms: int) -> int:
         """The remaining duration of a peer's ban; 0 if it is not banned."""
@@ -265,7 +278,8 @@ class FollowerSlots:
     def _able(self, addresses: Iterable[Address]) -> list[Address]:
         """Those that are not connected and were not tried just now."""
         busy = {**self._links, **self._tried_s, self._own: None}
-        return [address for address in addresses if address not in busy]
+        is_revoked = self._admission.is_revoked
+        return [at for at in addresses if at not in busy and not is_revoked(at)]
 
     def on_ended(self, target: DialTarget) -> None:
         """It could not be dialled, or the connection has ended."""

@@ -155,6 +155,9 @@ class Recurrence:
         return recent >= limits.CONTESTED_REPLACEMENTS
 
 
+INVITATIONS_POLL_S = 1.0
+"""Interval at which a running node looks for changed invitations."""
+
 UNTOLD = "nobody is told where to dial it: its owner sets [p2p] address in node.toml"
 
 log = logging.getLogger(__name__)
@@ -187,8 +190,10 @@ class Mesh:
         tls_directory: Path,
         verifier: Verifier | None = None,
         invited: Callable[[], Iterable[Address]] = tuple,
+        revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> None:
-        """`invited` are asked for whenever an unknown node wants to connect."""
+        """`invited` and `revoked` return the nodes that the operator admits and shuts
+        out. They are called for each inbound handshake, and once a second."""
         self.settings = MeshSettings.of(config, signer.address)
         self.count = MeshCounters()
         self._signer = signer
@@ -197,7 +202,8 @@ class Mesh:
         self._votes = VoteDecoder(self._domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observers, is_open)
-        self._invited = invited
+        self._invited, self._revoked = invited, revoked
+        self._poll: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self.book = AddressBook()
         """Where peers are found; the driver fills it."""
@@ -239,11 +245,14 @@ class Mesh:
         """Listen and dial; the inbox is called on this loop. Raises MeshError."""
         self._inbox = inbox
         await self._listener.start()
+        self._poll_invitations()
         self._dialer.start(self.settings.targets)
         self._on_known()
 
     async def stop(self) -> None:
         """Close all connections and stop all tasks."""
+        if self._poll is not None:
+            self._poll.cancel()
         for peer in list(self._peers.values()):
             peer.end("the node stops")
         await self._dialer.stop()
@@ -317,13 +326,28 @@ class Mesh:
 
     def admit(self, validators: Sequence[Address]) -> None:
         self._admission.set_members(validators)
-        self._admission.invite(self._invited())
+        self._admission.invite(self._invited(), self._revoked())
         for peer in list(self._peers.values()):
             peer.is_inbound_follower = self._is_inbound_follower(peer)
+        self._remove_unwanted("not a validator any more")
+        self._on_known()
+
+    def _poll_invitations(self) -> None:
+        """Apply the operator's changes of the invitations to the running node."""
+        self._read_invitations()
+        loop = asyncio.get_running_loop()
+        self._poll = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
+
+    def _read_invitations(self) -> None:
+        if self._admission.invite(self._invited(), self._revoked()):
+            self._remove_unwanted("its invitation was withdrawn")
+            self._notify()
+
+    def _remove_unwanted(self, reason: str) -> None:
+        for peer in list(self._peers.values()):
             dialled_well = not peer.inbound and self._admission.may_dial(peer.address)
             if not (dialled_well or self._admission.may_connect(peer.address)):
-                self._remove(peer, "not a validator any more")
-        self._on_known()
+                self._remove(peer, reason)
 
     def on_wasted(self, peer: Address, transactions: int) -> None:
         """Charge an inbound follower for its transactions that the pool refused."""
@@ -338,8 +362,7 @@ class Mesh:
 
     def validate_member(self, address: Address) -> None:
         """Raises HandshakeRefused if the address may not be a peer now."""
-        if not self._admission.may_connect(address):
-            self._admission.invite(self._invited())
+        self._read_invitations()
         if not self._admission.may_connect(address):
             raise HandshakeRefused(
                 f"0x{address.hex()} is no validator, candidate or observer here",
@@ -426,6 +449,10 @@ class Mesh:
             await peer.close()
 
     def _adopt(self, peer: Peer) -> bool:
+        if self._admission.is_revoked(
+            peer.address
+        ):  # It happened during the handshake.
+            return False
         current = self._peers.get(peer.address)
         if current is not None:
             if not self._is_preferred(peer.address, peer.inbound, current):

@@ -87,38 +87,36 @@ def _address(text: str, setting: str) -> Address:
 
 
 FILE = "invited"
+REVOKED_FILE = "revoked"
 MAX_BYTES = 1024 * 1024
 _ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 
 log = logging.getLogger(__name__)
 
 
-class Invitations:
-    """The nodes that an operator invited to follow: the file `invited` of a node's
-    directory, which is read while running; none is an empty one.
+class AddressFile:
+    """A file of node addresses that is read again whenever it changes.
 
-        invitations = Invitations(directory)
-        invitations.add(address)          # `chandlery peers allow`
-        Mesh(..., invited=invitations)    # asks when an unknown node wants to connect
-
-    One address a line; what follows a # is a comment.
+    It has one address per line, and # starts a comment. A missing file is empty.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / FILE
-        self._stamp: tuple[int, int] | None = None
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._stamp: tuple[int, ...] | None = None
         self._found: frozenset[Address] = frozenset()
 
     def __call__(self) -> frozenset[Address]:
-        """Who is invited now. A file that cannot be read changes nothing."""
+        """Return the current addresses, or the previous ones if the file is damaged."""
         try:
             status = os.stat(self.path)
         except FileNotFoundError:
             return frozenset()
         except OSError as error:
-            log.warning("%s cannot be read: %s", self.path, error.strerror)
+            if self._stamp != ():
+                log.warning("%s cannot be read: %s", self.path, error.strerror)
+            self._stamp = ()
             return self._found
-        stamp = (status.st_mtime_ns, status.st_size)
+        stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
         if stamp != self._stamp:
             self._stamp = stamp
             try:
@@ -150,3 +148,43 @@ class Invitations:
         with self.path.open("a", encoding="utf-8") as file:
             file.write(f"{between}0x{address.hex()}\n")
         return True
+
+    def remove(self, address: Address) -> bool:
+        """Delete an address; return False if it is not listed. Raises Unreadable."""
+        if address not in self.read():
+            return False
+        lines = read_text(self.path, MAX_BYTES).splitlines()
+        kept = [x for x in lines if address.hex() not in x.partition("#")[0].lower()]
+        # The running node must never see a partly written file.
+        fresh = self.path.with_name(f"{self.path.name}.new")
+        fresh.write_text("".join(f"{line}\n" for line in kept), encoding="utf-8")
+        fresh.replace(self.path)
+        return True
+
+
+class Invitations(AddressFile):
+    """The nodes that an operator has invited, in the file `invited`.
+
+    Former validators, configured observers and anybody on an open network may follow
+    without being listed there. Withdrawn invitations are therefore recorded in a second
+    file, `revoked`.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory / FILE)
+        self._revoked = AddressFile(directory / REVOKED_FILE)
+
+    def revoked(self) -> frozenset[Address]:
+        """Return the nodes that were shut out and not invited again."""
+        return self._revoked() - self()
+
+    def allow(self, address: Address) -> bool:
+        """Invite a node; return False if it was invited already. Raises Unreadable."""
+        self._revoked.remove(address)
+        return self.add(address)
+
+    def revoke(self, address: Address) -> bool:
+        """Shut a node out; return False if it was already. Raises Unreadable."""
+        self.read()  # A damaged file is reported before anything is changed.
+        is_new = self._revoked.add(address)
+        return self.remove(address) or is_new

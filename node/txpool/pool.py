@@ -8,14 +8,17 @@ replacement and eviction are in `queues`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 
 from chandlery.node.chain.transaction import TxInfo
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.queues import (
     ADMITTED,
     EXPIRE_INTERVAL_MS,
     MAX_QUARANTINED,
+    QUARANTINE_MS,
     AddResult,
     Admission,
     Content,
@@ -39,6 +42,10 @@ from chandlery.node.txpool.queues import (
 
 _KNOWN = Admission(Refusal.ALREADY_KNOWN)
 _NO_ACCOUNT = (0, 0)
+
+RECENT_MS = 60_000
+"""Age up to which a transaction is offered again to a peer with a much smaller pool.
+Without this limit, peers would keep restoring each other's expired transactions."""
 
 
 class _Batch:
@@ -70,7 +77,10 @@ class TxPool:
         self._queues: dict[Address, SenderQueue] = {}
         self._local: dict[Hash32, Entry] = {}
         """Those of this node's own clients, oldest first."""
-        self._quarantined: dict[Hash32, str] = {}
+        self._quarantined: dict[Hash32, tuple[str, int]] = {}
+        """The reason and the end of each quarantine."""
+        self.drops = RecentDrops()
+        """The reasons why recent transactions left this pool without being included."""
         self._bytes = 0
         self._gapped = 0
         self._seq = 0
@@ -112,7 +122,7 @@ class TxPool:
         evict (`worse_than`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
-        batch.dropped += self.expire(at_ms)
+        batch.dropped += self._expire(at_ms)
         admissions = []
         for info, raw in entries:
             tx_hash = info.hash
@@ -124,7 +134,7 @@ class TxPool:
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
             elif account != (queue.nonce, queue.balance):
-                self._refresh(queue, account, batch)
+                batch.dropped += self._update(queue, account[0], account[1])
             admission = self._admit(info, raw, queue, batch)
             admissions.append(admission)
             if queue.txs:
@@ -132,18 +142,7 @@ class TxPool:
             else:
                 self._queues.pop(info.sender, None)
         dropped = refuse_evicted(entries, admissions, batch.dropped)
-        return AddResult(admissions, dropped)
-
-    def _refresh(
-        self, queue: SenderQueue, account: tuple[int, int], batch: _Batch
-    ) -> None:
-        """Use the caller's account data, unless our last block is newer."""
-        nonce, balance = account
-        if nonce >= queue.nonce:
-            queue.balance = balance
-        if nonce > queue.nonce:
-            for entry in self._advance(queue, nonce):
-                batch.dropped.append(Dropped(entry.info.hash, DropReason.NONCE_USED))
+        return AddResult(admissions, self._record(dropped))
 
     def _admit(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
@@ -154,8 +153,10 @@ class TxPool:
             return Admission(Refusal.NONCE_TOO_LOW, detail)
         if never := self.limits.never_included(info, len(raw), batch.base_fee):
             return never
-        if info.hash in self._quarantined:
-            return Admission(Refusal.QUARANTINED, self._quarantined[info.hash])
+        if not batch.is_local and info.hash in self._quarantined:
+            reason, until_ms = self._quarantined[info.hash]
+            if batch.at_ms < until_ms:
+                return Admission(Refusal.QUARANTINED, reason)
         old = queue.txs.get(nonce)
         if old is not None:
             return self._replace(old, info, raw, queue, batch)
@@ -196,7 +197,9 @@ class TxPool:
         if self._bytes + len(raw) - len(old.raw) > self.limits.bytes:
             return Admission(Refusal.POOL_FULL, f"{self._bytes} bytes")
         self._leave([queue.replace(self._enter(info, raw, batch))])
-        batch.dropped.append(Dropped(old.info.hash, DropReason.REPLACED))
+        batch.dropped.append(
+            Dropped.of(old, DropReason.REPLACED, f"0x{info.hash.hex()}")
+        )
         return Admission(replaced=old.info.hash)
 
     def _make_payable(
@@ -206,7 +209,8 @@ class TxPool:
         displaced = queue.displaced_by(nonce, more)
         for entry in displaced or ():
             self._remove(queue, entry)
-            batch.dropped.append(Dropped(entry.info.hash, DropReason.UNPAYABLE))
+            detail = f"the transaction with nonce {nonce} needs the funds"
+            batch.dropped.append(Dropped.of(entry, DropReason.UNPAYABLE, detail))
         return displaced is not None
 
     def _has_no_room_for_gaps(self, queue: SenderQueue) -> bool:
@@ -251,7 +255,7 @@ class TxPool:
     # Selection and queries
 
     def select(self, gas: int, max_bytes: int, base_fee: int) -> Selection:
-        """The best transactions whose gas limits and bytes fit, in execution order.
+        """Return the best candidates for a block, in execution order (see `best`).
 
         They stay in the pool until `on_block`. A sender is skipped if its next
         transaction does not fit or does not cover the base fee.
@@ -278,14 +282,35 @@ class TxPool:
         """Up to `count` transactions in the order of their admission."""
         return [(h, entry.raw) for h, entry in islice(self._entries.items(), count)]
 
-    def overdue(self, since_ms: int) -> Iterator[Hash32]:
-        """Executable transactions of this node's own clients that have waited since
-        then or longer, oldest first."""
-        for info, _, _, at_ms in self._local.values():
+    def recent(self, count: int, at_ms: int) -> list[Hash32]:
+        """Return up to `count` transactions of the last RECENT_MS, oldest first."""
+        since_ms = at_ms - min(RECENT_MS, self.limits.lifetime_ms // 2)
+        found = (h for h, entry in self._entries.items() if entry.at_ms >= since_ms)
+        return list(islice(found, count))
+
+    def overdue(
+        self, since_ms: int, base_fee: int = 0, local_only: bool = True
+    ) -> Iterator[Hash32]:
+        """Yield the executable transactions admitted at or before `since_ms` that cover
+        the base fee, oldest first."""
+        entries = self._local if local_only else self._entries
+        for info, _, _, at_ms in entries.values():
             if at_ms > since_ms:
                 return
-            if info.nonce < self._queues[info.sender].ready_end:
+            is_ready = info.nonce < self._queues[info.sender].ready_end
+            if is_ready and info.max_fee >= base_fee:
                 yield info.hash
+
+    def obstacle(self, tx_hash: Hash32, base_fee: int) -> str:
+        """Return why a pending transaction cannot be in the next block, or ""."""
+        entry = self._entries.get(tx_hash)
+        if entry is None:
+            return ""
+        return self._queues[entry.info.sender].obstacle(entry.info, base_fee)
+
+    def accounts(self) -> dict[Address, tuple[int, int]]:
+        """Return the (nonce, balance) that the pool assumes for each sender."""
+        return {at: (queue.nonce, queue.balance) for at, queue in self._queues.items()}
 
     def next_nonce(self, sender: Address) -> int | None:
         """The nonce after the sender's executable transactions; None if there are
@@ -319,43 +344,82 @@ class TxPool:
         """
         done = frozenset(included)
         self._staying = None
-        dropped = self.expire(at_ms)
+        dropped = self._expire(at_ms)
         for sender, nonce, balance in touched:
             queue = self._queues.get(sender)
-            if queue is None or nonce < queue.nonce:
-                continue
-            queue.balance = balance
-            for entry in self._advance(queue, nonce):
-                if entry.info.hash not in done:
-                    dropped.append(Dropped(entry.info.hash, DropReason.NONCE_USED))
-            for at in queue.unpayable():
-                entry = self._remove(queue, queue.txs[at])
-                dropped.append(Dropped(entry.info.hash, DropReason.UNPAYABLE))
-            dropped += self._trim(queue)
-            if not queue.txs:
-                del self._queues[sender]
-        return dropped
+            if queue is not None:
+                dropped += self._update(queue, nonce, balance, done)
+                if not queue.txs:
+                    del self._queues[sender]
+        return self._record(dropped)
 
-    def quarantine(self, tx_hash: Hash32, reason: str) -> list[Dropped]:
-        """Remove a transaction that the executor refused, and never admit it again.
+    def _update(
+        self,
+        queue: SenderQueue,
+        nonce: int,
+        balance: int,
+        included: frozenset[Hash32] = frozenset(),
+    ) -> list[Dropped]:
+        """Apply a sender's nonce and balance, unless the pool knows a newer nonce."""
+        if nonce < queue.nonce:
+            return []
+        queue.balance = balance
+        dropped = [
+            Dropped.of(entry, DropReason.NONCE_USED, f"the next nonce is {nonce}")
+            for entry in self._advance(queue, nonce)
+            if entry.info.hash not in included
+        ]
+        for at in queue.unpayable():
+            entry = self._remove(queue, queue.txs[at])
+            detail = f"balance {balance}, tx cost {entry.info.max_cost}"
+            dropped.append(Dropped.of(entry, DropReason.UNPAYABLE, detail))
+        return dropped + self._trim(queue)
 
-        The sender's later ones then wait for its nonce. MAX_QUARANTINED are remembered.
-        """
-        if len(self._quarantined) >= MAX_QUARANTINED:
-            del self._quarantined[next(iter(self._quarantined))]
-        self._quarantined[tx_hash] = reason
+    def drop(
+        self, tx_hash: Hash32, reason: DropReason, detail: str = ""
+    ) -> list[Dropped]:
+        """Remove a transaction. The sender's later ones then wait for its nonce."""
         entry = self._entries.get(tx_hash)
         if entry is None:
             return []
         queue = self._queues[entry.info.sender]
         self._remove(queue, entry)
-        dropped = [Dropped(tx_hash, DropReason.QUARANTINED, reason), *self._trim(queue)]
+        dropped = [Dropped.of(entry, reason, detail), *self._trim(queue)]
         if not queue.txs:
             del self._queues[queue.address]
+        return self._record(dropped)
+
+    def quarantine(self, tx_hash: Hash32, reason: str) -> list[Dropped]:
+        """Remove a transaction that the executor failed on.
+
+        Peers that still hold it would offer it again, so it is refused from peers for
+        QUARANTINE_MS. A local client may submit it again.
+        """
+        if len(self._quarantined) >= MAX_QUARANTINED:
+            del self._quarantined[next(iter(self._quarantined))]
+        # The time of the last expiry check is precise enough for this purpose.
+        self._quarantined[tx_hash] = reason, self._expired_at_ms + QUARANTINE_MS
+        return self.drop(tx_hash, DropReason.QUARANTINED, reason)
+
+    def set_gas_limit(self, gas: int) -> list[Dropped]:
+        """Change the gas that a transaction may declare, and drop those above it."""
+        self.limits = replace(self.limits, transaction_gas=gas)
+        dropped = []
+        for entry in [e for e in self._entries.values() if e.info.gas_limit > gas]:
+            detail = f"{Refusal.GAS_LIMIT}: gas {entry.info.gas_limit}, limit {gas}"
+            dropped += self.drop(entry.info.hash, DropReason.INVALID, detail)
         return dropped
 
     def expire(self, at_ms: int) -> list[Dropped]:
         """Drop transactions past their lifetime; checks every EXPIRE_INTERVAL_MS."""
+        return self._record(self._expire(at_ms))
+
+    def _record(self, dropped: list[Dropped]) -> list[Dropped]:
+        if dropped:
+            self.drops.record(dropped)
+        return dropped
+
+    def _expire(self, at_ms: int) -> list[Dropped]:
         if at_ms - self._expired_at_ms < EXPIRE_INTERVAL_MS:
             return []
         self._expired_at_ms = at_ms
@@ -369,7 +433,10 @@ class TxPool:
             is_gapped = entry.info.nonce >= queue.ready_end
             if entry.at_ms <= (oldest_gapped if is_gapped else oldest):
                 late.append((queue, entry))
-        dropped = [Dropped(entry.info.hash, DropReason.EXPIRED) for _, entry in late]
+        dropped = [
+            Dropped.of(entry, DropReason.EXPIRED, queue.gap_before(entry.info))
+            for queue, entry in late
+        ]
         for queue, entry in late:
             self._remove(queue, entry)
         for queue, _ in late:

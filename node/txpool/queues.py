@@ -33,6 +33,7 @@ class Refusal(StrEnum):
     REPLACEMENT_UNDERPRICED = "replacement transaction underpriced"
     INSUFFICIENT_FUNDS = "insufficient funds for gas * price + value"
     GAS_LIMIT = "exceeds block gas limit"
+    GAS_CAP = "exceeds the gas that one transaction may use"
     OVERSIZED = "oversized data"
     POOL_FULL = "txpool is full"
     SENDER_LIMIT = "account limit exceeded"
@@ -68,12 +69,14 @@ ADMITTED = Admission()
 class DropReason(StrEnum):
     """Why an admitted transaction was removed without being included."""
 
-    REPLACED = "replaced by a transaction with a higher price"
+    REPLACED = "replaced by another transaction with its nonce"
     NONCE_USED = "another transaction used its nonce"
     UNPAYABLE = "its sender can no longer pay for it"
-    EVICTED = "made room in a full pool"
-    EXPIRED = "waited for its lifetime"
+    EVICTED = "evicted from a full pool"
+    EXPIRED = "expired in the pool"
     QUARANTINED = "refused by the executor"
+    INVALID = "it is no longer valid"
+    REMOVED = "removed by a request to the development chain"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +87,22 @@ class Dropped:
     reason: DropReason
     detail: str = ""
     raw: bytes = field(default=b"", compare=False, repr=False)
-    """Its bytes, if it may be admitted again later."""
+    """The raw transaction, by which gossip recognises it."""
+
+    @property
+    def message(self) -> str:
+        """The reason and its details, for the sender."""
+        return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
+
+    @classmethod
+    def of(cls, entry: Entry, reason: DropReason, detail: str = "") -> "Dropped":
+        """Describe the removal of a pool entry."""
+        return cls(entry.info.hash, reason, detail, entry.raw)
 
     @classmethod
     def evicted(cls, entry: Entry) -> "Dropped":
         """One for which there is no room now."""
-        return cls(entry.info.hash, DropReason.EVICTED, raw=entry.raw)
+        return cls.of(entry, DropReason.EVICTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +136,10 @@ def effective_tip(info: TxInfo, base_fee: int) -> int:
 
 
 MAX_QUARANTINED = 4_096
-"""Hashes remembered as refused for good; the oldest are forgotten first."""
+"""Maximum number of quarantined transactions; the oldest are released first."""
+
+QUARANTINE_MS = 600_000
+"""Time for which peers cannot offer a transaction that the executor failed on."""
 
 EXPIRE_INTERVAL_MS = 5_000
 """Minimum interval between checks of lifetimes, which scan the whole pool."""
@@ -284,6 +300,24 @@ class SenderQueue:
         )
         return Admission(Refusal.INSUFFICIENT_FUNDS, detail)
 
+    def gap_before(self, info: TxInfo) -> str:
+        """Describe the nonce gap that blocks a transaction; "" if there is none."""
+        if info.nonce < self.ready_end:
+            return ""
+        return f"the sender's transaction with nonce {self.ready_end} is missing"
+
+    def obstacle(self, info: TxInfo, base_fee: int) -> str:
+        """Return why a pending transaction cannot be in the next block, or ""."""
+        if gap := self.gap_before(info):
+            return gap
+        for nonce in range(self.nonce, info.nonce + 1):
+            if (max_fee := self.txs[nonce].info.max_fee) < base_fee:
+                return (
+                    f"the sender's transaction with nonce {nonce} offers {max_fee} wei "
+                    f"per gas, less than the base fee of {base_fee}"
+                )
+        return ""
+
     def unpayable(self) -> list[int]:
         """Nonces of transactions that cost more than the whole balance, highest
         first."""
@@ -318,8 +352,11 @@ class SenderQueue:
 def best(
     queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
 ) -> Selection:
-    """The best executable transactions whose gas limits and bytes fit. A sender is
-    skipped if its next transaction does not fit or does not cover the base fee.
+    """Return the best executable transactions that could fit into a block.
+
+    Only execution shows how much gas a transaction uses, so each one is counted with
+    MINIMUM_GAS here, and the executor takes as many as really fit. A sender is skipped
+    if its next transaction cannot fit or does not cover the base fee.
 
     They are ordered by effective tip (min of priority fee and max fee - base fee), each
     sender's nonces in order. At equal tips, the n-th transaction of every sender comes
@@ -341,7 +378,7 @@ def best(
         if info.gas_limit > gas or len(raw) > max_bytes:
             heapq.heappop(heap)
             continue
-        gas -= info.gas_limit
+        gas -= MINIMUM_GAS
         max_bytes -= len(raw)
         chosen.hashes.append(info.hash)
         chosen.raws.append(raw)

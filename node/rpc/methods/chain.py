@@ -1,6 +1,7 @@
 """Methods for the node itself, fees and consensus (eth_chainId, net_*, qbft_*)."""
 
 import zlib
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -13,6 +14,7 @@ from chandlery.node.chain.validators import (
     CommitCertificate,
     Secp256k1Verifier,
     SigningDomain,
+    ValidatorSet,
     digest_of,
     signers_of,
 )
@@ -32,6 +34,11 @@ from chandlery.node.rpc.params import LATEST, BlockId, Params, parse_address, pa
 from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill, signing_payload
 
 MODULES = ("chandlery", "debug", "eth", "net", "qbft", "rpc", "trace", "txpool", "web3")
+
+
+DEFAULT_SIGNER_BLOCKS = 100
+MAX_SIGNER_BLOCKS = 10_000
+"""Default and maximum number of blocks in one qbft_getSignerMetrics request."""
 
 
 class ChainMethods:
@@ -65,6 +72,7 @@ class ChainMethods:
             "web3_sha3": self.sha3,
             "qbft_getCommitCertificate": self.certificate,
             "qbft_getValidatorsByBlockNumber": self.validators,
+            "qbft_getSignerMetrics": self.signer_metrics,
             "qbft_getEvidence": self.evidence,
             "qbft_status": self.status,
             "chandlery_publicNodes": self.public_nodes,
@@ -217,6 +225,51 @@ class ChainMethods:
         if not found:
             raise server_error(f"no validator set is known at block {number}")
         return [hex_data(address) for address in found]
+
+    async def signer_metrics(self, raw: Any) -> list[dict[str, str]]:
+        """Count proposed and missed blocks per validator. As in Besu, the range
+        excludes its last block and defaults to the 100 blocks before the head."""
+        params, head = Params(raw, 2), self._chain.head.number
+        # The oldest block's parent is needed to know whose turn it was.
+        earliest = BlockId(
+            number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_BLOCKS)
+        )
+        ids = params.block(0, earliest), params.block(1)
+        heights = await self._chain.read(lambda: list(map(self._chain.height_of, ids)))
+        first, end = (head if height is None else height for height in heights)
+        if first > end:
+            raise invalid_params("the first block is after the last one")
+        if end - first > MAX_SIGNER_BLOCKS:
+            raise invalid_params(f"at most {MAX_SIGNER_BLOCKS} blocks per request")
+        return await self._chain.scan(lambda: self._count_turns(max(1, first), end))
+
+    def _header(self, number: int) -> Header:
+        """Return a header, or raise the RpcError that says why it is missing."""
+        found = self._chain.stored_header(number)
+        return found or self._chain.require_block(BlockId(number=number)).header
+
+    def _count_turns(self, first: int, end: int) -> list[dict[str, str]]:
+        chain, proposed, missed = self._chain, Counter[Address](), Counter[Address]()
+        last = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
+        parent = self._header(first - 1)
+        for number in range(first, end):
+            header = self._header(number)
+            if members := chain.validators(number - 1):
+                skipped = ValidatorSet(members).skipped(
+                    parent.coinbase, header.coinbase
+                )
+                missed.update(skipped)
+            proposed[header.coinbase] += 1
+            last[header.coinbase], parent = number, header
+        return [
+            {
+                "address": hex_data(address),
+                "proposedBlockCount": hex(proposed[address]),
+                "missedBlockCount": hex(missed[address]),
+                "lastProposedBlockNumber": hex(last.get(address, 0)),
+            }
+            for address in sorted({*last, *missed})
+        ]
 
     async def evidence(self, raw: Any) -> list[dict[str, Any]]:
         Params(raw, 0)

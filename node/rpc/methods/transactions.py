@@ -43,6 +43,7 @@ class TransactionMethods:
         return {
             "eth_sendRawTransaction": self.send_raw,
             "eth_sendRawTransactionSync": self.send_raw_sync,
+            "chandlery_getTransactionStatus": self.transaction_status,
             "txpool_status": self.status,
             "txpool_content": self.content,
             "txpool_contentFrom": self.content_from,
@@ -101,7 +102,8 @@ class TransactionMethods:
                 await asyncio.wait_for(final, timeout_ms / 1000)
                 receipt = await self._receipt(submitted)
         except TimeoutError:
-            raise not_final(hex_data(submitted), timeout_ms) from None
+            status = await self._status_of(submitted)
+            raise not_final(hex_data(submitted), timeout_ms, status) from None
         finally:
             self._forget(submitted, final)
         if receipt is None:
@@ -126,6 +128,32 @@ class TransactionMethods:
         self._waiters[wanted].remove(waiter)
         if not self._waiters[wanted]:
             del self._waiters[wanted]
+
+    async def transaction_status(self, raw: Any) -> dict[str, Any]:
+        """Return whether a transaction is included, pending, queued, dropped or unknown
+        on this node, and why it is not included."""
+        return await self._status_of(Params(raw, 1).hash(0))
+
+    async def _status_of(self, wanted: Hash32) -> dict[str, Any]:
+        chain = self._chain
+
+        def find() -> dict[str, Any]:
+            if place := chain.locate(wanted):
+                return {"status": "included", "blockNumber": hex(place[0])}
+            if entry := chain.pooled(wanted):
+                return {"status": "pending" if entry.executable else "queued"}
+            if drop := chain.dropped(wanted):
+                code = drop.reason.name.lower()
+                return {"status": "dropped", "reason": code, "message": drop.message}
+            return {"status": "unknown"}
+
+        found = await chain.read(find)
+        obstacle = chain.pool.obstacle(wanted, chain.rules.base_fee_after(chain.head))
+        return {
+            "reason": None,
+            "message": obstacle or None,
+            "blockNumber": None,
+        } | found
 
     async def status(self, raw: Any) -> dict[str, str]:
         Params(raw, 0)
@@ -172,9 +200,13 @@ def receipt_timeout_ms(params: Params) -> int:
     return min(params.quantity(1), MAX_RECEIPT_TIMEOUT_MS) or DEFAULT_RECEIPT_TIMEOUT_MS
 
 
-def not_final(digest: str, timeout_ms: int) -> RpcError:
-    """Error 4 of EIP-7966, with the hash."""
+def not_final(
+    digest: str, timeout_ms: int, status: Mapping[str, Any] | None = None
+) -> RpcError:
+    """Return error 4 of EIP-7966, with the hash and the reason, if one is known."""
     message = f"the transaction was accepted but is not final after {timeout_ms} ms"
+    if status and status["message"]:
+        message += f" ({status['status']}: {status['message']})"
     return RpcError(TIMEOUT, message, digest)
 
 

@@ -54,6 +54,7 @@ def well(**changes: Any) -> dict[str, Any]:
         "unreachable": {},
         "pool": {"executable": 0, "gapped": 0},
         "syncing": None,
+        "ready": True,
         "evidence": 0,
         "disk_full": False,
         "disk": {"free_bytes": 90 << 30, "total_bytes": 100 << 30, "is_low": False},

@@ -8,7 +8,7 @@ import pytest
 from chandlery.node.app.admin import AdminServer
 from chandlery.node.config import MetricsConfig
 
-STATUS = {"syncing": None, "head": {"overdue": False, "height": 5}}
+STATUS = {"ready": True, "head": {"height": 5}}
 
 
 async def status_of(host: str, listening: str = "127.0.0.1") -> int:

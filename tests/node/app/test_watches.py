@@ -1,6 +1,7 @@
 """A log tells of troubles when they begin, ever more seldom, and when they end."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -156,3 +157,52 @@ def test_the_days_left_follow_from_the_last_days_pace() -> None:
 def test_a_system_that_does_not_say_is_no_trouble(tmp_path: Path) -> None:
     space = DiskSpace(tmp_path / "gone")
     assert (space.status(), space.sentence()) == (None, None)
+
+
+def all_clears(*statuses: dict[str, Any]) -> list[str]:
+    """Show each status to a new watch a few times; return its all-clear lines."""
+    watch = TroubleWatch()
+    lines = [
+        s for status in statuses for _ in range(3) for s in watch.sentences(status)
+    ]
+    return [line for line in lines if line.startswith("no longer")]
+
+
+def test_each_missing_validator_is_cleared_only_when_it_signs_again() -> None:
+    one, two = well(rows={"0xbb": GONE}), well(rows={"0xbb": GONE, "0xcc": GONE})
+    assert all_clears(one, two) == []
+    assert all_clears(one, well(rows={"0xbb": {"signed_height": 3}})) == []
+    assert all_clears(one, two, one) == ["no longer: missing: 0xcc"]
+
+
+LATE = {"clock_ahead_s": 9.0}
+FILLING = {"days_left": 2.0}
+SYNCING = {"currentBlock": "0x9", "highestBlock": "0x99"}
+
+
+@pytest.mark.parametrize(
+    ("fault", "worse"),
+    [
+        ({"rows": {"0xbb": {"clock_ahead_s": 3.0}}}, {"rows": {"0xbb": LATE}}),
+        ({"rows": {"0xbb": LATE}}, {"rows": {"0xbb": {**GONE, "clock_ahead_s": None}}}),
+        ({"rows": {"0xbb": {"connected": False}}}, {"rows": {"0xbb": GONE}}),
+        ({"disk": FILLING}, {"disk": {**FILLING, "is_low": True}}),
+        ({"syncing": SYNCING}, {"ready": False}),
+    ],
+)
+def test_a_fault_that_gets_worse_or_cannot_be_seen_is_not_cleared(
+    fault: dict[str, Any], worse: dict[str, Any]
+) -> None:
+    assert all_clears(well(**fault), well(**worse)) == []
+
+
+def test_a_fault_is_cleared_when_it_ends_after_getting_worse() -> None:
+    filling, low = well(disk=FILLING), well(disk={**FILLING, "is_low": True})
+    assert len(all_clears(filling, low, well())) == 1
+
+
+def test_old_blocks_from_sync_do_not_end_a_stall() -> None:
+    watch = StallWatch()
+    assert watch.sentence(standing(20))
+    assert watch.sentence(well(ready=False)) is None
+    assert mentions(watch.sentence(well(ready=True)), "again")

@@ -91,6 +91,9 @@ def test_what_cannot_be_traced_is_told_with_what_to_do(chain: InProcessChain) ->
         sent = chain.request("eth_sendTransaction", {"to": "0x" + "12" * 20})
         with pytest.raises(CommandError, match="waits for a block"):
             run(sent, chain.serve())
+        chain.request("anvil_dropTransaction", sent)
+        with pytest.raises(CommandError, match=r"dropped \(removed"):
+            run(sent, chain.serve())
 
 
 class Untraced(BaseHTTPRequestHandler):

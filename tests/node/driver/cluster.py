@@ -55,7 +55,7 @@ FAST = ConsensusConfig(
     min_block_interval_ms=20,
     empty_block_period_ms=150,
     round_timeout_ms=600,
-    # A transaction is dropped if the machine stands still for so long within it.
+    # A slow machine must not close a block early.
     build_time_ms=1_000 * DEADLINE_S,
 )
 SETTINGS = DriverSettings(

@@ -51,6 +51,9 @@ class ListPool:
     def oldest(self, count: int) -> list[tuple[Hash32, bytes]]:
         return list(self.held.items())[:count]
 
+    def recent(self, count: int, at_ms: int) -> list[Hash32]:
+        return list(self.held)[:count]
+
 
 class GossipNode:
     """One node: a pool, its gossip, and how many copies of anything reached it."""

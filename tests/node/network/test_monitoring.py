@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
 from chandlery.node.metrics import LABELS
 from tests.common.wording import code_blocks, mentions
@@ -29,6 +30,10 @@ METRIC = re.compile(r"\bchandlery_[a-z_]+")
 
 @pytest.fixture(scope="module")
 def scraped(started: Cluster) -> str:
+    return scrape(started)
+
+
+def scrape(started: Cluster) -> str:
     config = load_config(started.directory / started.names[0], environment={})
     assert config.metrics.port, "it is fixed, so that Prometheus finds it"
     url = f"http://{config.metrics.host}:{config.metrics.port}/metrics"
@@ -77,6 +82,27 @@ def test_queries_name_metrics_and_labels_that_are_there(
         for label in re.findall(r"\bby \(([^)]+)\)", query):
             names = {part.strip() for part in label.split(",")}
             assert names <= LABELS_THERE, query
+
+
+def test_operators_see_their_peers_and_who_misses_blocks(cluster: Cluster) -> None:
+    ids = [cluster.ask(at, "admin_nodeInfo")["id"] for at in range(4)]
+
+    def peers() -> set[str]:
+        return {peer["id"] for peer in cluster.ask(0, "admin_peers")}
+
+    wait_until(lambda: peers() == set(ids[1:]), "all peers", 60)
+    cluster.fault("kill", cluster.names[3])
+    first = (cluster.height(0) or 0) + 2
+    cluster.wait_for_height(first + 4, [0])
+    rows = cluster.ask(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))
+    [dead] = [row for row in rows if row["address"] == ids[3]]
+    assert sum(int(row["proposedBlockCount"], 16) for row in rows) == 4
+    assert dead["proposedBlockCount"] == "0x0"
+    assert int(dead["missedBlockCount"], 16) >= 1
+    name = f'chandlery_missed_blocks_total{{validator="{ids[3]}"}} '
+    assert float(scrape(cluster).partition(name)[2].split()[0]) >= 1
+    assert peers() == set(ids[1:3])
+    wait_until(lambda: "chandlery_ready 1" in scrape(cluster), "readiness", 60)
 
 
 def test_prometheus_takes_the_documented_settings(tmp_path: Path) -> None:

@@ -223,3 +223,22 @@ def test_the_systemd_unit_s_command_starts_the_node(
         started.terminate()
         started.communicate(timeout=START_S)
     assert started.returncode == 0
+
+
+def test_an_owner_without_a_user_name_is_given_by_number(
+    node: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    lines, owner = printed(node, "systemd", capsys).splitlines(), node.stat()
+    assert {f"User={owner.st_uid}", f"Group={owner.st_gid}"} <= set(lines)
+
+
+def test_peers_remove_takes_a_node_off_the_list(
+    node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    guest = "0x" + "ab" * 20
+    for action, invited in (("allow", [guest]), ("remove", []), ("allow", [guest])):
+        assert main(["peers", action, str(node), f"{guest}@anna.example:30301"]) == 0
+        capsys.readouterr()
+        assert main(["peers", "list", str(node), "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["invited"] == invited

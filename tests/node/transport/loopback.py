@@ -127,6 +127,7 @@ class Loopback:
         dial: Sequence[TestNode] = (),
         port: int = 0,
         invited: Callable[[], Iterable[Address]] = tuple,
+        revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> TestNode:
         """A started node that dials those; the caller waits for connections."""
         self._folders += 1
@@ -138,7 +139,9 @@ class Loopback:
         )
         base = config or P2pConfig()
         settings = replace(base, port=port, peers=base.peers + peers)
-        mesh = Mesh(settings, key, genesis or self.genesis, folder, invited=invited)
+        mesh = Mesh(
+            settings, key, genesis or self.genesis, folder, None, invited, revoked
+        )
         node = TestNode(mesh, key)
         mesh.admit([validator.address for validator in self.keys])
         await mesh.start(node.inbox)

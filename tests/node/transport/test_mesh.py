@@ -17,10 +17,11 @@ from chandlery.node.gossip.messages import Blocks, Status, TransactionBatch
 from chandlery.node.metrics import LABELS
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits
+from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.limits import MAX_LOGGED
 from chandlery.node.transport.mesh import Mesh, MeshCounters, PeerDetails, kind_of
 from chandlery.node.transport.peer import Peer
-from chandlery.node.transport.settings import MeshError
+from chandlery.node.transport.settings import Invitations, MeshError
 from tests.node.transport.loopback import (
     KEYS,
     LogWatch,
@@ -281,6 +282,50 @@ async def test_an_invited_node_may_connect_without_a_restart(tmp_path: Path) -> 
         invited.add(KEYS[4].address)
         b = await network.start(KEYS[4], dial=[a])
         await a.inbox.until(lambda: a.sees(b))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_inbound", [True, False])
+async def test_a_removed_validator_can_be_shut_out_and_invited_again(
+    tmp_path: Path, is_inbound: bool
+) -> None:
+    async with loopback(tmp_path) as network:
+        invitations = Invitations(tmp_path)
+        lists: Any = {
+            "invited": lambda: [KEYS[1].address],
+            "revoked": invitations.revoked,
+        }
+        if is_inbound:
+            a = await network.start(KEYS[0], **lists)
+            b = await network.start(KEYS[1], dial=[a])
+        else:
+            b = await network.start(KEYS[1])
+            a = await network.start(KEYS[0], dial=[b], **lists)
+        invitations.revoke(b.address)
+        await a.inbox.until(lambda: a.sees(b))
+        a.mesh.validate_member(b.address)  # A validator cannot be shut out.
+        invitations.allow(b.address)
+        a.mesh.admit([a.address])
+        assert a.sees(b)
+        invitations.revoke(b.address)
+        await a.inbox.until(lambda: not a.sees(b))
+        with pytest.raises(HandshakeRefused):
+            a.mesh.validate_member(b.address)
+        invitations.allow(b.address)
+        a.mesh.validate_member(b.address)
+
+
+@pytest.mark.slow
+async def test_deleting_an_invitation_disconnects_the_follower(tmp_path: Path) -> None:
+    async with loopback(tmp_path) as network:
+        invitations, other = Invitations(tmp_path), f"0x{'ab' * 20}  # stays\n"
+        invitations.path.write_text(f"{other}0x{KEYS[4].address.hex().upper()}\n")
+        a = await network.start(KEYS[0], invited=invitations)
+        b = await network.start(KEYS[4], dial=[a])
+        await a.inbox.until(lambda: a.sees(b))
+        assert invitations.remove(b.address)
+        await a.inbox.until(lambda: not a.sees(b))
+        assert invitations.path.read_text() == other
 
 
 async def test_an_open_network_takes_some_strangers_and_every_member(

@@ -64,7 +64,8 @@ def test_a_sender_whose_next_does_not_fit_is_passed_over() -> None:
     small = tx(BOB, 0, fee=1)
     bench.add(big, after, small)
     assert bench.selected(gas=99_999) == [hash_of(small)]
-    assert bench.selected(gas=121_000) == [hash_of(big), hash_of(after)]
+    # The first one may use only 21,000 gas, so the others are candidates too.
+    assert bench.selected(gas=100_000) == list(map(hash_of, (big, after, small)))
     assert bench.selected(max_bytes=len(big[1])) == [hash_of(big)]
     assert bench.selected(gas=20_999) == []
 

@@ -97,6 +97,9 @@ def test_waiting_transactions_are_in_the_pool(shop: Shop, open_page: Visit) -> N
         page = open_page(shop.chain.serve(), "#pool")
         assert page.find(f"a[href='#tx/{waiting}']") is not None
         assert "shop: add_option" in page.text("#main")
+        shop.chain.request("anvil_dropTransaction", waiting)
+        page = open_page(shop.chain.serve(), f"#tx/{waiting}")
+        assert page.find("[data-reason='removed']") is not None
     finally:
         shop.chain.request("evm_setAutomine", True)
 

@@ -15,6 +15,8 @@ export async function transaction(hash) {
     ["eth_getTransactionByHash", hash],
     ["eth_getTransactionReceipt", hash],
   ]);
+  const status = receipt ? null : await one("chandlery_getTransactionStatus", hash);
+  if (!tx && status?.status === "dropped") return dropped(hash, status);
   if (!tx) throw new Refused(`The node knows no transaction ${hash}.`);
   const call = decodeCall(tx.input);
   const failed = receipt?.status === "0x0";
@@ -23,7 +25,7 @@ export async function transaction(hash) {
     facts([
       ["Hash", code(tx.hash)],
       ["Outcome", outcome(receipt)],
-      ["Why", failed ? await reason(hash) : null],
+      ["Why", failed ? await reason(hash) : (status?.message ?? null)],
       ["What", what(tx, call)],
       ["Block", receipt ? blockLink(receipt.blockNumber) : null],
       ["From", addressLink(tx.from, true)],
@@ -37,6 +39,17 @@ export async function transaction(hash) {
     ]),
     call ? [h("h2", {}, `Call: ${call.contract}.${call.name}`), values(call.values)] : raw(tx.input),
     receipt?.logs.length ? [h("h2", {}, `Events (${receipt.logs.length})`), receipt.logs.map(event)] : null,
+  ];
+}
+
+function dropped(hash, status) {
+  return [
+    h("h1", { tabindex: "-1" }, "Transaction"),
+    facts([
+      ["Hash", code(hash)],
+      ["Outcome", h("span", { class: "bad", "data-reason": status.reason }, "dropped; it can be sent again")],
+      ["Why", status.message],
+    ]),
   ];
 }
 

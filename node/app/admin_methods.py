@@ -1,0 +1,69 @@
+"""admin_nodeInfo and admin_peers, which only the private JSON-RPC port serves.
+
+The fields follow geth where they have a meaning here. Nodes do not speak devp2p, so
+`id` is the node's address, and there is no enode.
+"""
+
+from typing import Any
+
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.chain import Chain
+from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.params import Params
+from chandlery.node.transport.mesh import Mesh
+
+
+class AdminMethods:
+    """The read-only methods of the `admin` namespace."""
+
+    def __init__(self, chain: Chain, mesh: Mesh) -> None:
+        self._chain = chain
+        self._mesh = mesh
+
+    def table(self) -> Methods:
+        """Return the handlers by method name."""
+        return {"admin_nodeInfo": self.node_info, "admin_peers": self.peers}
+
+    async def node_info(self, raw: Any) -> dict[str, Any]:
+        """Return this node's identity, its peer port and its chain."""
+        Params(raw, 0)
+        status, host, port = (
+            self._chain.status(),
+            self._mesh.settings.host,
+            self._mesh.port,
+        )
+        eth = {
+            "network": status["chain_id"],
+            "genesis": status["genesis_hash"],
+            "head": status["head"]["hash"],
+            "height": status["head"]["height"],
+        }
+        return {
+            "id": status["node"],
+            "name": self._chain.client_version,
+            "role": status["role"],
+            "ip": host,
+            "listenAddr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
+            "endpoints": status["endpoint"].split(),
+            "ports": {"discovery": 0, "listener": port},
+            "protocols": {"eth": eth},
+        }
+
+    async def peers(self, raw: Any) -> list[dict[str, Any]]:
+        """Return the connected peers."""
+        Params(raw, 0)
+        validators = {row["address"] for row in self._chain.status()["validators"]}
+        details = self._mesh.peer_details()
+        return [
+            {
+                "id": hex_data(peer.address),
+                "name": f"chandlery/{details[peer.address].version}",
+                "role": "validator"
+                if hex_data(peer.address) in validators
+                else "follower",
+                "caps": [f"chandlery/{peer.wire_version}"],
+                "network": {"remoteAddress": peer.endpoint, "inbound": peer.inbound},
+                "protocols": {"eth": {"height": peer.height}},
+            }
+            for peer in self._mesh.peers()
+        ]

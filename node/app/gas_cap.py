@@ -1,0 +1,91 @@
+"""Refuses a client's transaction if it uses more gas than a consensus round allows.
+
+The block gas limit suits ordinary transactions, whose gas mostly pays for storage. A
+single transaction that spends all of it on computation would outlast the round timer.
+So a transaction that declares more gas than the cap is first run as a call, and is
+admitted only if it uses no more than the cap. The cap is a rule of admission and does
+not affect the validity of blocks.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.transaction import Authorization, decode_transaction
+from chandlery.node.driver.driver import Driver
+from chandlery.node.execution.executor import Call, TxError
+from chandlery.node.primitives.types import Hash32
+from chandlery.node.rpc.chain import Chain
+from chandlery.node.txpool.queues import Refusal
+
+NATIVE_GAS_PER_MS = 120_000
+PYEVM_GAS_PER_MS = 2_000
+"""Gas that a transaction may use per millisecond of the round timeout, by executor."""
+MIN_GAS_CAP = 8_000_000
+"""The lowest cap. It leaves room to deploy a contract of the maximum size."""
+TRIAL_TIME_MS = 30_000
+"""Time limit of a trial run. Gas normally ends the run long before."""
+MAX_REFUSED_TRIALS = 4
+"""Failed trial runs per request, after which no more are started for it."""
+
+Answer = Hash32 | TxError
+
+
+def gas_cap(executor_name: str, round_timeout_ms: int) -> int:
+    """Return the most gas that a submitted transaction may use."""
+    per_ms = PYEVM_GAS_PER_MS if "pyevm" in executor_name else NATIVE_GAS_PER_MS
+    return max(MIN_GAS_CAP, per_ms * round_timeout_ms)
+
+
+async def submit_capped(
+    chain: Chain, driver: Driver, raws: Sequence[bytes]
+) -> list[Answer]:
+    """Submit a client's transactions, refusing those that use more gas than the cap."""
+    cap = gas_cap(driver.executor.name, driver.consensus.round_timeout_ms)
+    answers = await driver.submit(raws, cap)
+    passed: list[int] = []
+    refused = 0
+    for at, answer in enumerate(answers):
+        if not isinstance(answer, TxError) or answer.kind is not Refusal.GAS_CAP:
+            continue
+        if refused >= MAX_REFUSED_TRIALS:
+            why = f"{Refusal.POOL_FULL}: too many heavy transactions in one request"
+            answers[at] = TxError(answer.hash, Refusal.POOL_FULL, why)
+        elif await _gas_used(chain, raws[at], cap) <= cap:
+            passed.append(at)
+        else:
+            refused += 1
+            driver.measures.pool_refused[str(Refusal.GAS_CAP)] += 1
+    if passed:
+        admitted = await driver.submit([raws[at] for at in passed])
+        for at, answer in zip(passed, admitted, strict=True):
+            answers[at] = answer
+    return answers
+
+
+async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
+    """Run a transaction as a call and return the gas that it uses before refunds."""
+    tx, [sender] = decode_transaction(raw), chain.senders([raw])
+    call = Call(
+        sender=sender,
+        to=tx.to,
+        data=tx.data,
+        value=tx.value,
+        # When a nested call runs out of gas, each caller keeps 1/64 of its own gas
+        # (EIP-150). The margin lets such a run exceed the cap nevertheless.
+        gas=min(tx.gas_limit, cap + cap // 8),
+        access_list=tuple(
+            (account, tuple(int.from_bytes(slot, "big") for slot in slots))
+            for account, slots in tx.access_list
+        ),
+        authorizations=tuple(map(_encode_authorization, tx.authorizations)),
+        time_ms=TRIAL_TIME_MS,
+    )
+    env, view = await chain.state_to_come(sender)
+    result = await chain.blocking(partial(view.call, call, env, {}))
+    return max(result.gas_used, result.gas_spent)
+
+
+def _encode_authorization(given: Authorization) -> bytes:
+    numbers = map(rlp.from_int, (given.nonce, given.y_parity, given.r, given.s))
+    return rlp.encode([rlp.from_int(given.chain_id), given.address, *numbers])

@@ -1,0 +1,110 @@
+"""What whole nodes report to senders and operators, through their JSON-RPC methods."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from chandlery.node.app import gas_cap
+from chandlery.node.app.main import Node, open_node
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.config import load_config
+from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.rpc.access import public_methods
+from chandlery.node.rpc.errors import RpcError
+from chandlery.node.storage.keystore import load_node_key
+from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, DEADLINE_S, FAST
+from tests.node.driver.test_outcomes import signed
+
+pytestmark = pytest.mark.slow
+
+ENDLESS = bytes.fromhex("5b5f56")
+
+
+@asynccontextmanager
+async def first_node(path: Path, validators: int) -> AsyncIterator[Node]:
+    """Run only the first validator of a new network."""
+    plan = NetworkPlan(validators, CHAIN_ID, rpc_port=0, p2p_port=0, consensus=FAST)
+    plan = replace(plan, account_keys=tuple(CUSTOMERS), accounts=len(CUSTOMERS))
+    folder = create_network(path / "net", plan)[0].directory
+    parts = load_config(folder), load_genesis(folder), load_node_key(folder)
+    async with open_node(*parts) as node:
+        task = asyncio.create_task(node.driver.run())
+        try:
+            yield node
+        finally:
+            node.driver.stop()
+            await asyncio.wait_for(task, DEADLINE_S)
+
+
+async def ask(node: Node, method: str, *params: Any) -> Any:
+    given = [f"0x{p.hex()}" if isinstance(p, bytes) else p for p in params]
+    return await node.rpc.dispatcher.handlers([method])[method](given)
+
+
+async def get(node: Node, path: str) -> tuple[int, str]:
+    url = f"http://127.0.0.1:{node.admin.port}{path}"
+    async with aiohttp.ClientSession() as session, session.get(url) as answer:
+        return answer.status, await answer.text()
+
+
+async def test_a_transaction_is_refused_for_the_gas_that_it_uses_not_declares(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gas_cap, "gas_cap", lambda *_: 100_000)
+    async with first_node(tmp_path, 1) as node:
+        heavy = signed(CUSTOMERS[0], 0, to=b"", data=ENDLESS, gas=FAST.gas_limit)
+        with pytest.raises(RpcError, match="more than 100000 gas"):
+            await ask(node, "eth_sendRawTransaction", heavy)
+        light = signed(CUSTOMERS[0], 0, gas=FAST.gas_limit)
+        receipt = await ask(node, "eth_sendRawTransactionSync", light)
+        assert int(receipt["gasUsed"], 16) == 21_000
+
+
+def test_the_gas_cap_follows_the_executor_and_the_round_timeout() -> None:
+    assert gas_cap.gas_cap("native", 500) == 60_000_000
+    assert gas_cap.gas_cap("native", 2_000) == 240_000_000
+    assert gas_cap.gas_cap("native, verified with pyevm", 500) == 8_000_000
+
+
+async def test_a_sender_learns_the_status_of_a_transaction(tmp_path: Path) -> None:
+    async with first_node(tmp_path, 1) as node:
+
+        async def status(raw: bytes) -> Any:
+            return await ask(node, "chandlery_getTransactionStatus", keccak256(raw))
+
+        old, first = signed(CUSTOMERS[0], 1), signed(CUSTOMERS[0], 0)
+        assert (await status(old))["status"] == "unknown"
+        with pytest.raises(RpcError, match="nonce 0 is missing"):
+            await ask(node, "eth_sendRawTransactionSync", old, 1)
+        assert (await status(old))["status"] == "queued"
+        new = signed(CUSTOMERS[0], 1, maxFeePerGas=10**12, maxPriorityFeePerGas=9)
+        await ask(node, "eth_sendRawTransaction", new)
+        found = await status(old)
+        assert (found["status"], found["reason"]) == ("dropped", "replaced")
+        receipt = await ask(node, "eth_sendRawTransactionSync", first)
+        found = await status(first)
+        assert found["status"] == "included"
+        assert found["blockNumber"] == receipt["blockNumber"]
+
+
+async def test_a_validator_without_peers_is_not_ready(tmp_path: Path) -> None:
+    async with first_node(tmp_path, 4) as node:
+        assert (await get(node, "/ready"))[0] == 503
+
+
+async def test_senders_but_not_operators_are_served_on_the_public_port(
+    tmp_path: Path,
+) -> None:
+    async with first_node(tmp_path, 1) as node:
+        private = {"admin_peers", "admin_nodeInfo", "qbft_getSignerMetrics"}
+        assert private <= node.rpc.dispatcher.methods
+        public = set(public_methods(node.rpc.dispatcher.methods))
+        assert "chandlery_getTransactionStatus" in public
+        assert not private & public
