@@ -1,7 +1,7 @@
 """The admin HTTP server: /live, /ready and /metrics, for supervisors and Prometheus.
 
-If it listens on loopback only, requests with other host names are refused (DNS
-rebinding); otherwise anyone who can reach the port may read.
+On a loopback address it refuses unknown host names, to prevent DNS rebinding. On any
+other address, anyone who can reach the port may read it.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,13 +18,13 @@ PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class AdminAddressTaken(Exception):
-    """The port cannot be bound; says what to do."""
+    """The admin port cannot be bound. The message suggests a remedy."""
 
     exit_code = 2
 
 
 class AdminServer:
-    """Listens from `start` to `stop`; `port` is the bound port."""
+    """The admin server. After `start`, `port` is the bound port."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class AdminServer:
         collector: NodeCollector,
         allowed_hosts: Iterable[str] = (),
     ) -> None:
-        """`allowed_hosts` are further host names that are accepted, as for JSON-RPC."""
+        """`allowed_hosts` lists additional host names to accept, as for JSON-RPC."""
         self._config = config
         self._status = status
         self._collector = collector
@@ -42,7 +42,7 @@ class AdminServer:
         self.port = config.port
 
     async def start(self) -> None:
-        """Bind. Raises AdminAddressTaken."""
+        """Start listening. Raises AdminAddressTaken."""
         guards = [self._guard] if is_loopback(self._config.host) else []
         app = web.Application(middlewares=guards)
         app.router.add_get("/live", self._live)
@@ -64,7 +64,7 @@ class AdminServer:
         self.port = self._runner.addresses[0][1]
 
     async def stop(self) -> None:
-        """Close."""
+        """Stop listening and close all connections."""
         if self._runner is not None:
             await self._runner.cleanup()
 
@@ -77,7 +77,7 @@ class AdminServer:
         return response
 
     async def _live(self, request: web.Request) -> web.Response:
-        """The process answers."""
+        """Answer 200 whenever the process is running."""
         return web.json_response({"live": True})
 
     async def _ready(self, request: web.Request) -> web.Response:

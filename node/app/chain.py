@@ -1,4 +1,4 @@
-"""The chain that a node follows, as JSON-RPC reads it."""
+"""A running node's chain, behind the interface that JSON-RPC reads."""
 
 import asyncio
 import logging
@@ -103,7 +103,7 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 MAX_PENDING_BYTES = 1_000_000
-"""Transactions in the pending block, which is only a guess at the next proposal."""
+"""Maximum size of the pending block, which is only a guess at the next proposal."""
 
 MAX_PUBLIC_NODES = 256
 
@@ -141,9 +141,10 @@ class NodeChain(Chain):
         self._peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
         self.why_silent = ""
-        """Why this validator does not sign, where the driver does not know."""
+        """The reason why this validator does not sign, if the driver does not know it.
+        """
         self.why_not_public = ""
-        """Why the port for everybody is closed although it is wanted."""
+        """The reason why the configured public port is closed."""
         self._store: BlockStore = driver.store
         self._readers = ThreadPoolExecutor(
             READER_THREADS, "reader", name_thread, ("reader",)
@@ -157,7 +158,9 @@ class NodeChain(Chain):
         self.heads, self.admitted = driver.heads, driver.admitted
         self._pending_turn = asyncio.Lock()
         self._pending: tuple[object, Pending] | None = None
-        """What it was made of, and what came of it."""
+        """The cached pending block, with the environment and hashes that it was built
+        from.
+        """
 
     def stop(self) -> None:
         """Finish the reads under way."""
@@ -182,7 +185,7 @@ class NodeChain(Chain):
 
     @property
     def forks(self) -> tuple[ForkAt, ...]:
-        """As the validators decided."""
+        """Return the hard forks that the validators have scheduled."""
         changes = read_changes(self.view(self.head.digest))
         return Schedule(self._genesis.consensus, changes).forks
 
@@ -191,7 +194,7 @@ class NodeChain(Chain):
         return self._driver.head.header
 
     def next_env(self) -> BlockEnv:
-        """As if this node were the proposer."""
+        """Return the next block's environment, as if this node were the proposer."""
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
         return BlockEnv.after(head, self.rules, timestamp=timestamp, coinbase=self._own)
@@ -328,7 +331,8 @@ class NodeChain(Chain):
             self._peer_details(),
         )
         for row in status["validators"]:
-            if row["self"]:  # an older build of the native executor follows no fork
+            # An older build of the native executor may lack newer forks.
+            if row["self"]:
                 row["wire_version"] = wire_version_with(self.executor.newest_fork)
         disk = self._disk.status() if self._disk else None
         if self.why_silent:

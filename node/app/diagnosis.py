@@ -1,10 +1,10 @@
-"""What is wrong with a node or its network, in sentences: for `doctor` and the log.
+"""Diagnoses a node and its network from `qbft_status`, for `doctor` and the log.
 
-    for sentence in diagnose(status): ...   # the answer of qbft_status
-    for sentence in remarks(status): ...    # good to know, but no fault
+    for sentence in diagnose(status): ...   # faults
+    for sentence in remarks(status): ...    # information that is not a fault
 
-Each sentence says what is, since when or by how much, and what to do next. Statuses of
-earlier releases lack some fields; what they do not tell is taken to be well.
+Each sentence states the problem, its duration or size, and the remedy. Statuses from
+earlier releases lack some fields; a missing field counts as healthy.
 """
 
 import time
@@ -31,23 +31,27 @@ DISK_FILLING = "the disk will be full soon"
 CERTIFICATE = "the public certificate"
 
 CLOCK_OFF_S = 5.0
-"""A clock this far off is a fault; blocks are refused from `max_clock_drift_s` on."""
+"""Clock offset that counts as a fault. Blocks are refused beyond `max_clock_drift_s`.
+"""
 CLOCK_REMARKED_S = 2.0
-"""This far off it is remarked: no harm yet, but clocks rarely stop there."""
+"""Clock offset that is worth a remark. It is harmless, but drift tends to grow."""
 
 
 def clock_offset_s(status: Status) -> float:
-    """How far this machine's clock is ahead of the median of the validators' clocks,
-    which decide what a block's time may be."""
+    """Return how far this machine's clock is ahead of the median of the validators'
+    clocks, which determine the valid block timestamps.
+    """
     return -median_low([0.0, *_ahead_s(status).values()])
 
 
 def clocks_off(
     status: Status, least_s: float = CLOCK_OFF_S, most_s: float = inf
 ) -> Iterator[tuple[str, str]]:
-    """(subject, sentence) for each clock that is off by so much."""
+    """Yield (subject, sentence) for each clock whose offset is above `least_s` and at
+    most `most_s`.
+    """
     others, right_s = _ahead_s(status), -clock_offset_s(status)
-    if len(others) == 1:  # nobody can tell which of the two is right
+    if len(others) == 1:  # With only two clocks, it is unknown which is right.
         remedy = "this machine's: set both by NTP"
         off = [(CLOCK + a, s, remedy) for a, s in others.items()]
     else:
@@ -67,11 +71,11 @@ def clocks_off(
 
 
 FAR_MS = 20
-"""From this round trip on, distance is what an order waits for."""
+"""Round-trip time from which network distance dominates the order latency."""
 
 
 def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
-    """Between validators, as far as this node and the others measured them."""
+    """Return the known round-trip times between pairs of validators."""
     found = dict[tuple[str, str], float]()
     own = status.get("node", "")
     for row in status["validators"]:
@@ -86,11 +90,11 @@ def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
 
 
 def least_wait_ms(status: Status) -> float | None:
-    """What an order that is sent to this node waits at least until it is final here, on
-    average over the proposers; None where a distance is unknown.
+    """Return the minimum latency that network delays impose on an order sent to this
+    node, averaged over the proposers. Return None if a round-trip time is unknown.
 
-    Its own way to the proposer, then PROPOSAL, PREPARE and COMMIT, each as soon as a
-    quorum can have it.
+    The order travels to the proposer. PROPOSAL, PREPARE and COMMIT follow, and each
+    phase ends as soon as a quorum's messages can have arrived.
     """
     trips, quorum = round_trips_ms(status), int(status["quorum"])
     own = status.get("node", "")
@@ -102,7 +106,7 @@ def least_wait_ms(status: Status) -> float | None:
         return 0.0 if one == other else trips[min(one, other), max(one, other)] / 2
 
     def heard_ms(sent_ms: dict[str, float], by: str) -> float:
-        """When a quorum's messages are there."""
+        """Return when the messages of a quorum have reached the validator `by`."""
         return sorted(ms + way_ms(who, by) for who, ms in sent_ms.items())[quorum - 1]
 
     waits_ms = []
@@ -118,7 +122,9 @@ def least_wait_ms(status: Status) -> float | None:
 
 
 def distance(status: Status) -> str:
-    """How far the validators are from each other, and what that means for an order."""
+    """Describe the largest round-trip time between validators and its effect on
+    latency.
+    """
     trips = round_trips_ms(status)
     if not trips or max(trips.values()) < FAR_MS:
         return ""
@@ -131,12 +137,12 @@ def distance(status: Status) -> str:
 
 
 def shown(count: int) -> str:
-    """Bytes, for people."""
+    """Format a number of bytes in MB or GB."""
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
 def duration(seconds: float) -> str:
-    """For people."""
+    """Format a duration in seconds, minutes, hours or days."""
     if seconds < 120:
         return f"{seconds:.0f} s"
     if seconds < 7_200:
@@ -147,15 +153,16 @@ def duration(seconds: float) -> str:
 
 
 def _ahead_s(status: Status) -> dict[str, float]:
-    """How far the other validators' clocks are ahead of this one, where known."""
+    """Return how far each other validator's clock is ahead of this one, if known."""
     others = [row for row in status["validators"] if not row.get("self")]
     told = {row["address"]: row.get("clock_ahead_s") for row in others}
     return {address: s for address, s in told.items() if s is not None}
 
 
 def left_behind(status: Status, change: Change) -> list[str]:
-    """Validators that are not known to follow a change: their release is older, or this
-    node has no link to them."""
+    """Return the validators that are not known to support a settings change, because
+    their release is too old or they are not connected to this node.
+    """
     return [
         row["address"]
         for row in status["validators"]
@@ -164,7 +171,7 @@ def left_behind(status: Status, change: Change) -> list[str]:
 
 
 def loss(status: Status, behind: list[str]) -> str:
-    """What the chain is without them."""
+    """Describe whether the chain can continue without the validators in `behind`."""
     left, quorum = len(status["validators"]) - len(behind), status["quorum"]
     if left < quorum:
         return f"{left} would be left, {quorum} are needed: the chain would stand still"
@@ -172,7 +179,9 @@ def loss(status: Status, behind: list[str]) -> str:
 
 
 def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
-    """(subject, sentence) if the change that waits leaves validators behind."""
+    """Yield (subject, sentence) if some validators may not support the scheduled
+    change.
+    """
     told = status.get("next_settings")
     if not told or not (behind := left_behind(status, Change.of_json(told))):
         return
@@ -186,7 +195,7 @@ def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def announcements(status: Status) -> Iterator[tuple[str, str]]:
-    """(subject, sentence) of the change that waits."""
+    """Yield (subject, sentence) for the scheduled settings change, if there is one."""
     told = status.get("next_settings")
     if told:
         height, ahead = told["height"], told["height"] - status["head"]["height"]
@@ -200,7 +209,7 @@ def announcements(status: Status) -> Iterator[tuple[str, str]]:
 def difference(
     now: Status, later: Status, nothing: str = "the settings stay as they are"
 ) -> str:
-    """What differs between two `settings` of a status; `nothing` if they are equal."""
+    """Describe the differences between two `settings` objects, or return `nothing`."""
     changed = [
         f"{name} {later[name]} instead of {was}"
         for name, was in now.items()
@@ -210,7 +219,7 @@ def difference(
 
 
 def countdown(status: Status) -> str:
-    """When the first block may be made; empty from then on."""
+    """Describe when the chain starts, or return "" once the genesis time has passed."""
     left_s = status.get("starts_in_s")
     if not left_s:
         return ""
@@ -221,13 +230,15 @@ def countdown(status: Status) -> str:
 
 
 class StartWatch:
-    """Counts down: at once, whenever half of the time is over, and at the start."""
+    """A countdown to the genesis time for the log. It reports at first, whenever the
+    remaining time has halved, and at the start.
+    """
 
     def __init__(self) -> None:
         self._told_s = 0.0
 
     def sentence(self, status: Status) -> str | None:
-        """What the log should say now, if anything."""
+        """Return the message to log now, if any."""
         left_s = status.get("starts_in_s") or 0.0
         if not left_s:
             was_told, self._told_s = self._told_s, 0.0
@@ -240,45 +251,46 @@ class StartWatch:
 
 FEW_DAYS = 7.0
 CERTIFICATE_DAYS = 14.0
-"""Who renews by itself does so a month before the end."""
-"""A disk that is full within them is told."""
+"""Days before its expiry from which a certificate is reported. Automatic renewal
+happens a month ahead.
+"""
 FOREIGN_SIGNATURE_S = 600.0
-"""For so long a signature that another copy made is told."""
+"""Time for which a signature from another copy of this validator is reported."""
 NOT_ADMITTED = "no validator, candidate or observer"
-"""In the refusal of a node that is neither."""
+"""Part of the message with which a node refuses an uninvited peer."""
 START = "genesis time"
 """Subject of the remark that the chain has not started."""
 STALL = "no block"
-"""Subject of the finding that the chain stands still."""
+"""Subject of the finding that the chain has stalled."""
 LOOK = "`chandlery network status DIR` shows which nodes run"
 
 
 class Finding(NamedTuple):
-    """One fault; `subject` stays the same while its numbers change."""
+    """A fault. `subject` stays the same while the numbers in `sentence` change."""
 
     subject: str
     sentence: str
 
 
 def diagnose(status: Status) -> list[str]:
-    """Problems as sentences, the most serious first; empty if there are none."""
+    """Return a sentence for each fault, the most serious first."""
     return [finding.sentence for finding in findings(status)]
 
 
 def findings(status: Status) -> list[Finding]:
-    """Faults of the network as this node sees it, then of the node itself."""
+    """Return the faults of the network as this node sees them, then its own faults."""
     return [*network_findings(status), *own_findings(status)]
 
 
 def network_findings(status: Status) -> list[Finding]:
-    """What every node would say."""
+    """Return the faults that concern the whole network."""
     found = [*_doubles(status), *_stall(status), *_validators(status)]
     others = (*clocks_off(status), *left_behind_at(status))
     return found + [Finding(*told) for told in others]
 
 
 def own_findings(status: Status) -> list[Finding]:
-    """What concerns this node alone."""
+    """Return the faults that concern only this node."""
     return [
         *_own_links(status),
         *_own_signing(status),
@@ -288,12 +300,12 @@ def own_findings(status: Status) -> list[Finding]:
 
 
 def remarks(status: Status) -> list[str]:
-    """What is worth knowing of a healthy node."""
+    """Return sentences that are worth knowing but are not faults."""
     return [remark.sentence for remark in remarks_by_subject(status)]
 
 
 def remarks_by_subject(status: Status) -> list[Finding]:
-    """The same, to be told once each."""
+    """Return the remarks with their subjects, so that each can be logged once."""
     found = [*_start(status), *_own_role(status), *_versions(status)]
     found += [*_early_time(status), *_continued(status)]
     found += [Finding("distance", told) for told in [distance(status)] if told]
@@ -301,7 +313,7 @@ def remarks_by_subject(status: Status) -> list[Finding]:
     return found + [Finding(*told) for told in (*drifting, *announcements(status))]
 
 
-# --- the network ---
+# Findings about the network
 
 
 def _stall(status: Status) -> Iterator[Finding]:
@@ -317,7 +329,7 @@ def _stall(status: Status) -> Iterator[Finding]:
 
 
 def _reason(status: Status) -> str:
-    """Why no block is made, as far as this node knows."""
+    """Return why no blocks are produced, as far as this node knows."""
     gone = _gone(status)
     if len(status["validators"]) - len(gone) < status["quorum"]:
         return "there is no quorum"
@@ -331,7 +343,7 @@ def _reason(status: Status) -> str:
 
 
 def _validators(status: Status) -> Iterator[Finding]:
-    """Who does not take part, and what that means."""
+    """Report the validators that are missing, and the consequence for the quorum."""
     gone, rows = _gone(status), status["validators"]
     present, quorum = len(rows) - len(gone), status["quorum"]
     if not gone or _is_cut_off(status) or _has_a_double(status) or countdown(status):
@@ -355,7 +367,7 @@ def _validators(status: Status) -> Iterator[Finding]:
 
 
 def _margin(status: Status, margin: int) -> str:
-    """What the others can do without those that are missing."""
+    """Describe how the remaining validators cope without the missing ones."""
     if status["head"]["overdue"]:
         return (
             "the others are a quorum and make no block: `chandlery doctor` at each of "
@@ -379,13 +391,15 @@ def is_taking_part(address: str, status: Status) -> bool:
 
 
 def _gone(status: Status) -> list[Status]:
-    """Other validators that do not take part."""
+    """Return the status rows of the validators that do not take part in consensus."""
     is_validator = _is_validator(status)
     return [row for row in status["validators"] if _is_gone(row, status, is_validator)]
 
 
 def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
-    """A validator hears all others; a follower knows from blocks who signs."""
+    """Return whether a validator is missing. Another validator can judge this by its
+    messages, but a follower may have only the blocks.
+    """
     if row.get("self"):
         return not row.get("has_log", True)
     if not row.get("signs", True):
@@ -394,12 +408,12 @@ def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
     is_silent = status["consensus"]["round"] > 0 and not row["present"]
     if is_heard and is_silent:
         return True
-    # One that signs without a link to this node is seen in blocks.
+    # A status with the field `signs` also covers validators that are not connected.
     return is_validator and not row["connected"] and "signs" not in row
 
 
 def _shown_absence(row: Status, status: Status) -> str:
-    """Its address, and what is known of it."""
+    """Return a missing validator's address and what is known about its absence."""
     address, known = row["address"], []
     if not row.get("has_log", True):
         known.append(
@@ -416,7 +430,7 @@ def _shown_absence(row: Status, status: Status) -> str:
 
 
 def _doubles(status: Status) -> Iterator[Finding]:
-    """One key on two machines."""
+    """Report validator keys that are in use on two machines."""
     for row in status["validators"]:
         if row.get("is_doubled"):
             whose = "this node" if row.get("self") else row["address"]
@@ -438,7 +452,9 @@ def _evidence(status: Status) -> Iterator[Finding]:
 
 
 def _start(status: Status) -> Iterator[Finding]:
-    """Founders start their nodes early, one after the other."""
+    """Report the countdown to the genesis time, and the validators that have not
+    started.
+    """
     if not (when := countdown(status)):
         return
     yield Finding(START, when)
@@ -451,11 +467,11 @@ def _start(status: Status) -> Iterator[Finding]:
         )
 
 
-# --- the node itself ---
+# Findings about the node itself
 
 
 def _own_links(status: Status) -> Iterator[Finding]:
-    """A node without peers, or one that is behind."""
+    """Report missing connections, and that the node is catching up."""
     if _is_validator(status) and (why := hindrance(status)):
         yield Finding(NOT_DIALLABLE, why)
     if _is_cut_off(status):
@@ -482,7 +498,7 @@ def _is_apart(row: Status) -> bool:
 
 
 def _isolation(status: Status) -> str:
-    """Why a follower has no peer, and who can change that."""
+    """Explain why a follower has no peers, and how to fix that."""
     alone = "this node is connected to nobody"
     reasons: dict[str, str] = status.get("unreachable") or {}
     if any(NOT_ADMITTED in reason for reason in reasons.values()):
@@ -535,7 +551,7 @@ def _own_machine(status: Status) -> Iterator[Finding]:
 
 
 def _certificate(status: Status) -> Iterator[Finding]:
-    """The certificate of the port for everybody is unreadable, or ends soon."""
+    """Report that the public port is closed, or that its certificate expires soon."""
     if why := status.get("why_not_public"):
         yield Finding(
             "the public port is closed",
@@ -568,7 +584,9 @@ def _own_role(status: Status) -> Iterator[Finding]:
 
 
 def _continued(status: Status) -> Iterator[Finding]:
-    """Whoever looks should know on whose word the chain goes on."""
+    """Report each time that the chain was continued without validators whose keys were
+    lost.
+    """
     for record in status.get("continued", ()):
         yield Finding(
             f"continued after block {record['after']}",
@@ -606,11 +624,11 @@ def _early_time(status: Status) -> Iterator[Finding]:
         )
 
 
-# --- words ---
+# Helpers
 
 
 def _is_validator(status: Status) -> bool:
-    """Earlier releases tell no role."""
+    """Return whether the node is a validator. Earlier releases do not report a role."""
     if "role" in status:
         return bool(status["role"] == "validator")
     return not str(status["consensus"]["signing"]).startswith(
@@ -619,12 +637,14 @@ def _is_validator(status: Status) -> bool:
 
 
 def _has_a_double(status: Status) -> bool:
-    """Its links are cut again and again: it does not know who is there."""
+    """Return whether this node's key runs twice. Its connections are then replaced
+    repeatedly, so it cannot know which validators are present.
+    """
     return any(r.get("self") and r.get("is_doubled") for r in status["validators"])
 
 
 def _is_cut_off(status: Status) -> bool:
-    """A follower that nobody connects to."""
+    """Return whether this node is a follower that has no peers and cannot reach any."""
     is_alone = status.get("peers") == [] and not _is_validator(status)
     return bool(is_alone and (status["head"]["overdue"] or status.get("unreachable")))
 

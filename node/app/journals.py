@@ -1,5 +1,4 @@
-"""What a node keeps over a restart beside its chain: accepted transactions, and where
-others are found."""
+"""Files that preserve accepted transactions and peer addresses across restarts."""
 
 import logging
 import os
@@ -25,19 +24,17 @@ log = logging.getLogger(__name__)
 
 
 class FilePoolJournal:
-    """Keeps accepted transactions on disk, so that they survive a restart of all nodes.
-    Implements `node.driver.ports.PoolJournal`.
+    """The file of accepted transactions, so that they survive a restart of all nodes.
+    It implements `node.driver.ports.PoolJournal`.
 
-        journal = FilePoolJournal(directory / "pool.journal")   # `node.driver.ports`
-        journal.load()         # what was accepted and had not left the pool, in order
+    Each record consists of its length, its CRC-32, a kind and the content: a raw
+    transaction, or the hash of one that left the pool. Reading ends at the first
+    damaged record, which a crash may have torn. The file is rewritten when most of it
+    is obsolete, so its size stays within MAX_OBSOLETE_BYTES plus twice the pending
+    transactions.
 
-    Each record is its length, its CRC-32, a kind and the content: a raw transaction, or
-    the hash of one that left the pool. Reading ends at the first damaged record, which
-    is where a crash tore the last one. The file is written anew when most of it is
-    obsolete, so it stays within MAX_OBSOLETE_BYTES and twice the size of what waits.
-
-    Writes are not forced to disk, because that would delay the validators' safety logs:
-    a killed process loses nothing, a power failure may lose the newest seconds.
+    Writes are not synced, because that would delay the safety log. A killed process
+    loses nothing, but a power failure may lose the last seconds.
     """
 
     def __init__(self, path: Path) -> None:
@@ -46,7 +43,7 @@ class FilePoolJournal:
         """Accepted transactions that are still in the pool."""
         self._waiting_bytes = 0
         self._unwritten: deque[bytes] = deque()
-        # Anything that may be there is replaced by the first write, unless it is read.
+        # The first write replaces any existing file.
         self._file: int | None = None
         self._size = 0
 
@@ -77,13 +74,15 @@ class FilePoolJournal:
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
-            if tx_hash in self._waiting:  # most came to other nodes
+            # Most transactions were accepted by other nodes.
+            if tx_hash in self._waiting:
                 self._forget(tx_hash)
                 self._unwritten.extend(_record(GONE, tx_hash))
 
     def write(self) -> None:
-        """Write what was noted. A disk that fails costs no acceptance: it is logged,
-        and the next call writes everything anew."""
+        """Write the buffered records. A disk error is only logged, so that it refuses
+        no transaction, and the next call rewrites the whole file.
+        """
         parts = []
         while self._unwritten:
             parts.append(self._unwritten.popleft())
@@ -101,13 +100,13 @@ class FilePoolJournal:
             )
 
     def close(self) -> None:
-        """Write what is left and close the file."""
+        """Write the remaining records and close the file."""
         if self._unwritten:
             self.write()
         self._close()
 
     def _is_outdated(self, more_bytes: int) -> bool:
-        """True if the file is to be written anew rather than appended to."""
+        """Return whether the file should be rewritten instead of appended to."""
         obsolete = self._size + more_bytes - self._waiting_bytes
         return self._file is None or obsolete > MAX_OBSOLETE_BYTES + self._waiting_bytes
 
@@ -121,7 +120,9 @@ class FilePoolJournal:
             self._waiting_bytes -= _HEAD.size + 1 + len(raw)
 
     def _write_anew(self) -> None:
-        """Replace the file by one of what waits; a crash leaves one of the two."""
+        """Replace the file atomically with one that holds only the pending
+        transactions.
+        """
         self._close()
         waiting = list(self._waiting.values())
         data = b"".join(part for raw in waiting for part in _record(ACCEPTED, raw))
@@ -144,13 +145,13 @@ class FilePoolJournal:
 
 
 def _record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
-    """In two parts, to copy less."""
+    """Return a record's header and content separately, which avoids a copy."""
     checksum = zlib.crc32(content, _CHECKSUMS[kind])
     return _HEAD.pack(len(content) + 1, checksum) + kind, content
 
 
 def _records(data: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """(kind, content) up to the end or the first damaged record."""
+    """Yield (kind, content) for each record up to the first damaged one."""
     at = 0
     while at + _HEAD.size <= len(data):
         length, checksum = _HEAD.unpack_from(data, at)
@@ -177,18 +178,18 @@ MAX_BYTES = 4 * 1024 * 1024
 
 
 class KnownNodes:
-    """Where other nodes are found, so that a node that was off finds those that moved
-    meanwhile. Implements `node.driver.ports.RecordKeeper`.
+    """The file of other nodes' addresses, by which a restarted node finds peers that
+    have moved. It implements `node.driver.ports.RecordKeeper`.
 
-    One record a line, encoded in hex; after it, for people, whom it is about. Damaged
-    lines are left out: peers tell again.
+    Each line holds one record in hex, followed by a readable comment. Damaged lines are
+    skipped, since peers send the records again.
     """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / NODES_FILE
 
     def load(self, domain: SigningDomain, verifier: Verifier) -> list[NodeRecord]:
-        """The records of this chain that were kept."""
+        """Return the saved records that are validly signed for this chain."""
         if not self._path.exists():
             return []
         try:
@@ -207,7 +208,7 @@ class KnownNodes:
         return found
 
     def save(self, records: Sequence[NodeRecord]) -> None:
-        """Replace the file; a crash leaves the old one or the new one."""
+        """Replace the file atomically."""
         fresh = self._path.with_name(f"{NODES_FILE}.new")
         lines = (
             f"{r.encode().hex()} # 0x{r.address.hex()} {r.location}" for r in records

@@ -1,8 +1,8 @@
 """Log formatting: JSON lines, or plain text on a terminal.
 
 A record's `extra` fields `height`, `round` and `peer` become members of the JSON line.
-A sentence that comes again and again is said once a minute, with a count. Secrets must
-never be logged.
+A message that keeps repeating is logged once a minute, with a count. Secrets must never
+be logged.
 """
 
 import logging
@@ -19,16 +19,16 @@ from chandlery.node.config import LogConfig
 FIELDS = ("height", "round", "peer")
 PLAIN = "%(asctime)s %(levelname)-7s %(message)s"
 SAID_AT_FIRST = 10
-"""How often a sentence is said before it counts as one that repeats."""
+"""Number of times that a message is logged before it is rate-limited."""
 REPEAT_S = 60.0
 MAX_SENTENCES = 1_000
 
 
 class Repetitions(logging.Filter):
-    """Drops repeated records, and counts them in the next one that passes.
+    """A filter that drops repeated records and counts them in the next one that passes.
 
-    Sentences are the same if they differ in their figures only, and are about the same
-    peer. One that was not heard for a minute is new.
+    Records are repetitions if they have the same logger, format string and peer. The
+    count starts over after a minute without one.
     """
 
     def __init__(self) -> None:
@@ -36,10 +36,10 @@ class Repetitions(logging.Filter):
         self._said: dict[object, _Said] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether to say it."""
+        """Return whether to log the record."""
         key = record.name, str(record.msg), getattr(record, "peer", None)
         said = self._said.pop(key, None) or _Said()
-        self._said[key] = said  # the newest last
+        self._said[key] = said  # Reinserting keeps the most recent key last.
         if record.created - said.heard_s >= REPEAT_S:
             said.times = 0
         if len(self._said) > MAX_SENTENCES:
@@ -65,10 +65,10 @@ class _Said:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line; `at` is UTC with milliseconds."""
+    """A formatter that writes one JSON object per line. `at` is the time in UTC."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Time, level, logger, message, fields, traceback."""
+        """Return the record as JSON, with its extra fields and any traceback."""
         at = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         line: dict[str, Any] = {
             "at": f"{at}.{int(record.msecs):03d}Z",
@@ -102,14 +102,13 @@ def configure_logging(config: LogConfig) -> None:
 
 
 class EventLog:
-    """Writes every event and effect of the engine as a JSON line, for `chandlery
-    replay`."""
+    """A file with one JSON line per engine event and effect, for `chandlery replay`."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab")
 
     def write(self, entry: dict[str, object]) -> None:
-        """Append an entry; buffered, so that a crash loses the newest ones."""
+        """Append an entry. Writes are buffered, so a crash loses the newest entries."""
         self._file.write(orjson.dumps(entry) + b"\n")
 
     def close(self) -> None:

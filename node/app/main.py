@@ -1,8 +1,8 @@
-"""Runs one node: opens its directory, connects its components, shuts them down in
+"""Runs one node: opens its directory, connects its components, and shuts them down in
 order.
 
-Exit codes: 0 after SIGINT or SIGTERM; 2 for a wrong setting or a taken port, 3 if
-continuing would be unsafe, 4 if the disk failed. The last line of output gives the
+The exit code is 0 after SIGINT or SIGTERM, 2 for a wrong setting or a port in use, 3 if
+continuing would be unsafe, and 4 if the disk failed. The last line of output gives the
 reason.
 """
 
@@ -118,10 +118,10 @@ def quieten_collector() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Let glibc keep what was freed, until `give_back`.
+    """Make glibc keep freed memory until `give_back` releases it.
 
-    By itself it returns the megabytes of each large block and answer at once, and has
-    them mapped and cleared again for the next. Source: mallopt(3).
+    By default, glibc returns the memory of each large block or response to the kernel,
+    which must then map and clear it again for the next one. Source: mallopt(3).
     """
     if platform.libc_ver()[0] == "glibc":
         for option, size in MALLOC_OPTIONS.items():
@@ -129,10 +129,10 @@ def keep_freed_memory() -> None:
 
 
 async def give_back() -> None:
-    """Return free memory to the machine, until cancelled.
+    """Return free memory to the operating system periodically, until cancelled.
 
-    glibc keeps what lies between memory in use: a megabyte more after each ten thousand
-    empty blocks. Other C libraries have no such call.
+    glibc keeps free memory between live allocations, which grows by a megabyte per ten
+    thousand empty blocks. Other C libraries have no malloc_trim.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
@@ -150,13 +150,13 @@ def open_state(
     settings: StateSettings,
     store: BlockStore,
 ) -> Executor:
-    """Open the executor's state that belongs to the block log. Raises
+    """Open the executor with a state that matches the block log. Raises
     ExecutorUnavailable and ExecutorFailed.
 
-    The log is the truth. A state that it does not lead to was there before a part of
-    the log was lost (SQLite's write-ahead log, say) or restored: it is put aside and
-    computed again. Missing blocks come from the peers, and the safety log still forbids
-    to sign for their heights.
+    The block log is authoritative. The state can be ahead of it if the log was restored
+    or partly lost, for example with SQLite's write-ahead log. Such a state is moved
+    aside and recomputed. Missing blocks are fetched from peers, and the safety log
+    still prevents signing again at their heights.
     """
 
     def opened() -> Executor:
@@ -190,7 +190,7 @@ MOST_DESCRIPTORS = 65_536
 
 
 def run_node(config: NodeConfig) -> int:
-    """Run until a signal or a failure; returns the exit code."""
+    """Run the node until a signal or a failure, and return the exit code."""
     configure_logging(config.log)
     reopen_on_hangup()
     _take_descriptors()
@@ -232,7 +232,9 @@ class Node:
 async def _run(
     config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None] | None:
-    """Returns what to do before the node is to be started again; None: it ended."""
+    """Run the node once. Return a function to call before restarting it, or None if it
+    has stopped for good.
+    """
     await until_there(_hosts(config))
     public = config.public
     hindrance = certificate_hindrance(config.directory, public) or port_hindrance(
@@ -267,7 +269,9 @@ async def _run(
 async def _signing(
     node: Node, config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None]:
-    """A returning validator signs again once that is safe."""
+    """Wait until a validator that lost its safety log may sign again, and return the
+    function that creates its new log.
+    """
     above = await until_safe(node.driver, key.address)
     return partial(sign_again, config.directory, genesis, key.address, above)
 
@@ -275,7 +279,7 @@ async def _signing(
 async def _serving(
     node: Node, directory: Path, public: PublicConfig
 ) -> Callable[[], None]:
-    """The public port opens once it and its certificate can be used."""
+    """Wait until the public port and its certificate are usable, then restart."""
     await until_certificate_usable(directory, public)
     await until_port_usable(public)
     log.info("the node starts again, with its public port")
@@ -287,7 +291,7 @@ async def _serving(
 async def open_node(
     config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> AsyncIterator[Node]:
-    """A recovered node that listens; its driver is not running yet."""
+    """Open and recover a node and start its servers. The caller runs the driver."""
     async with contextlib.AsyncExitStack() as stack:
         ports, mesh, maintenance = _open_ports(stack, config, genesis, key)
         pool = TxPool(_limits(config, genesis), zero_base_fee=_is_free(genesis))
@@ -344,7 +348,7 @@ async def open_node(
 
 
 def _take_descriptors() -> None:
-    """As many as the system lets this process open: clients and peers need one each."""
+    """Raise the limit on open files, since each client and peer needs a descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MOST_DESCRIPTORS if hard < 0 else min(hard, MOST_DESCRIPTORS)
     if 0 <= soft < wanted:
@@ -353,14 +357,15 @@ def _take_descriptors() -> None:
 
 
 def _hosts(config: NodeConfig) -> list[str]:
-    """Where the node listens."""
+    """Return the hosts on which the node listens."""
     public = [config.public.host] if config.public.port else []
     return [config.p2p.host, config.rpc.host, config.metrics.host, *public]
 
 
 def _unused_cores(config: NodeConfig) -> str:
-    """A remark where a node uses few cores because it once shared a machine with
-    others."""
+    """Return a warning if the node's thread limit dates from when it shared a machine
+    with other nodes, or "".
+    """
     threads, cores = config.executor.threads, os.cpu_count() or 1
     directory = config.directory.resolve()
     if not 0 < threads < cores or len(list(directory.parent.glob("*/node.toml"))) > 1:
@@ -377,14 +382,17 @@ def _open_ports(
     genesis: Genesis,
     key: PrivateKey,
 ) -> tuple[DriverPorts, Mesh, Maintenance]:
-    """What the driver works with; the stack closes it."""
+    """Open the driver's dependencies and register their cleanup with the stack."""
     directory = StateDirectory.open(config.directory)
     stack.callback(directory.close)
     lanes, close_lanes = thread_lanes()
     stack.callback(close_lanes)
-    if config.p2p.peers:  # an unused node may join theirs; alone it would be a mistake
+    # An unused node may adopt its peers' genesis. Without peers, a changed genesis is a
+    # mistake.
+    if config.p2p.peers:
         directory.follow_genesis(genesis.digest, key.address)
-    # The block log first, since it tells which network this directory belongs to.
+    # The stores are opened first, because they check which network this directory
+    # belongs to.
     store, safety = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
     stack.callback(safety.close)
@@ -400,7 +408,7 @@ def _open_ports(
     domain = SigningDomain(genesis.chain_id, genesis.digest)
 
     def invited() -> set[Address]:
-        """Whoever was a validator may go on following."""
+        """Return the invited nodes and the former validators, which may follow too."""
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 
     tls = config.directory / "tls"
@@ -428,8 +436,7 @@ def _open_ports(
 
 
 async def _tell_of_troubles(chain: NodeChain, disk: DiskSpace, folder: Path) -> None:
-    """Whoever reads the log learns that no block is made, and why, and that the disk
-    will be full."""
+    """Log stalls, faults and low disk space periodically, until cancelled."""
     starts, stalls, others = StartWatch(), StallWatch(), TroubleWatch()
     while True:
         status = chain.status()
@@ -458,7 +465,7 @@ def state_settings(config: NodeConfig) -> StateSettings:
 
 
 def _settings(config: NodeConfig) -> DriverSettings:
-    """Where others find this node. Raises ConfigError."""
+    """Return settings with the addresses to announce. Raises ConfigError."""
     endpoint, url = config.p2p.address, config.public.url
     if not is_location(RecordKind.PUBLIC, url):
         raise ConfigError(

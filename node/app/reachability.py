@@ -1,10 +1,7 @@
-"""Whether other machines can dial a node, from the answer of its `qbft_status`.
+"""Checks a node's listen addresses, and whether other machines can dial it.
 
-    hindrance(status)         # why they cannot, and what to do; empty if they may
-    reaches_itself(status)    # whether somebody has dialled it, or itself could
-
-Validators that nobody can dial know each other only through those that they dial: when
-these are gone the chain stops, though a quorum runs.
+Validators that cannot be dialled are connected only through the nodes that they dial.
+If those nodes fail, the chain stops even though a quorum is running.
 """
 
 import asyncio
@@ -25,19 +22,17 @@ log = logging.getLogger("chandlery")
 
 
 class AddressMissing(Exception):
-    """The machine has no such address; services start the node again."""
+    """The machine lacks a listen address. The exit code lets a supervisor try again."""
 
     exit_code = 4
 
 
 async def until_there(hosts: Iterable[str], longest_s: float = LONGEST_S) -> None:
-    """Return when this machine has all addresses that a node listens on. Raises
+    """Wait until this machine has all the given listen addresses. Raises
     AddressMissing.
 
-        await until_there(hosts)
-
-    After a reboot a VPN's or a bridge's address may appear minutes after the node.
-    Another program on the port is no reason to wait: whoever listens says so.
+    After a reboot, the address of a VPN or bridge may appear later than the node
+    starts. A port that is in use is not waited for; binding reports it later.
     """
     loop = asyncio.get_running_loop()
     end_s = loop.time() + longest_s
@@ -56,12 +51,13 @@ async def until_there(hosts: Iterable[str], longest_s: float = LONGEST_S) -> Non
 
 
 def is_own(host: str) -> bool:
-    """Whether something can listen there; also true where the system says otherwise
-    why not."""
+    """Return whether a host resolves to an address of this machine. Bind errors other
+    than EADDRNOTAVAIL count as yes.
+    """
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
     except OSError:
-        return False  # a name that is not known, perhaps not yet
+        return False  # The name does not resolve, perhaps only for now.
     for family, kind, protocol, _, address in found:
         try:
             with socket.socket(family, kind, protocol) as holder:
@@ -80,8 +76,10 @@ PROBE_S = 3.0
 
 
 def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
-    """Gives HOST:PORT at an address that peers see, for a node whose operator leaves
-    that to it; empty where a router has that address."""
+    """Return a function that turns the IP address seen by peers into this node's
+    HOST:PORT. It returns "" unless `[p2p] address` is "auto" and the address belongs to
+    this machine, not to a router.
+    """
 
     def found(seen: str) -> str:
         is_wanted = config.address == AUTO and not is_near(seen)
@@ -91,7 +89,9 @@ def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
 
 
 def hindrance(status: Status) -> str:
-    """Nodes of earlier releases do not tell; alone on a machine nobody needs it."""
+    """Return why other machines cannot dial the node, and the remedy. Return "" if they
+    can, if all peers are local, or if an earlier release does not report it.
+    """
     if status.get("endpoint") != "" or not _far_peers(status):
         return ""
     return (
@@ -103,8 +103,10 @@ def hindrance(status: Status) -> str:
 
 
 def reaches_itself(status: Status) -> bool:
-    """One connection to the address that the others are told; some routers refuse it
-    to machines behind them."""
+    """Return whether the announced endpoint appears to work: a remote peer has dialled
+    in, or a test connection succeeds. Some routers refuse such a connection from
+    inside.
+    """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
     if not endpoint or any(peer["inbound"] for peer in _far_peers(status)):
         return True
@@ -117,11 +119,11 @@ def reaches_itself(status: Status) -> bool:
 
 
 def _far_peers(status: Status) -> list[Status]:
-    """Peers on other machines."""
+    """Return the peers on other machines."""
     return [peer for peer in status.get("peers", ()) if not is_near(_host(peer))]
 
 
 def _host(peer: Status) -> str:
-    """Where a peer is; only the address is known of one that came in."""
+    """Return a peer's host. The endpoint of an inbound peer has no port."""
     endpoint = str(peer.get("endpoint") or "localhost")
     return endpoint if peer.get("inbound") else endpoint.rpartition(":")[0]

@@ -1,4 +1,6 @@
-"""Reasons for which a running node starts again by itself."""
+"""Conditions on which a running node restarts itself: it may sign again after losing
+its safety log, or its public port has become usable.
+"""
 
 import asyncio
 import errno
@@ -27,7 +29,9 @@ log = logging.getLogger("chandlery")
 
 BLOCKS_WITHOUT_US = 2
 LOOKS_BEFORE_COUNTING = 5
-"""Peers tell their heights every two seconds; a look is a second."""
+"""Number of consecutive polls with a quorum connected before peers' heights are
+trusted. Polls are a second apart, and peers report their heights every two seconds.
+"""
 LOOK_S = 1.0
 WHY_SILENT = (
     "its safety log was lost: it signs again by itself once the others have made "
@@ -36,7 +40,7 @@ WHY_SILENT = (
 
 
 class ObservedStatus(Protocol):
-    """What is looked at of a `DriverStatus`."""
+    """The fields of `DriverStatus` that `Returning` reads."""
 
     @property
     def height(self) -> int: ...
@@ -52,16 +56,18 @@ class ObservedStatus(Protocol):
 
 
 class Returning:
-    """Watches the status of one node, a second at a time."""
+    """A check for when a validator that lost its safety log may sign again. It is
+    polled once a second.
+    """
 
     def __init__(self, own: Address) -> None:
         self._own = own
         self._looks = 0
         self._found: int | None = None
-        """The highest block that anybody had when enough of them were here."""
+        """The highest known height at the time when a quorum was first connected."""
 
     def safe_height(self, status: ObservedStatus) -> int | None:
-        """Above which height to sign; None while that is not known."""
+        """Return the height above which signing is safe, or None if unknown."""
         if self._found is None:
             self._found = self._highest(status)
         if self._found is None or status.is_syncing:
@@ -81,18 +87,18 @@ class Returning:
 
 
 async def until_safe(driver: Driver, own: Address) -> int:
-    """Stop the driver once the validator may sign again; above which height.
+    """Wait until a validator that lost its safety log may sign again, stop the driver,
+    and return the height above which it may sign. Pass that height to `sign_again`.
 
-        above = await until_safe(driver, own)         # stops the driver
-        sign_again(directory, genesis, own, above)    # with a new log; then start again
+    The content of the lost log is unknown, so the node only follows at first. It can
+    only have signed for heights whose parent a quorum had committed. Any quorum that is
+    connected now shares an honest validator with that quorum, and heights only
+    increase. So once the others have made blocks beyond the highest height that a
+    quorum reported after this node returned, the lost log cannot contain the next
+    height.
 
-    Nobody knows what the lost log held, so the node follows at first. It signed for no
-    height whose parent the others had not agreed on: a quorum sent COMMITs for that
-    one, and of any quorum that makes a block today at least one honest validator was
-    among them and only moves forward. So once the others have made blocks beyond all
-    that a quorum of them had when this node came, the next height is one that the lost
-    log cannot name. In a set that makes no block without this validator that moment
-    never comes: there an operator has to decide (`chandlery recover --above`).
+    If the others cannot make blocks without this validator, that never happens, and an
+    operator must decide (`chandlery recover --above`).
     """
     returning = Returning(own)
     while True:
@@ -104,7 +110,7 @@ async def until_safe(driver: Driver, own: Address) -> int:
 
 
 def sign_again(directory: Path, genesis: Genesis, own: Address, above: int) -> None:
-    """Make a new safety log in the directory of a node that was stopped."""
+    """Create a new safety log in the directory of a stopped node."""
     opened = StateDirectory.open(directory)
     try:
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -119,7 +125,9 @@ DAY_S = 86_400.0
 
 
 def certificate_hindrance(directory: Path, public: PublicConfig) -> str:
-    """Why the certificate cannot be used; empty if it can, or if there is none."""
+    """Return why the public port's certificate is unusable, or "" if it is usable or
+    none is configured.
+    """
     if not (public.port and public.certificate):
         return ""
     try:
@@ -130,7 +138,9 @@ def certificate_hindrance(directory: Path, public: PublicConfig) -> str:
 
 
 def port_hindrance(public: PublicConfig) -> str:
-    """Why the public port is not to be had; empty if it is, or if there is none."""
+    """Return why the public port cannot be bound, or "" if it can or none is
+    configured.
+    """
     error = refusal_of(public.host, public.port) if public.port else None
     if isinstance(error, PermissionError):
         return (
@@ -143,7 +153,7 @@ def port_hindrance(public: PublicConfig) -> str:
 
 
 async def until_port_usable(public: PublicConfig) -> None:
-    """Return when the public port is to be had; says at once why it is not."""
+    """Log why the public port cannot be bound, and wait until it can."""
     if why := port_hindrance(public):
         log.error("the node runs without its public port: %s", why)
     while port_hindrance(public):  # noqa: ASYNC110
@@ -151,11 +161,10 @@ async def until_port_usable(public: PublicConfig) -> None:
 
 
 async def until_certificate_usable(directory: Path, public: PublicConfig) -> None:
-    """Return when the public port's certificate can be used; says at once why it
-    cannot.
+    """Log why the public port's certificate is unusable, and wait until it is usable.
 
-    A validator does not stay down because of it: without a usable one the node runs
-    without its public port, and opens that when the files can be read.
+    A bad certificate must not keep a validator down, so the node runs without its
+    public port meanwhile.
     """
     if why := certificate_hindrance(directory, public):
         log.error("%s: the node runs without its public port until they can", why)
@@ -164,7 +173,9 @@ async def until_certificate_usable(directory: Path, public: PublicConfig) -> Non
 
 
 def certificate_days_left(directory: Path, public: PublicConfig) -> float | None:
-    """Until it expires, below zero afterwards; None where nobody can tell."""
+    """Return the days until the certificate expires, which are negative afterwards.
+    Return None if there is no readable certificate.
+    """
     if not (public.port and public.certificate):
         return None
     try:

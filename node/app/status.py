@@ -1,6 +1,6 @@
-"""Builds the answer of `qbft_status`, used by `status`, `doctor` and the metrics.
+"""Builds the result of `qbft_status`, which `status`, `doctor` and the metrics use.
 
-It is one JSON document; hashes and addresses are 0x-hex, times in seconds.
+Hashes and addresses are 0x-prefixed hex, and times are in seconds.
 """
 
 from collections.abc import Mapping
@@ -21,15 +21,15 @@ from chandlery.node.transport.mesh import PeerDetails
 VERSION = version("chandlery")
 NOBODY = PeerDetails()
 OVERDUE_FACTOR = 3
-"""A head older than this many expected intervals is called overdue."""
+"""Number of empty block periods after which the head is reported as overdue."""
 
 
 class Role(StrEnum):
-    """What the node is in the validator set of the next height."""
+    """The node's role at the next height."""
 
     VALIDATOR = "validator"
     FOLLOWER = "follower"
-    REMOVED = "removed"  # a follower that was a validator
+    REMOVED = "removed"  # This is a follower that used to be a validator.
 
 
 def status_json(
@@ -40,8 +40,9 @@ def status_json(
     wall_s: int | None = None,
     peers: Mapping[Address, PeerDetails] = MappingProxyType({}),
 ) -> dict[str, Any]:
-    """The status of a node: `now_ms` is the driver's monotonic clock, `peers` what the
-    mesh knows of them."""
+    """Return a node's status as JSON. `now_ms` is the driver's monotonic time, and
+    `peers` holds the transport's details of each peer.
+    """
     engine = status.engine
     expected_s = status.consensus.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
@@ -146,7 +147,7 @@ def _consensus(
 
 
 def _signing(engine: EngineStatus | None, status: DriverStatus) -> str:
-    """ "yes", "observer", or the reason why not."""
+    """Return "yes", "observer", or the reason why the validator does not sign."""
     if status.disk_full:
         return "the disk is full: make room, signing goes on by itself"
     if not status.can_sign:
@@ -200,7 +201,7 @@ def _validators(
 
 
 def _heard(engine: EngineStatus) -> dict[Address, list[str]]:
-    """The message kinds received from each validator in this round."""
+    """Return the kinds of messages received from each validator in this round."""
     answer: dict[Address, list[str]] = {}
     for kind, members in (
         ("round-change", engine.round_changes_by),

@@ -1,9 +1,9 @@
-"""Decide what a node's log says of its troubles, and how often.
+"""Decides which warnings a node logs, how often, and when it clears them.
 
-    StallWatch().sentence(status)      # while no block is made
-    TroubleWatch().sentences(status)   # everything else
+    StallWatch().sentence(status)      # while no blocks are produced
+    TroubleWatch().sentences(status)   # all other faults
 
-`status` is the answer of qbft_status; call them every few seconds.
+Call them every few seconds with the result of qbft_status.
 """
 
 import shutil
@@ -37,19 +37,20 @@ from chandlery.node.app.diagnosis import (
 FIRST_S = 60.0
 LATEST_S = 3_600.0
 LASTING = 2
-"""Looks in a row at which something is seen before it is told."""
+"""Number of consecutive polls in which a finding must appear before it is logged."""
 
 
 class StallWatch:
-    """Tells of a chain that stands still: at once, then ever more seldom, and when it
-    goes on."""
+    """A reporter of stalls. It logs when the chain stalls, then at growing intervals,
+    and when the chain resumes.
+    """
 
     def __init__(self) -> None:
         self._next_age_s = 0.0
         self._stood_s = 0.0
 
     def sentence(self, status: Status) -> str | None:
-        """What the log should say now, if anything."""
+        """Return the message to log now, if any."""
         age_s = status["head"]["age_s"]
         if not status["head"]["overdue"]:
             if not status.get("ready", True):  # The blocks may be old ones from sync.
@@ -66,10 +67,12 @@ class StallWatch:
 
 
 class TroubleWatch:
-    """Tells of other faults once they last, then ever more seldom, and of their end.
+    """A reporter of lasting faults. It logs them at growing intervals, and logs their
+    end.
 
-    While the chain stands still, `StallWatch` tells them; `DiskSpace` tells of the
-    disk."""
+    During a stall `StallWatch` reports faults instead, and `DiskSpace` reports a low
+    disk.
+    """
 
     def __init__(self) -> None:
         self._polls: dict[str, int] = {}
@@ -77,14 +80,15 @@ class TroubleWatch:
         """Subjects of the faults that were logged and are not known to be over."""
 
     def sentences(self, status: Status) -> list[str]:
-        """What the log should say now: a fault after LASTING looks, then whenever their
-        number has doubled; what is no fault once."""
+        """Return the messages to log now. A fault is logged after LASTING polls and
+        whenever that count has doubled. A remark is logged once.
+        """
         if status["head"]["overdue"]:
             return []
         faults, notes = dict(_faults(status)), dict(remarks_by_subject(status))
-        faults.pop("disk", None)  # `DiskSpace` tells it
-        notes.pop("follower", None)  # it was made one, and knows
-        notes.pop(START, None)  # `StartWatch` tells it
+        faults.pop("disk", None)  # `DiskSpace` reports this.
+        notes.pop("follower", None)  # The operator chose this role.
+        notes.pop(START, None)  # `StartWatch` reports this.
         polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
         self._polls = polls
         ended = [s for s in self._warned if s not in faults and _is_over(s, status)]
@@ -123,7 +127,7 @@ def _is_over(subject: str, status: Status) -> bool:
         unknown = [row for row in named or others if row.get("clock_ahead_s") is None]
         is_seen = not unknown or (not named and len(unknown) < len(others))
         return is_seen and not any(clocks_off(status))
-    if subject.startswith(LEFT_BEHIND):  # From that height on, they are left behind.
+    if subject.startswith(LEFT_BEHIND):  # At that height the warning came true.
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
     is_over = {
@@ -144,27 +148,23 @@ def _is_due(polls: int) -> bool:
 
 LOW_BYTES = 5 << 30
 LOW_SHARE = 0.1
-"""A small disk is low with this share of it free."""
+"""Free space is low when it is below both LOW_BYTES and this share of the disk."""
 SAMPLE_S, SAMPLES = 3_600.0, 25
-"""The pace is that of the last day,"""
+"""Free space is sampled hourly, and the fill rate is measured over the last day."""
 LEAST_S = 6 * SAMPLE_S
-"""or of this time at least."""
+"""Minimum time span of the samples from which a fill rate is computed."""
 DAY_S = 86_400.0
 
 Usage = Callable[[Path], tuple[int, int, int]]
-"""(total, used, free) bytes of the disk under a path."""
+"""A function that returns the (total, used, free) bytes of the disk that holds a path.
+"""
 
 
 class DiskSpace:
-    """Watches the room on the disk of a node: for its status, and a warning before it
-    is full.
+    """A monitor of the free space on a node's disk, for its status and its log.
 
-        disk = DiskSpace(config.directory)
-        disk.status()    # {"free_bytes", "total_bytes", "is_low", "days_left"}
-        disk.sentence()  # what the log should say now, if anything
-
-    A node whose disk is full signs nothing until there is room. The warning comes while
-    an idle chain could go on for months, and again each time half of the rest is gone.
+    A node with a full disk does not sign. The first warning comes while an idle chain
+    could still run for months, and it is repeated whenever the free space has halved.
     """
 
     def __init__(
@@ -181,7 +181,9 @@ class DiskSpace:
         self._told_bytes: int | None = None
 
     def status(self) -> dict[str, Any] | None:
-        """None if the system does not say."""
+        """Return `free_bytes`, `total_bytes`, `is_low` and `days_left`, or None if the
+        system does not report them.
+        """
         try:
             total, _, free = self._usage(self._folder)
         except OSError:
@@ -195,7 +197,7 @@ class DiskSpace:
         }
 
     def _sample(self, free: int) -> None:
-        """Once an hour: when will the disk be full at this pace?"""
+        """Sample the free space hourly, and estimate when the disk will be full."""
         now_s, samples = self._now_s(), self._samples
         if samples and now_s - samples[-1][0] < SAMPLE_S:
             return
@@ -206,7 +208,7 @@ class DiskSpace:
         self._days_left = free / pace / DAY_S if pace else None
 
     def sentence(self) -> str | None:
-        """A warning, or that there is room again; None if nothing has changed."""
+        """Return a warning or an all-clear to log, or None if nothing has changed."""
         status = self.status()
         if status is None:
             return None

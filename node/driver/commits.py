@@ -1,10 +1,10 @@
-"""Commits final blocks in order, from consensus as well as from sync.
+"""Commits final blocks in order, whether they come from consensus or from sync.
 
-Order: block, certificate and receipts (with fsync), then the executor's state, then
-pool, transaction index and head, in one step on the loop, so that readers never see a
-partial update. The index is available from memory at once and written in the
-background. A crash in between loses nothing: on start, the executor catches up with the
-block log.
+First the block, certificate and receipts are written and synced. Then the executor
+commits its state. Finally the pool, the transaction index and the head are updated in
+one step on the event loop, so that readers never see a partial update. The index is
+served from memory and written in the background. A crash in between loses nothing,
+because the executor catches up with the block log at startup.
 """
 
 import asyncio
@@ -32,15 +32,17 @@ from chandlery.node.primitives.types import Hash32
 log = logging.getLogger(__name__)
 
 START_POLL_S = 0.25
-"""How often the clock is read before the genesis time: it may be corrected."""
+"""Interval at which the clock is polled before the genesis time, since it may be reset.
+"""
 MAX_UNWRITTEN = 64
-"""Blocks whose transaction index is not written yet; then commits wait for the disk."""
+"""Maximum number of blocks whose index is not written yet; beyond it, commits wait."""
 WRITE_AFTER_S = 10.0
 WRITTEN_TOGETHER = MAX_UNWRITTEN // 2
-"""The index is written after WRITE_AFTER_S, or when this many blocks are waiting,
-because each write touches pages all over it."""
+"""The index is written after WRITE_AFTER_S, or once this many blocks are staged. Writes
+are batched because each one touches pages all over the index.
+"""
 CHANGES_BITS = bits_of(CHANGES_CONTRACT)
-"""Set in the bloom filter of every block that votes about settings."""
+"""The bloom bits that are set in every block with a vote on settings."""
 
 
 class BodyForged(Exception):
@@ -53,8 +55,9 @@ class Commits:
     def __init__(
         self, context: Context, pacing: Pacing, on_head: Callable[[bool], None]
     ) -> None:
-        """`on_head` is called before the engine hears of a new head, with whether the
-        validators have changed."""
+        """`on_head` is called before the engine is notified of a new head. Its argument
+        says whether the validator set has changed.
+        """
         self._context = context
         self._pacing = pacing
         self._on_head = on_head
@@ -65,8 +68,9 @@ class Commits:
         self.begun = False
 
     def begin(self) -> None:
-        """Start notifying the engine of heads, beginning with the current one; of the
-        genesis block when its time has come."""
+        """Start notifying the engine of heads, beginning with the current one. Before
+        the genesis time, wait for it first.
+        """
         if self._context.starts_in_s:
             if not self._is_waiting:
                 self._is_waiting = True
@@ -81,7 +85,7 @@ class Commits:
         self.begin()
 
     def on_commit(self, effect: CommitBlock) -> None:
-        """-> NewHeight"""
+        """Commit a decided block, and then post NewHeight."""
         self._context.tasks.spawn(self._commit_decided(effect.certificate))
 
     async def _commit_decided(self, certificate: CommitCertificate) -> None:
@@ -92,17 +96,17 @@ class Commits:
             return
         prepared = context.ports.store.body(digest)
         if prepared is None:
-            # Already committed by sync; or evicted during a long height and not
-            # prepared here, in which case sync fetches it, because a quorum has it.
+            # Either sync has committed the block already, or it was evicted during a
+            # long height without being prepared here. In that case sync fetches it,
+            # because a quorum has it.
             log.warning("block %d is committed without a body", certificate.height)
             return
         block = Block.decode(prepared)
         await self.commit_synced(CertifiedBlock(block, certificate, prepared))
 
     async def commit_synced(self, certified: CertifiedBlock) -> None:
-        """Execute and commit a block that sync has verified. Raises BodyForged.
-
-        Returns at once if consensus has committed that height meanwhile.
+        """Execute and commit a block that sync has verified, unless consensus has
+        committed that height meanwhile. Raises BodyForged.
         """
         digest = certified.block.digest
         body = self._context.bodies.get(digest)
@@ -113,8 +117,8 @@ class Commits:
             try:
                 body = await self._execute(certified)
             except UnknownState:
-                # While it waited for the executor's thread, consensus went on so far
-                # that the parent's state is kept no more.
+                # While this task waited for the executor's thread, consensus advanced
+                # so far that the parent's state was pruned.
                 if number <= self._context.height:
                     return
                 raise
@@ -163,7 +167,8 @@ class Commits:
                 nonlocal is_committed
                 store.append(final)
                 with lane.taken() as is_free:
-                    if is_free:  # which spares a way to another thread
+                    # Committing here saves a switch to the executor's thread.
+                    if is_free:
                         commit()
                         is_committed = True
 
@@ -177,8 +182,9 @@ class Commits:
                 await self._flush()
 
     def _next_validators(self, body: Body) -> ValidatorSet:
-        """The validator set in the resulting state; a malformed state leaves it
-        unchanged."""
+        """Return the validator set after a block. A malformed contract state leaves the
+        set unchanged.
+        """
         continued, digest = self._context.genesis.continued, body.reference.digest
         if found := successors(continued, body.height, digest):
             return found
@@ -189,7 +195,7 @@ class Commits:
         return ValidatorSet(members)
 
     def _advance(self, final: FinalBlock, body: Body) -> None:
-        """Update everything that is in memory, in one step."""
+        """Update the head, the pool and all other in-memory state in one step."""
         context, header = self._context, final.header
         changed = final.validators != context.head.validators
         context.measures.proposed(
@@ -260,7 +266,7 @@ class Commits:
 
 
 def _commit(executor: Executor, digest: Hash32, block: bytes) -> None:
-    """Commit; a block whose execution the executor let go is executed again."""
+    """Commit a block, executing it again if the executor has discarded it."""
     try:
         executor.commit(digest)
     except UnknownState:

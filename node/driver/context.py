@@ -1,4 +1,4 @@
-"""What the components of a driver share: ports, head, pool, tasks and timers."""
+"""The state that a driver's components share: ports, head, pool, tasks and timers."""
 
 import asyncio
 import logging
@@ -40,16 +40,18 @@ from chandlery.node.txpool.queues import Dropped, DropReason
 
 
 class DriverTasks:
-    """The tasks and alarms of one driver. The first exception of any task stops the
-    node."""
+    """The tasks and timers of one driver. An exception in any task stops the node."""
 
     def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
-        self._tasks: dict[asyncio.Task[None], int] = {}  # task -> height, or -1
+        # Each task maps to the height that it is bound to, or to -1.
+        self._tasks: dict[asyncio.Task[None], int] = {}
         self._alarms: list[Alarm] = []
 
     def spawn(self, work: Coroutine[Any, Any, None], height: int = -1) -> None:
-        """Run a task; one that is bound to a height is cancelled when that is final."""
+        """Start a task. If it is bound to a height, it is cancelled when that height is
+        final.
+        """
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = height
         task.add_done_callback(self._done)
@@ -61,12 +63,12 @@ class DriverTasks:
                 task.cancel()
 
     def alarm(self, clock: Clock, on_due: Callable[[], None]) -> "Alarm":
-        """One that rings until `close`."""
+        """Create a timer that is disabled by `close`."""
         self._alarms.append(Alarm(clock, on_due))
         return self._alarms[-1]
 
     async def close(self) -> None:
-        """Disable all alarms, cancel all tasks, and wait until these have ended."""
+        """Disable all timers, cancel all tasks, and wait until the tasks have ended."""
         for alarm in self._alarms:
             alarm.close()
         tasks = list(self._tasks)
@@ -81,10 +83,11 @@ class DriverTasks:
 
 
 class Alarm:
-    """A timer on the monotonic clock; setting it again replaces the deadline.
+    """A timer on the monotonic clock. Setting it again replaces the deadline.
 
-    Most deadlines are put off or dropped before they come, several times a block. The
-    loop's timer stays as it is then, and looks what is wanted when it fires.
+    Most deadlines are postponed or cleared before they expire, several times per block.
+    The event loop's timer is left in place then, and checks the current deadline when
+    it fires.
     """
 
     def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
@@ -92,12 +95,12 @@ class Alarm:
         self._on_due = on_due
         self._handle: asyncio.TimerHandle | None = None
         self._armed_ms = 0
-        """When the loop's timer fires, if there is one."""
+        """The time at which the event loop's timer fires, if one is scheduled."""
         self._deadline_ms: int | None = None
         self._is_closed = False
 
     def close(self) -> None:
-        """Ring no more, whatever is set."""
+        """Disable the timer permanently."""
         self._is_closed = True
         self._disarm()
 
@@ -125,7 +128,7 @@ class Alarm:
         self._handle, deadline_ms = None, self._deadline_ms
         if deadline_ms is None:
             return
-        # It was put off, or the loop's clock is ahead.
+        # The deadline was postponed, or the event loop's clock is ahead.
         if self._clock.monotonic_ms() < deadline_ms:
             self._arm(deadline_ms)
             return
@@ -137,22 +140,20 @@ T = TypeVar("T")
 
 
 TRANSFER_GAS = 21_000
-"""No transaction uses less."""
+"""The gas of a plain transfer, which is the least that a transaction uses."""
 SMALL_GAS = 500_000
-"""A block with less is executed within a few milliseconds, whatever it holds."""
+"""Gas below which any block is executed within a few milliseconds."""
 
 
 class ExecutorLane:
-    """Lets one caller at a time change the executor's state, on whatever thread it
-    is.
+    """A lock that lets one caller at a time change the executor's state.
 
         executed = await lane(partial(executor.execute, block))  # on its thread
-        with lane.taken() as is_free:                            # or here and now
+        with lane.taken() as is_free:                            # on this thread
             if is_free:
                 executor.commit(digest)
 
-    Handing work to a thread and hearing of its end costs more than a small block
-    does.
+    Switching to another thread and back costs more than executing a small block.
     """
 
     def __init__(self, lanes: Lanes) -> None:
@@ -160,7 +161,7 @@ class ExecutorLane:
         self._lock = threading.Lock()
 
     async def __call__(self, work: Callable[[], T], gas: float = math.inf) -> T:
-        """Run the work on the executor's thread; at once if it needs little gas."""
+        """Run work on the executor's thread, or inline if it needs little gas."""
         if gas < SMALL_GAS and self._lanes.small_at_once:
             with self.taken() as is_free:
                 if is_free:
@@ -174,7 +175,7 @@ class ExecutorLane:
 
     @contextmanager
     def taken(self) -> Iterator[bool]:
-        """Whether nobody uses the executor; if so, nobody else does meanwhile."""
+        """Try to take the lock without waiting, and yield whether that succeeded."""
         is_free = self._lock.acquire(blocking=False)
         try:
             yield is_free
@@ -187,7 +188,7 @@ MAX_OPEN = 256
 
 
 class Answer(Protocol):
-    """What these requests are answered with."""
+    """A response, which carries the id of its request."""
 
     @property
     def request_id(self) -> int: ...
@@ -197,11 +198,10 @@ A = TypeVar("A", bound=Answer)
 
 
 class Requests(Generic[A]):
-    """Requests to peers, at most MAX_OPEN, matched with their answers by peer and
-    number.
+    """Up to MAX_OPEN open requests to peers, matched with responses by peer and id.
 
-    Unexpected answers are ignored. A request that is not answered in time, or whose
-    peer disconnects, returns None, and the caller tries another peer.
+    Unexpected responses are ignored. A request returns None if it times out or its peer
+    disconnects, and the caller then tries another peer.
     """
 
     def __init__(self, network: Network, timeout_ms: int) -> None:
@@ -216,7 +216,7 @@ class Requests(Generic[A]):
         question_of: Callable[[int], WireMessage],
         timeout_ms: int | None = None,
     ) -> A | None:
-        """Send `question_of(number)` and wait for the answer; None if there is none."""
+        """Send `question_of(request_id)`, and return the response or None."""
         if len(self._open) >= MAX_OPEN:
             return None
         number = self._next_id
@@ -234,7 +234,7 @@ class Requests(Generic[A]):
             del self._open[peer, number]
 
     def on_answer(self, peer: Address, answer: A) -> None:
-        """Pass an answer to its request."""
+        """Deliver a response to the request that waits for it."""
         future = self._open.get((peer, answer.request_id))
         if future is not None and not future.done():
             future.set_result(answer)
@@ -252,12 +252,14 @@ def _give_up(future: "asyncio.Future[A | None]") -> None:
 
 
 MAX_BODIES = 12
-"""Below the executor's MAX_PENDING_BLOCKS, with room for blocks that sync applies."""
+"""Maximum number of executed blocks that are kept. It is below the executor's
+MAX_PENDING_BLOCKS, to leave room for the blocks that sync applies.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """One executed block."""
+    """A block and the result of executing it."""
 
     reference: BlockReference
     block: bytes
@@ -266,32 +268,31 @@ class Body:
 
     @property
     def height(self) -> int:
-        """The block's number."""
+        """Return the block's number."""
         return self.reference.header.number
 
 
 def reference_of(block: Block) -> BlockReference:
-    """A block by its header and the hashes of its transactions."""
+    """Return a block's header together with the hashes of its transactions."""
     return BlockReference(block.header, tuple(block.transaction_hashes()))
 
 
 class Bodies:
-    """Executed blocks of the current height by digest, oldest first.
+    """The executed blocks of the current height by digest, oldest first.
 
-    The number is bounded, since every round may bring a block; the oldest is
-    evicted. Nothing is lost by that: prepared blocks are in the block store and are
-    executed again if needed.
+    Every round may add a block, so the oldest is evicted at the limit. This loses
+    nothing, because prepared blocks are in the block store and can be executed again.
     """
 
     def __init__(self) -> None:
         self._bodies: dict[Hash32, Body] = {}
 
     def get(self, digest: Hash32) -> Body | None:
-        """An executed block."""
+        """Return an executed block, or None."""
         return self._bodies.get(digest)
 
     def add(self, body: Body) -> list[Hash32]:
-        """Add a block; returns the digests that were evicted for it."""
+        """Add a block, and return the digests of the blocks that it evicted."""
         self._bodies[body.reference.digest] = body
         gone = list(self._bodies)[:-MAX_BODIES]
         for digest in gone:
@@ -299,7 +300,9 @@ class Bodies:
         return gone
 
     def find(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
-        """Transactions of these blocks by hash, as far as they are known."""
+        """Return those of the wanted transactions that are in any of these blocks, by
+        hash.
+        """
         found = {}
         for body in self._bodies.values():
             hashes = body.reference.transaction_hashes
@@ -317,40 +320,43 @@ log = logging.getLogger(__name__)
 
 
 def _nowhere(_: str) -> str:
-    """Others cannot dial this node."""
+    """Return no endpoint, which is the default for a node that cannot be dialled."""
     return ""
 
 
 @dataclass(frozen=True, slots=True)
 class DriverSettings:
-    """Limits and timeouts of this node; they may differ between nodes."""
+    """The timeouts and addresses of one node, which may differ between nodes."""
 
     request_timeout_ms: int = 400
-    """How long a peer may take to answer before another is asked."""
+    """Timeout of a request to a peer, after which another peer is asked."""
     link_grace_ms: int = 250
-    """How long a link may be missing before others are asked to stand in."""
+    """Time for which a link may be missing before other validators are asked to relay.
+    """
     sync_grace_ms: int = 300
-    """How long a peer may be ahead before its blocks are asked for."""
+    """Time for which a peer may be ahead before its blocks are requested."""
     sync_timeout_ms: int = 3_000
-    """How long a peer may take to send blocks."""
+    """Timeout of a request for blocks."""
     status_interval_ms: int = 2_000
-    """Status is sent after commits, and at least this often."""
+    """Maximum interval between status messages, which are also sent after commits."""
     signature_check_ms: int = 5_000
-    """How often peers are asked which signatures of ours they hold."""
+    """Interval at which peers are asked which of this node's signatures they hold."""
     disk_retry_ms: int = 1_000
-    """How long to wait for room on a full disk."""
+    """Interval between attempts to write to a full disk."""
     endpoint: str = ""
-    """HOST:PORT under which other nodes reach this one; empty if they cannot."""
+    """The HOST:PORT at which other nodes can dial this node, or ""."""
     endpoint_at: Callable[[str], str] = _nowhere
-    """Without an endpoint: HOST:PORT at an IP address that peers see, or empty."""
+    """Used without `endpoint`: maps the IP address that peers see to HOST:PORT, or to
+    "".
+    """
     public_url: str = ""
-    """Where everybody may ask its JSON-RPC port; published if it is set."""
+    """The URL of the public JSON-RPC port, which is announced if it is set."""
     standby_ms: int = 0
-    """Retired: accepted and ignored."""
+    """A retired setting, which is accepted and ignored."""
 
 
 def _unheard(*_: object) -> None:
-    """Nobody listens."""
+    """Do nothing. This is the default for optional callbacks."""
 
 
 def _none_wait() -> int:
@@ -361,9 +367,9 @@ def _none_wait() -> int:
 class DriverPorts:
     """The driver's external dependencies.
 
-    `signer` is the node's key; a node whose address is no validator only follows.
-    `on_event` receives one JSON-able dict per event and effect, in order, for the event
-    log; None disables it.
+    `signer` is the node's key; a node whose address is not a validator only follows. If
+    `on_event` is set, it receives one JSON-serializable dict per event and effect, in
+    order, for the event log.
     """
 
     clock: Clock
@@ -377,12 +383,15 @@ class DriverPorts:
     on_event: Callable[[dict[str, object]], None] | None = None
     journal: PoolJournal = field(default_factory=NoJournal)
     book: AddressBook = field(default_factory=AddressBook)
-    """Where other nodes are found; the network reads it to dial them."""
+    """The addresses of other nodes, which the transport reads to dial them."""
     records: RecordKeeper = field(default_factory=NoRecordKeeper)
     on_settings: Callable[[ConsensusConfig], None] = _unheard
-    """Hears the settings of the next height whenever validators have changed them."""
+    """Called with the next height's settings whenever the validators have changed them.
+    """
     on_wasted: Callable[[Address, int], None] = _unheard
-    """Hears how many transactions of a peer were checked and refused."""
+    """Called with a peer and the number of its transactions that were checked and
+    refused.
+    """
 
 
 @dataclass(slots=True)
@@ -397,17 +406,17 @@ class Context:
     head: FinalBlock
     """The newest final block."""
     post: Callable[[Event], None] = _unheard
-    """Posts an event to the engine; set once there is one."""
+    """Posts an event to the engine. It is set once the engine exists."""
     bodies: Bodies = field(default_factory=Bodies)
     recent_coinbases: deque[Address] = field(
         default_factory=lambda: deque(maxlen=RECENT_COINBASES)
     )
     heads: Topic[BlockAndReceipts] = field(default_factory=Topic)
-    """Every block that becomes final."""
+    """Publishes every block that becomes final."""
     admitted: Topic[tuple[Hash32, ...]] = field(default_factory=Topic)
-    """Transactions that entered the pool."""
+    """Publishes the hashes of transactions that enter the pool."""
     dropped: Topic[Dropped] = field(default_factory=Topic)
-    """Transactions that left the pool without being included, and why."""
+    """Publishes transactions that leave the pool without being included."""
     dropped_counts: Counter[DropReason] = field(default_factory=Counter)
     measures: Measures = field(default_factory=Measures)
     head_since_ms: int = 0
@@ -415,20 +424,22 @@ class Context:
     """Whether a block became final since this node started."""
     disk_full: bool = False
     unadmitted: Callable[[], int] = _none_wait
-    """Counts the transactions that have arrived and are not in the pool yet; set once
-    there is an intake."""
+    """Counts the transactions that have arrived but are not in the pool yet. It is set
+    once the intake exists.
+    """
     foreign_signature_ms: int | None = None
-    """When peers last held a signature of this validator that its log lacks."""
+    """The last time that peers held a signature of this validator that its log lacks.
+    """
     executor_lane: ExecutorLane = field(init=False)
     participation: Participation = field(init=False)
     domain: SigningDomain = field(init=False)
-    """What signatures of this chain are bound to."""
+    """The chain id and genesis hash to which signatures are bound."""
     schedule: Schedule = field(init=False)
-    """The settings that validators decided on, as of the head."""
+    """The settings changes that the validators have decided, as of the head."""
     consensus: ConsensusConfig = field(init=False)
     """The settings of the height after the head."""
     rules: HeaderRules = field(init=False)
-    """What the header after the head is checked against."""
+    """The rules for validating the header after the head."""
 
     def __post_init__(self) -> None:
         self.executor_lane = ExecutorLane(self.ports.lanes)
@@ -439,16 +450,16 @@ class Context:
         self.rules = self.consensus.header_rules
 
     def alarm(self, on_due: Callable[[], None]) -> Alarm:
-        """A timer that ends with the driver."""
+        """Create a timer that is disabled when the driver stops."""
         return self.tasks.alarm(self.ports.clock, on_due)
 
     def read_schedule(self) -> None:
-        """Take the schedule from the head's state."""
+        """Read the scheduled settings changes from the head's state."""
         view = self.ports.executor.view(self.head.header.digest)
         self.schedule = Schedule(self.genesis.consensus, read_changes(view))
 
     def apply_schedule(self) -> None:
-        """Use the settings of the height after the head. Raises ReleaseTooOld."""
+        """Switch to the settings of the height after the head. Raises ReleaseTooOld."""
         consensus = self.schedule.at(self.height + 1)
         if consensus == self.consensus:
             return
@@ -464,18 +475,19 @@ class Context:
 
     @property
     def now_ms(self) -> int:
-        """Monotonic milliseconds."""
+        """Return the monotonic time in milliseconds."""
         return self.ports.clock.monotonic_ms()
 
     @property
     def height(self) -> int:
-        """The height of the head."""
+        """Return the height of the head."""
         return self.head.header.number
 
     @property
     def head_age_ms(self) -> int:
-        """Since the head became final here; before the first block, since the chain
-        could have one."""
+        """Return the time since the head became final on this node, or since the node
+        started. Before the first block, time counts only from the genesis time.
+        """
         age_ms = self.now_ms - self.head_since_ms
         if self.height:
             return age_ms
@@ -484,23 +496,25 @@ class Context:
 
     @property
     def starts_in_s(self) -> int:
-        """Seconds until the genesis time, before which no block is made; else 0."""
+        """Return the seconds until the genesis time, or 0 once it has passed."""
         if self.height:
             return 0
         return max(0, self.genesis.timestamp - self.ports.clock.wall_s())
 
     @property
     def is_validator(self) -> bool:
-        """True if this node's key is one of those that sign the next height."""
+        """Return whether this node is a validator of the next height."""
         return self.ports.signer.address in self.head.validators
 
     @property
     def next_base_fee(self) -> int:
-        """The base fee of the block after the head."""
+        """Return the base fee of the block after the head."""
         return self.rules.base_fee_after(self.head.header)
 
     def gas_of(self, transactions: Sequence[Hash32]) -> float:
-        """What they may use together; infinite if the pool lacks one, or for many."""
+        """Return the total declared gas of some transactions. Return infinity if one is
+        not in the pool, or if there are too many for a small block.
+        """
         if len(transactions) * TRANSFER_GAS >= SMALL_GAS:
             return math.inf
         entries = map(self.pool.get, transactions)
@@ -508,11 +522,11 @@ class Context:
 
     @property
     def has_executable(self) -> bool:
-        """True if the pool has a transaction for the next block."""
+        """Return whether the pool has a transaction for the next block."""
         return self.pool.has_executable(self.next_base_fee)
 
     def note_dropped(self, dropped: Sequence[Dropped]) -> None:
-        """Log transactions that the pool dropped, and keep them no longer."""
+        """Count, log and publish the pool's drops, and remove them from the journal."""
         self.ports.journal.forget([item.hash for item in dropped])
         for item in dropped:
             self.dropped_counts[item.reason] += 1

@@ -1,8 +1,8 @@
-"""The driver of a node: connects the pure consensus engine with the outside world.
+"""The driver, which connects the pure consensus engine with disk, network and executor.
 
-It makes no consensus decisions and performs the engine's effects in order. Data is
+It makes no consensus decisions, and performs the engine's effects in order. Data is
 durable before anything that depends on it is signed. Input from peers and clients can
-neither block it nor use unbounded memory.
+neither block the driver nor use unbounded memory.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ from chandlery.node.txpool.pool import TxPool
 log = logging.getLogger(__name__)
 
 CONTRACT_BITS = bits_of(VALIDATOR_CONTRACT)
-"""Set in the bloom filter of every block with a vote about validators."""
+"""The bloom bits that are set in every block with a vote on validators."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,14 +58,16 @@ class DriverStatus:
     """The node's status for `status`, `doctor` and the metrics."""
 
     engine: EngineStatus | None
-    """None until enough peers said which signatures of ours they hold."""
+    """The engine's status. It is None until enough peers have reported which of this
+    node's signatures they hold.
+    """
     height: int
     digest: Hash32
     timestamp: int
-    """The newest block's, in seconds since 1970."""
+    """The head's timestamp, in Unix seconds."""
     last_commit_age_ms: int
     starts_in_s: int
-    """Until the genesis time; 0 from then on."""
+    """Seconds until the genesis time, or 0 once it has passed."""
     peers: tuple[PeerInfo, ...]
     sync_target: int
     is_syncing: bool
@@ -73,28 +75,29 @@ class DriverStatus:
     pool_gapped: int
     disk_full: bool
     can_sign: bool
-    """False when the safety log is missing or foreign."""
+    """False if the safety log is missing or belongs to another node."""
     dropped_events: int
-    """Messages of peers that came too fast."""
+    """The number of peers' messages that were dropped because the queue was full."""
     executor: str
     validators: tuple[Address, ...]
-    """Who signs the next height."""
+    """The validators of the next height."""
     pool_dropped: dict[str, int]
-    """Transactions that left the pool without being included, by reason."""
+    """The number of transactions dropped from the pool, by reason."""
     evidence: int
-    """Double signatures on record."""
+    """The number of stored double-signing proofs."""
     participation: SigningReport
     lost_logs: tuple[Address, ...]
-    """Validators that report to have no safety log, and sign nothing."""
+    """The validators that report a lost safety log, and therefore do not sign."""
     was_validator: bool
-    """It was one of the first validators, or has signed: one that is none now was
-    removed."""
+    """Whether this node was a genesis validator or has ever signed. If it is not a
+    validator now, it was removed.
+    """
     consensus: ConsensusConfig
     """The settings of the next height."""
     next_change: Change | None
-    """What changes them later."""
+    """The next scheduled change of the settings, if any."""
     foreign_signature_age_ms: int | None
-    """Since peers last held a signature of this validator that its log lacks."""
+    """Time since peers last held a signature of this validator that its log lacks."""
     is_at_head: bool = False
     """Whether peers confirm that the head is the network's newest block."""
     has_new_block: bool = False
@@ -102,7 +105,7 @@ class DriverStatus:
 
 
 class Driver:
-    """Construct, run and stop it like this:
+    """A node's driver. Construct, run and stop it like this:
 
         clock = SystemClock()                               # node.storage.system
         lanes, close_lanes = thread_lanes()
@@ -115,25 +118,24 @@ class Driver:
 
         await driver.start()      # the executor catches up with the block log
         ...                       # start the mesh with driver.inbox, serve RPC
-        await driver.run()        # returns after stop(); raises what must end the node
+        await driver.run()        # returns after stop(), or raises a fatal error
         driver.stop()             # from a signal handler, on the same loop
 
-    `start` raises StorageFailed (exit code 4); `run` raises StorageFailed (4),
+    `start` raises StorageFailed (exit code 4). `run` raises StorageFailed (4),
     RefusedForSafety (3) or ExecutorFailed (4). None of them may be retried in the same
     process. The caller closes mesh, store, safety log, executor, lanes and directory,
-    in this order. A signer that is no validator follows and never signs.
+    in this order. A node whose key is not a validator follows and never signs.
 
-    For RPC, all on the loop:
+    JSON-RPC uses these members on the event loop:
         driver.head                       the newest FinalBlock
-        await driver.submit(raws)         one answer each: a hash, or a TxError
-        driver.heads.subscribe(call)      tells every FinalBlock; returns how to stop
-        driver.admitted, driver.dropped   topics as well: what enters the pool, and what
-                                          leaves it without being included
-        driver.status()                   DriverStatus
-        driver.pool                       TxPool, to read
-    Blocks, receipts and look-ups are read from `driver.store` (`BlockStore`), state
-    from `driver.executor.view(digest)`, both safe beside the loop. A new head is
-    published when all of these show it.
+        await driver.submit(raws)         a hash or a TxError for each transaction
+        driver.heads                      a Topic of final blocks
+        driver.admitted, driver.dropped   Topics of the pool's admissions and drops
+        driver.status()                   a DriverStatus
+        driver.pool                       the TxPool, for reading only
+
+    Any thread may read blocks and receipts from `driver.store`, and state from
+    `driver.executor.view(digest)`. A new head is published once both contain it.
     """
 
     def __init__(
@@ -172,7 +174,7 @@ class Driver:
             on_confirmed=self._begin,
             refuse=self._fail,
         )
-        """What the mesh calls (`node.driver.ports.Inbox`)."""
+        """The callbacks for the mesh (`node.driver.ports.Inbox`)."""
         self._loop = self._make_loop()
         context.post = self._loop.post
         context.unadmitted = admission.unadmitted
@@ -184,21 +186,21 @@ class Driver:
 
     @property
     def head(self) -> FinalBlock:
-        """The newest final block, which names the validators of the next."""
+        """Return the newest final block, which names the next height's validators."""
         return self._context.head
 
     @property
     def rules(self) -> HeaderRules:
-        """What the header after the head is checked against."""
+        """Return the rules for validating the header after the head."""
         return self._context.rules
 
     @property
     def consensus(self) -> ConsensusConfig:
-        """The consensus settings of the height after the head."""
+        """Return the consensus settings of the height after the head."""
         return self._context.consensus
 
     async def start(self) -> None:
-        """Recover. Raises StorageFailed (exit code 4)."""
+        """Recover the state and the pool from disk. Raises StorageFailed."""
         context, ports = self._context, self._context.ports
         self._ended = asyncio.get_running_loop().create_future()
         genesis = context.genesis
@@ -218,7 +220,8 @@ class Driver:
             context.head, context.recent_coinbases, context.is_validator
         )
         self._admit()
-        # Before clients can ask for their next nonce, which counts what waits.
+        # The pool is restored before JSON-RPC starts, because a client's next nonce
+        # counts pending transactions.
         await self._admission.restore(ports.journal.load())
         self.inbox.catching_up.resume()
 
@@ -239,7 +242,7 @@ class Driver:
             self._ended.set_result(None)
 
     def status(self) -> DriverStatus:
-        """The current status of this node."""
+        """Return the current status of this node."""
         context, machine = self._context, self.inbox.catching_up.machine
         executable, gapped = context.pool.counts
         own, safety = context.ports.signer.address, context.ports.safety.load()
@@ -292,13 +295,13 @@ class Driver:
         return EngineLoop(self._engine, context, handlers, self._on_records)
 
     def _on_records(self, records: Sequence[SafetyRecord]) -> None:
-        """These are about to be signed and sent."""
+        """Handle safety records whose messages are about to be signed and sent."""
         self.inbox.own.note(records)
         if records:
             self.inbox.spreading.on_vote()
 
     def _begin(self) -> None:
-        """Start taking part, once earlier signatures are known."""
+        """Join consensus once peers have reported this node's earlier signatures."""
         if not self._commits.begun and self.inbox.own.is_confirmed:
             self._commits.begin()
 
@@ -318,8 +321,9 @@ class Driver:
         self._begin()
 
     def _admit(self) -> None:
-        """Let validators and candidates connect, who must have the chain before they
-        can sign."""
+        """Allow validators and candidates to connect. Candidates need the chain before
+        they can sign.
+        """
         head = self._context.head
         view = self.executor.view(head.header.digest)
         found = read_candidates(lambda slot: view.slot(VALIDATOR_CONTRACT, slot))
@@ -347,8 +351,8 @@ class Driver:
     async def _close(self) -> None:
         self._loop.close()
         await self._context.tasks.close()
-        # Work on a lane's thread cannot be cancelled, so wait for it: the caller closes
-        # the files that it uses.
+        # Work on a worker thread cannot be cancelled, and the caller is about to close
+        # the files that it uses, so wait until it has finished.
         lanes = self._context.ports.lanes
         for lane in (lanes.executor, lanes.disk, lanes.admission, lanes.background):
             await lane(lambda: None)

@@ -1,8 +1,4 @@
-"""The newest final block, and the topics that tell of it and of other news.
-
-stop = driver.heads.subscribe(print)   # called with each FinalBlock from now on
-stop()
-"""
+"""Types for final blocks, and a small publish-subscribe helper that announces them."""
 
 import asyncio
 from collections.abc import Callable
@@ -32,25 +28,25 @@ class BlockAndReceipts:
 
 @dataclass(frozen=True, slots=True)
 class FinalBlock(BlockAndReceipts):
-    """A block that validators agreed on: what is stored together, told to subscribers,
-    and followed by the next height.
+    """A block that the validators have agreed on, with everything that is stored with
+    it.
 
-    Receipts are stored although they could be recomputed, because that needs the
-    parent's state, which may be pruned.
+    Receipts are stored because recomputing them needs the parent's state, which may be
+    pruned.
     """
 
     validators: ValidatorSet
-    """Who signs the next height."""
+    """The validators of the next height."""
     hashes: tuple[Hash32, ...] = ()
-    """Hashes of its transactions, in order."""
+    """The hashes of the block's transactions, in order."""
     encoded: bytes = b""
-    """The whole block, as stored and sent."""
+    """The encoded block, as it is stored and sent."""
     certificate: bytes = b""
-    """The encoded commit certificate; none for the genesis block."""
+    """The encoded commit certificate, which is empty for the genesis block."""
 
     @classmethod
     def of_genesis(cls, genesis: Genesis) -> "FinalBlock":
-        """Block 0, which every node has."""
+        """Return the genesis block."""
         return cls(Block(genesis.header, ()), (), genesis.validators)
 
 

@@ -1,4 +1,4 @@
-"""How nodes find and reach each other: where they are, and which links are missing."""
+"""Peer discovery, and relaying between validators that lack a direct connection."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -20,28 +20,28 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.types import Address
 
 MIN_WITNESSES = 2
-"""Members that must agree on this node's IP address."""
+"""Number of members that must report the same IP address before this node announces it.
+"""
 CORRECTION_MS = 5_000
-"""How long a record stands before it is corrected."""
+"""Minimum time between signing a record and signing a correction."""
 
 
 class PeerExchange:
-    """Tells peers where this node is found, and passes on what others say.
+    """The exchange of node addresses between peers.
 
-    A node signs where it is found (`node.gossip.records`) when it starts, when that
-    changes and every hour. Whoever connects gets all that is known; news go to all
-    peers. So nodes that moved find each other over any third one, and nobody edits
-    a file.
+    A node signs its addresses (`node.gossip.records`) at startup, when they change, and
+    every hour. A new peer receives all known records, and new records are forwarded to
+    all peers. So nodes that have moved find each other through any third node, without
+    a change of configuration.
 
-    Peers also tell each other from which IP address a connection comes. If several
-    members agree, a node that others reach by an address adds this one to its
-    record: it may have been given another address without knowing. One whose
-    operator named none is found there too, if that address is its machine's own and
-    not a router's.
+    Peers also report the IP address from which a connection comes. If several members
+    agree, a node with a configured endpoint adds that address to its record, since its
+    address may have changed. A node without one announces the address if it belongs to
+    its own machine and not to a router.
 
-    A record of a member is taken from everybody. One of another node is taken from
-    itself, from members, and from whom this node chose to dial: who comes in can
-    add only itself.
+    A member's record is accepted from any peer. A non-member's record is accepted only
+    from that node, from members, and from peers that this node dialled. So an inbound
+    non-member can add only itself.
     """
 
     def __init__(self, context: Context) -> None:
@@ -49,17 +49,17 @@ class PeerExchange:
         self._book = context.ports.book
         self._own = context.ports.signer.address
         self._seen_as: dict[Address, str] = {}
-        """This node's IP address as members saw it last, by member."""
+        """This node's IP address as each member last reported it."""
         self._renew_ms = 0
         self._signed_ms: int | None = None
         self._alarm = context.alarm(self._on_due)
 
     def start(self) -> None:
-        """Sign where this node is found now."""
+        """Sign and announce this node's current addresses."""
         self._on_due()
 
     def on_connected(self, peer: Address) -> None:
-        """The peer may know nothing yet."""
+        """Send all known records to a new peer."""
         info = self._info(peer)
         if info is not None and info.wire_version >= RECORDS_SINCE:
             known = tuple(self._book.all(self._wall_ms))
@@ -67,7 +67,9 @@ class PeerExchange:
             self._context.ports.network.send(peer, NodeRecords(seen_as, known))
 
     def on_records(self, peer: Address, message: NodeRecords) -> None:
-        """Keep what is new and signed by the node that it is about."""
+        """Store the records that are new and are signed by the nodes that they
+        describe.
+        """
         ports, info = self._context.ports, self._info(peer)
         if info is None:
             return
@@ -89,7 +91,7 @@ class PeerExchange:
         self._set_alarm()
 
     def _is_news(self, info: PeerInfo, record: NodeRecord) -> bool:
-        """Whether this peer tells something new of a node that it may speak of."""
+        """Return whether a record is new, and may be accepted from this peer."""
         if not self._book.is_news(record, self._wall_ms):
             return False
         if record.is_near and not is_near(_host(info)):
@@ -116,7 +118,7 @@ class PeerExchange:
         await ports.lanes.background(lambda: ports.records.save(known))
 
     def _renew(self) -> None:
-        """Sign both records anew; of what was never set, none is made."""
+        """Sign both kinds of records again, except a kind that never had a location."""
         ports = self._context.ports
         self._signed_ms = self._context.now_ms
         self._renew_ms = self._signed_ms + RENEW_MS
@@ -129,14 +131,17 @@ class PeerExchange:
                 self._book.note(record, None, self._context.now_ms)
 
     def _endpoints(self) -> str:
-        """The operator's, and the same port at the address that members see."""
+        """Return the endpoints to announce: the configured one, and the same port at
+        the IP address that members report.
+        """
         endpoint = self._context.settings.endpoint
         host, _, port = endpoint.rpartition(":")
         members = [a for peer, a in self._seen_as.items() if self._book.is_member(peer)]
         seen = Counter(members).most_common(1)
         if not endpoint and seen:
             return self._context.settings.endpoint_at(seen[0][0])
-        if not endpoint:  # nobody has told it yet, or all peers dial this node
+        # No member has reported an address yet, or all peers dialled this node.
+        if not endpoint:
             known = self._book.get(self._own, RecordKind.PEERS)
             return known.location if known else ""
         is_agreed = seen and seen[0][1] >= MIN_WITNESSES
@@ -149,20 +154,21 @@ class PeerExchange:
         return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
 
     def _added_to(self, endpoint: str, port: str) -> str:
-        """The address that members once agreed on, as the last record has it. After a
-        restart this node may dial too few of them to learn it again."""
+        """Return the IP address that members agreed on earlier, from the last record.
+        After a restart this node may dial too few members to learn it again.
+        """
         known = self._book.get(self._own, RecordKind.PEERS)
         before, _, added = (known.location if known else "").rpartition(" ")
         host, _, its_port = added.rpartition(":")
         return ip_of(host.strip("[]")) if (before, its_port) == (endpoint, port) else ""
 
     def _says(self) -> dict[RecordKind, str]:
-        """What is true of this node now."""
+        """Return the location that each kind of record should announce now."""
         url = self._context.settings.public_url
         return {RecordKind.PEERS: self._endpoints(), RecordKind.PUBLIC: url}
 
     def _is_true(self) -> bool:
-        """Whether others find in its newest records what is true."""
+        """Return whether this node's newest records announce its current locations."""
         known = {kind: self._book.get(self._own, kind) for kind in RecordKind}
         said = {
             kind: record.location if record else "" for kind, record in known.items()
@@ -184,33 +190,31 @@ class PeerExchange:
 
 
 def _host(info: PeerInfo) -> str:
-    """Where the connection of a peer comes from or leads to."""
+    """Return the remote host of a peer's connection."""
     return info.endpoint if info.inbound else info.endpoint.rpartition(":")[0]
 
 
 REPEAT_MS = 2_000
-"""How often a link that stays missing is told again."""
+"""Interval at which missing links are reported again."""
 
 
 class Routes:
-    """Finds out which validators hear each other only through this node.
+    """The routes by which this node relays between peers that are not connected.
 
-    Validators send their messages to everyone they are connected with. Where a link
-    is missing, others stand in, so that any connected graph of links is enough:
+    Validators send their messages to all connected peers. Where a link is missing,
+    other validators relay, so any connected graph of links is sufficient:
 
-    - Each validator tells the others with which validators it has no link
-      (`Unlinked`), a moment after that changed and while it lasts. In a full mesh
-      nothing is told.
-    - A message is passed on to those peers that have no link with its author, once
-      (`node.consensus.round_state.Relay`); so are transactions (`node.gossip`). Each
-      link carries a message at most once in each direction.
+    - Each validator reports its missing links to the others (`Unlinked`), shortly after
+      they change and for as long as they last. A full mesh sends no such reports.
+    - A consensus message is relayed once to the peers without a link to its author
+      (`node.consensus.round_state.Relay`), and so are transactions (`node.gossip`).
+      Each link carries a message at most once in each direction.
 
-    A follower gives the transactions of those that follow it to whom it follows, at
-    once.
+    A follower immediately forwards transactions from its inbound peers to the peers
+    that it dialled.
 
-    What a peer tells concerns only what it is sent itself, so nothing is won by
-    lying. Peers of the first release tell nothing, and get nothing that they do not
-    expect.
+    A peer's report affects only what that peer receives, so a false report gains
+    nothing. Peers of the first release send no reports and receive no relayed messages.
     """
 
     def __init__(self, context: Context, gossip: Gossip) -> None:
@@ -218,34 +222,40 @@ class Routes:
         self._gossip = gossip
         self._told: tuple[Address, ...] = ()
         self._unlinked: dict[Address, tuple[Address, ...]] = {}
-        """The links that each peer told it lacks."""
+        """The missing links that each peer has reported."""
         self._routes: dict[Address, tuple[Address, ...]] = {}
         self._alarm = context.alarm(self.tell)
 
     def on_connected(self, peer: Address) -> None:
-        """The peer knows nothing yet."""
+        """Report this node's missing links to a new validator peer, and update the
+        routes.
+        """
         if self._told and peer in self._context.head.validators:
             self._context.ports.network.send(peer, Unlinked(self._told))
         self.on_changed()
 
     def on_disconnected(self, peer: Address) -> None:
-        """Nothing can be passed on to it."""
+        """Remove the routes to a disconnected peer."""
         self._unlinked.pop(peer, None)
         self.on_changed()
 
     def on_unlinked(self, peer: Address, message: Unlinked) -> None:
-        """A peer told which links it lacks."""
+        """Update the routes from a peer's report of its missing links."""
         self._unlinked[peer] = message.validators
         self._update()
 
     def on_changed(self) -> None:
-        """Links or the validator set changed."""
+        """Update the routes and schedule a report, after links or validators have
+        changed.
+        """
         self._update()
         grace_ms = self._context.settings.link_grace_ms
         self._alarm.set(self._context.now_ms + grace_ms)
 
     def tell(self) -> None:
-        """To the other validators only: there may be hundreds of followers."""
+        """Report missing links. Only validators receive the report, since there may be
+        hundreds of followers.
+        """
         linked = self._linked_validators()
         own = self._context.ports.signer.address
         validators = self._context.head.validators
@@ -258,11 +268,11 @@ class Routes:
             self._told = missing
             for peer in linked:
                 self._context.ports.network.send(peer, Unlinked(missing))
-        if missing:  # again, since it may have been lost
+        if missing:  # The report is repeated in case it was lost.
             self._alarm.set(self._context.now_ms + REPEAT_MS)
 
     def _update(self) -> None:
-        """Only a validator passes on, and only to validators."""
+        """Recompute the routes. Only validators relay consensus messages."""
         own = self._context.ports.signer.address
         linked = self._linked_validators() if self._context.is_validator else []
         routes = dict[Address, tuple[Address, ...]]()
@@ -278,13 +288,13 @@ class Routes:
             self._context.post(RoutesChanged(now_ms, tuple(routes.items())))
 
     def _upwards(self) -> dict[Address, Sequence[Address]]:
-        """The peers that this node dialled, by each that dialled it."""
+        """Map each inbound peer to the peers that this node dialled."""
         peers = self._context.ports.network.peers()
         sources = [peer.address for peer in peers if not peer.inbound]
         return {peer.address: sources for peer in peers if peer.inbound}
 
     def _linked_validators(self) -> Sequence[Address]:
-        """Connected validators, in the order of their connection."""
+        """Return the connected validators, in the order in which they connected."""
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()
         return [peer.address for peer in peers if peer.address in validators]

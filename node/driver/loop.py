@@ -1,10 +1,10 @@
-"""The event loop of consensus: drain events, step the engine, persist, perform effects.
+"""The consensus loop: drains events, steps the engine, persists, and performs effects.
 
-The effects of one drain are persisted together before any is performed (one fsync of
-the safety log, after the bodies of prepared blocks); only then is anything signed or
-sent. Our own messages are processed before other events. If the disk is full, the loop
-waits, so that nothing is signed, while reads continue elsewhere; peers' events beyond
-MAX_QUEUED are dropped and recovered by resending.
+The effects of one batch of events are persisted together before any is performed: first
+the bodies of prepared blocks, then the safety log, with one fsync. Only then is
+anything signed or sent. The node's own messages are processed before other events.
+While the disk is full the loop waits and signs nothing, but reads continue. Peers'
+events beyond MAX_QUEUED are dropped, and the peers resend them later.
 """
 
 import asyncio
@@ -44,7 +44,9 @@ from chandlery.node.primitives.types import Hash32
 
 MAX_QUEUED = 10_000
 MAX_QUEUED_HASHES = 250_000
-"""Transactions that all queued PROPOSALs name: their hashes take most of the memory."""
+"""Maximum number of transaction hashes in all queued PROPOSALs, which take most of the
+queue's memory.
+"""
 PERSISTED = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
 
@@ -55,13 +57,17 @@ class Steps(Protocol):
 
 
 class RefusedForSafety(Exception):
-    """The node must stop: it, or more than f others, violated the protocol."""
+    """The node must stop, because it or more than f other validators violated the
+    protocol.
+    """
 
     exit_code = 3
 
 
 class EngineLoop:
-    """Processes the engine's events; `handlers` perform long-running effects."""
+    """The loop that feeds events to the engine. `handlers` perform the long-running
+    effects.
+    """
 
     def __init__(
         self,
@@ -91,7 +97,7 @@ class EngineLoop:
         self.dropped_events = 0
 
     def post(self, event: Event) -> None:
-        """Process an event at once, or queue it while effects are being performed.
+        """Process an event immediately, or queue it while effects are being performed.
 
         Events from peers are dropped if too many are queued.
         """
@@ -103,8 +109,7 @@ class EngineLoop:
             self.dropped_events += 1
 
     def _has_room(self, message: Message) -> bool:
-        """True if another message of a peer fits into the queue; it is counted from now
-        on."""
+        """Reserve queue space for a peer's message, and return whether it fits."""
         named = 0
         if isinstance(message, ProposalMessage):
             named = len(message.block.transaction_hashes)
@@ -133,10 +138,12 @@ class EngineLoop:
                 effects = self._step_all(batch)
 
     def _step_first(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
-        """Most events have no effects, so `run` need not be woken for them."""
+        """Step the engine in the caller's task. Most events have no effects, so this
+        avoids waking `run`.
+        """
         try:
             effects = self._step(event)
-        except Exception as error:  # must stop the node, not the caller
+        except Exception as error:  # The error must stop the node, not the caller.
             waiter.set_exception(error)
             return
         if effects:
@@ -188,10 +195,12 @@ class EngineLoop:
         if bans:
             self._context.foreign_signature_ms = self._context.now_ms
         if not ports.safety.load().can_sign:
-            bans = []  # nothing is signed, and there is no log to record bans
+            # Without a safety log, the node signs nothing and cannot record bans.
+            bans = []
         if not (records or bodies or bans):
             return
-        # Before the write, since a failed write may still have reached the disk.
+        # The records are noted before the write, because a failed write may still have
+        # reached the disk.
         self._on_records(records)
 
         def work() -> None:
@@ -205,7 +214,7 @@ class EngineLoop:
         await self._context.write(work)
 
     def _body(self, effect: PersistBody) -> tuple[int, Hash32, bytes] | None:
-        """The block to persist; None if sync has committed it meanwhile."""
+        """Return the block to persist, or None if sync has committed it meanwhile."""
         bodies, store = self._context.bodies, self._context.ports.store
         body = bodies.get(effect.digest)
         block = body.block if body else store.body(effect.digest)
@@ -219,7 +228,7 @@ class EngineLoop:
         return effect.height, effect.digest, block
 
     def _perform(self, effects: Sequence[Effect]) -> list[Event]:
-        """Perform effects in order; returns our own messages, to be processed first."""
+        """Perform effects in order, and return the node's own messages as events."""
         own: list[Event] = []
         for effect in effects:
             if isinstance(effect, SignAndBroadcast):
@@ -284,7 +293,7 @@ class EngineLoop:
 
 
 def _height_of_vote(effect: Effect) -> int | None:
-    """The height of an effect that belongs to one of our own votes."""
+    """Return the height of an effect that belongs to this node's vote, or None."""
     match effect:
         case PersistBody(height=height):
             return height

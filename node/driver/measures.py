@@ -1,5 +1,6 @@
-"""What a driver records about itself: counters and histograms for the metrics, and
-events for `chandlery replay`."""
+"""A driver's counters and histograms for the metrics, and its event log entries for
+`chandlery replay`.
+"""
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -21,13 +22,13 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.primitives.types import Address
 
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
-"""Upper bounds of the buckets of every histogram; above the last comes infinity."""
+"""Upper bounds of the buckets of every histogram. A last bucket has no upper bound."""
 FIRST_ROUNDS = 4
-"""Rounds counted by themselves; all later ones are counted together."""
+"""Number of rounds that have their own metric label; all later rounds share one."""
 
 
 class Histogram:
-    """Durations by bucket, and their sum."""
+    """A histogram of durations, with their sum."""
 
     __slots__ = ("buckets", "sum_s")
 
@@ -37,18 +38,18 @@ class Histogram:
 
     @property
     def bounds_s(self) -> tuple[float, ...]:
-        """Upper bounds of the buckets but the last."""
+        """Return the upper bounds of all buckets except the last."""
         return BOUNDS_S
 
     def observe(self, seconds: float) -> None:
         """Add a duration."""
-        is_least = seconds <= BOUNDS_S[0]  # as most are
+        is_least = seconds <= BOUNDS_S[0]  # Most durations fall into the first bucket.
         self.buckets[0 if is_least else bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
 
     @property
     def count(self) -> int:
-        """The number of durations."""
+        """Return the number of recorded durations."""
         return sum(self.buckets)
 
 
@@ -57,29 +58,36 @@ class Measures:
 
     def __init__(self) -> None:
         self.commit_rounds: Counter[str] = Counter()
-        """Blocks by the round that committed them."""
+        """The number of blocks, by the round in which they were committed."""
         self.late_messages: Counter[str] = Counter()
-        """Consensus messages of heights that were final already, by kind."""
+        """The number of consensus messages for heights that were already final, by
+        kind.
+        """
         self.pool_refused: Counter[str] = Counter()
-        """Transactions that were not admitted, by reason."""
+        """The number of transactions that were not admitted, by reason."""
         self.evidence: Counter[str] = Counter()
-        """Double signatures noticed since the start, by kind of message."""
+        """The number of double signatures detected since the start, by kind of message.
+        """
         self.proposed_blocks: Counter[Address] = Counter()
-        """Final blocks by their proposer."""
+        """The number of final blocks, by proposer."""
         self.missed_blocks: Counter[Address] = Counter()
-        """Turns in which another validator's block became final, by validator."""
+        """The number of turns in which a later proposer's block became final, by
+        validator.
+        """
         self.round_s = Histogram()
         self.write_s = Histogram()
-        """Durable writes: waiting for the disk's turn, writing, fsync."""
+        """The durations of durable writes, including queueing and fsync."""
         self.loop_lag_s = Histogram()
-        """Iterations of the event loop, measured while it serves JSON-RPC."""
+        """The durations of event loop iterations, measured while JSON-RPC is being
+        served.
+        """
         self.step_s: defaultdict[str, Histogram] = defaultdict(Histogram)
-        """Steps of the engine, by the event that was taken in."""
+        """The durations of engine steps, by type of event."""
         self._place = (0, 0)
         self._since_ms: int | None = None
 
     def committed(self, round_: int) -> None:
-        """A block became final by COMMITs of this round."""
+        """Count a block that was committed in this round."""
         label = str(round_) if round_ < FIRST_ROUNDS else f"{FIRST_ROUNDS}+"
         self.commit_rounds[label] += 1
 
@@ -104,30 +112,36 @@ class Measures:
         }
 
     def entered(self, height: int, round_: int, now_ms: int) -> None:
-        """The engine is in this round; if it is new, the previous one has ended."""
+        """Record that the engine is in this round, which ends the previous round if it
+        differs.
+        """
         if (height, round_) == self._place:
             return
         self.left(now_ms)
         self._place, self._since_ms = (height, round_), now_ms
 
     def left(self, now_ms: int) -> None:
-        """The round ended, by a commit or a round change."""
+        """Record the duration of a round that has ended with a commit or a round
+        change.
+        """
         if self._since_ms is not None:
             self.round_s.observe((now_ms - self._since_ms) / 1000)
             self._since_ms = None
 
     def counters(self) -> dict[str, dict[str, int]]:
-        """Family -> label -> count, under the names of `node.metrics`."""
+        """Return the counts by metric family and label, named as in `node.metrics`."""
         return {
             "commit_rounds": dict(self.commit_rounds),
             "late_messages": dict(self.late_messages),
             "pool_refused": dict(self.pool_refused),
             "evidence": dict(self.evidence),
-            "standby": {},  # retired; dashboards may still name it
+            "standby": {},  # This metric is retired, but dashboards may still name it.
         }
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
-        """Family -> label -> durations; "" where a family has no label."""
+        """Return the histograms by metric family and label. A family without labels
+        uses "".
+        """
         return {
             "round_seconds": {"": self.round_s},
             "durable_write_seconds": {"": self.write_s},
@@ -140,12 +154,12 @@ MESSAGES = (ProposalMessage, PrepareMessage, CommitMessage, RoundChangeMessage)
 
 
 def entry_of(item: object) -> dict[str, object]:
-    """One event or effect as JSON, for `chandlery replay`.
+    """Convert an event or effect to JSON, for `chandlery replay`.
 
-    Every entry has its type's name; bytes are hex, consensus messages are in wire
-    format (decoded by `node.consensus.codec.decode_message`), headers and blocks
-    are encoded. The output is deterministic: fields keep their order, and nothing
-    depends on hashing.
+    Every entry has its type's name. Bytes are hex, consensus messages are in wire
+    format (see `node.consensus.codec.decode_message`), and headers and blocks are
+    encoded. The output is deterministic: fields keep their order, and nothing depends
+    on hashing.
     """
     jsonable = _jsonable(item)
     assert isinstance(jsonable, dict)

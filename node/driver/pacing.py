@@ -1,14 +1,14 @@
-"""Decides when pending transactions start the next block: group commit.
+"""Decides when pending transactions start the next block, like a group commit.
 
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
 one transaction or a thousand. So a lone transaction starts a block immediately, while a
 steady flow is batched: blocks start LINGER_MS apart, or up to MAX_HOLD_MS after the
-previous one when many transactions are pending. No block waits beyond TARGET_SHARE of
-its gas target.
+previous one when many transactions are pending. Waiting ends once the pending
+transactions would fill TARGET_SHARE of the gas target.
 
-Every validator decides by its own pool and clock. Its round timer starts with its
-engine, so waiting causes no round change, and an earlier proposal is accepted at once.
-A block interval that founders or voters chose replaces the linger
+Every validator decides by its own pool and clock. Its round timer starts only when it
+stops waiting, so waiting causes no round change, and an earlier proposal is accepted
+immediately. A block interval set in the genesis or by a vote replaces the linger
 (`node.consensus.timers.follows_need`).
 """
 
@@ -24,22 +24,25 @@ from chandlery.node.driver.context import Context
 LINGER_MS = 40
 """Time from the start of one block to the start of the next under a steady flow."""
 RATE_WINDOW_MS = 200
-"""The rate of transactions is measured over the blocks of this time."""
+"""Time window over which the transaction rate is measured."""
 LINGER_FROM = 1.5
 LINGER_FULLY_FROM = 2.5
-"""Transactions per LINGER_MS at which lingering begins, and at which it is complete.
-One client that sends again as soon as its last one is final waits about 20 ms."""
+"""Transactions per LINGER_MS at which lingering begins, and at which it reaches its
+full length. A single client that sends transactions back to back waits about 20 ms.
+"""
 WAITING_PER_MS = 2
-"""Pending transactions that hold the next block back by one millisecond."""
+"""Number of pending transactions per millisecond by which the next block is delayed."""
 MAX_HOLD_MS = 300
-"""Longest time for which pending transactions are held back after a block."""
+"""Maximum delay of the next block while many transactions are pending."""
 TARGET_SHARE = 0.75
-"""Share of the gas target that ends any wait; the rest is for late arrivals."""
+"""Share of the gas target at which waiting ends; the rest is left for late arrivals."""
 
 
 def target_batch_size(header: Header, included: int) -> float:
-    """Return how many transactions like this block's the next one may wait for. Above
-    its gas target each block raises the base fee by up to an eighth (EIP-1559)."""
+    """Return the number of pending transactions at which waiting ends, assuming that
+    they use as much gas as this block's. A block above its gas target raises the base
+    fee by up to an eighth (EIP-1559).
+    """
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
     return TARGET_SHARE * header.gas_limit / ELASTICITY * included / header.gas_used
@@ -62,17 +65,21 @@ def linger_ms(recent: int) -> int:
 
 
 class Pacing:
-    """Tells the engine once per height that transactions are pending."""
+    """The component that signals the engine, once per height, that transactions are
+    pending.
+    """
 
     def __init__(
         self, context: Context, on_begin: Callable[[], None] = lambda: None
     ) -> None:
-        """`on_begin` is called before the engine hears of transactions."""
+        """`on_begin` is called just before the engine is signalled."""
         self._context = context
         self._on_begin = on_begin
         self._alarm = context.alarm(self.on_admitted)
         self._recent: deque[tuple[int, int]] = deque()
-        """When each block of the last RATE_WINDOW_MS became final, and its size."""
+        """The commit time and transaction count of each block in the last
+        RATE_WINDOW_MS.
+        """
         self._proposed_ms: int | None = None
         self._is_signalled = False
         self._included = 0
@@ -80,13 +87,14 @@ class Pacing:
         self._held_until_ms = self._linger_until_ms = 0
 
     def on_proposed(self, height: int) -> None:
-        """A block of this height is to be validated."""
+        """Record when the first proposal of the next height arrived."""
         if self._proposed_ms is None and height == self._context.height + 1:
             self._proposed_ms = self._context.now_ms
 
     def on_head(self, included: int) -> bool:
-        """A block with `included` transactions is the head. True if the next one should
-        begin now; otherwise TransactionsPending follows later."""
+        """Handle a new head with `included` transactions. Return True if the next block
+        should start now; otherwise TransactionsPending is posted later.
+        """
         context, began_ms, self._proposed_ms = self._context, self._proposed_ms, None
         final_ms = context.head_since_ms
         self._recent.append((final_ms, included))
@@ -106,14 +114,17 @@ class Pacing:
         return self._is_signalled
 
     def on_admitted(self) -> None:
-        """The pool has admitted transactions, or their time has come."""
+        """Signal the engine if a block is due. This is called after admissions and by
+        the timer.
+        """
         if not self._is_signalled and self._is_due():
             self._is_signalled = True
             self._context.post(TransactionsPending(self._context.now_ms))
 
     def _is_due(self) -> bool:
-        """Whether pending transactions may start a block; if not yet, the timer is
-        set."""
+        """Return whether pending transactions may start a block now. If they must wait,
+        set the timer.
+        """
         due_ms = None
         if self._context.has_executable:
             is_full = self._waiting >= self._included
@@ -127,12 +138,14 @@ class Pacing:
         return is_due
 
     def _is_negligible(self, wait_ms: int) -> bool:
-        """True if the hold is within what the chain's block interval allows anyway."""
+        """Return whether a delay is within the minimum block interval anyway."""
         consensus = self._context.consensus
         return wait_ms + consensus.gathering_ms <= consensus.min_block_interval_ms
 
     def _is_proposer_expected_late(self) -> bool:
-        """True if the other validators use a shorter timeout for the next proposer."""
+        """Return whether the next proposer missed its last turn, so that the other
+        validators use a shorter timeout for it.
+        """
         validators = self._context.head.validators
         proposer = validators.proposer(self._context.head.header.coinbase, 0)
         coinbases = tuple(self._context.recent_coinbases)

@@ -17,15 +17,18 @@ from chandlery.node.primitives.types import Address
 
 SILENT_BLOCKS = 3
 SILENT_MS = 10_000
-"""A validator is reported as silent after both; a busy machine skips a few blocks."""
+"""A validator is reported as silent after both SILENT_BLOCKS and SILENT_MS, because a
+busy machine may skip a few blocks.
+"""
 SEALS_AT_START = 8
-"""Certificates whose signers are looked up when a node starts."""
+"""Number of recent certificates whose signers are recovered at startup."""
 
 
 @dataclass(frozen=True, slots=True)
 class LastSigned:
-    """The newest height for which a validator is known to have signed, and since when
-    this is known."""
+    """The newest height at which a validator is known to have signed, and when this
+    node learned it.
+    """
 
     height: int
     at_ms: int
@@ -33,49 +36,50 @@ class LastSigned:
 
 @dataclass(frozen=True, slots=True)
 class SigningReport:
-    """Which validators sign, this node left out."""
+    """The signing activity of the other validators."""
 
     last_signed: dict[Address, tuple[int, int]]
-    """The newest height that each signed something for, and how many milliseconds ago
-    this was noticed."""
+    """For each validator, its newest signed height and the milliseconds since this node
+    saw that signature.
+    """
     silent: tuple[Address, ...]
-    """Those that sign nothing (`Participation.signs`)."""
+    """The validators that have stopped signing (see `Participation.signs`)."""
 
 
 class Participation:
-    """Tells which validators sign: from their messages, and from the blocks.
+    """A tracker of which validators sign, based on their messages and on blocks.
 
-        participation.signs(validator, head, is_connected)
-
-    A validator that sends its messages to this node is silent after SILENT_BLOCKS
-    without any. Of one that is not connected, only blocks tell: it proposes one in
-    its turn, and a quorum's seals are in each certificate. So every node knows it,
-    also a follower.
+    A connected validator counts as silent after SILENT_BLOCKS without a message. A
+    validator that is not connected is judged by the blocks that it proposes and by its
+    seals in certificates, which followers can see too.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._last: dict[Address, LastSigned] = {}
         self._disconnected_at: dict[Address, int] = {}
-        """The height in work when the connection ended."""
+        """For each disconnected validator, the height that was in progress at the time.
+        """
 
     def note_seals(
         self, store: BlockStore, domain: SigningDomain, verifier: Verifier
     ) -> None:
-        """Learn who signed from the certificates of the newest stored blocks."""
+        """Record the signers of the newest stored certificates."""
         head = store.head()
         height = head.height if head else 0
         newest = range(max(1, height - SEALS_AT_START + 1), height + 1)
         for stored in filter(None, map(store.at, newest)):
             certificate = CommitCertificate.decode(stored.certificate)
-            # Damage to the block log is reported by whoever needs it for more.
+            # A damaged certificate is reported by the code that depends on it.
             with suppress(CertificateError):
                 self.note(signers_of(certificate, domain, verifier), certificate.height)
 
     def resume(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
     ) -> None:
-        """Start from the newest blocks' proposers; nobody is connected yet."""
+        """Initialize from the proposers of the newest blocks, with no peer connected
+        yet.
+        """
         first = head.header.number - len(coinbases) + 1
         for number, coinbase in enumerate(coinbases, first):
             self.note((coinbase,), number)
@@ -87,7 +91,7 @@ class Participation:
     def report(
         self, own: Address, head: FinalBlock, peers: Iterable[PeerInfo]
     ) -> SigningReport:
-        """Return what the status shows."""
+        """Return the signing activity for the status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
         now_ms, last = self._now_ms(), self._last
@@ -97,7 +101,7 @@ class Participation:
         )
 
     def note(self, validators: Iterable[Address], height: int) -> None:
-        """They signed something for this height."""
+        """Record that these validators signed a message or block of this height."""
         now_ms = self._now_ms()
         for validator in validators:
             last = self._last.get(validator)
@@ -105,23 +109,27 @@ class Participation:
                 self._last[validator] = LastSigned(height, now_ms)
 
     def on_head(self, head: FinalBlock) -> None:
-        """Follow the set of validators; a new one has time to begin."""
+        """Adopt the head's validator set. New validators count as just seen."""
         members, height = head.validators.addresses, head.header.number
         for address in [a for a in self._last if a not in head.validators]:
             del self._last[address]
         self.note([a for a in members if a not in self._last], height)
 
     def on_connected(self, peer: Address) -> None:
-        """Its messages arrive from now on."""
+        """Record that a peer is connected, so that its messages are expected."""
         self._disconnected_at.pop(peer, None)
 
     def on_disconnected(self, peer: Address, head: FinalBlock) -> None:
-        """Only what it signs from here on shows that it is there."""
+        """Record a disconnection. The peer counts as absent until it signs a later
+        height.
+        """
         if peer in self._last:
             self._disconnected_at[peer] = head.header.number + 1
 
     def signs(self, validator: Address, head: FinalBlock, is_connected: bool) -> bool:
-        """False if it is silent, or left and was not seen to sign since."""
+        """Return False if a validator is silent, or has not signed since it
+        disconnected.
+        """
         last = self._last.get(validator)
         if last is None:
             return is_connected

@@ -1,4 +1,4 @@
-"""What happens with messages of peers, and answers to their questions."""
+"""Dispatches peers' messages, serves their requests, and runs block sync."""
 
 import asyncio
 import logging
@@ -60,26 +60,30 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_SERVING = 2
 BYTES_PER_S = 16_000_000
 LEAST_BLOCK_BYTES = 16_000
-"""A smaller block counts as so much: reading it costs more than sending it."""
+"""Minimum bytes charged per block, because reading a small block costs more than
+sending it.
+"""
 BURST_BYTES = BYTES_PER_S // 2
-"""What a peer that was quiet is sent without a delay."""
+"""Bytes that an idle peer can be sent without delay."""
 PART_BLOCKS = 16
 PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
 BETWEEN_PARTS_MS = PART_BYTES * 1000 // BYTES_PER_S
-"""A range is read in such parts, none of which holds up a vote for long."""
+"""A range of blocks is read in parts with this pause between them, so that it never
+delays a vote for long.
+"""
 
 log = logging.getLogger(__name__)
 
 
 class Serving:
-    """Answers peers' requests for blocks, bodies, transactions and signatures.
+    """The server for peers' requests for blocks, transactions and signatures.
 
-    A peer gets blocks for at most MAX_SERVING requests at a time; further ones are
-    ignored, and it tries another node. Large answers are limited to BYTES_PER_S per
-    peer, because sending them delays consensus messages.
+    At most MAX_SERVING block requests per peer are served concurrently. Further ones
+    are ignored, and the peer then tries another node. Large responses are limited to
+    BYTES_PER_S per peer, because sending them delays consensus messages.
 
-    They are read on the loop, a few at a time. A thread would take the interpreter's
-    lock from it twice for each block, and keep it while the machine runs another node.
+    Blocks are read on the event loop, a few at a time. A worker thread would take the
+    GIL from the loop twice per block, and could be preempted while holding it.
     """
 
     def __init__(
@@ -92,24 +96,25 @@ class Serving:
         self._budgets: dict[Address, TokenBucket] = {}
 
     def on_disconnected(self, peer: Address) -> None:
-        """A peer has disconnected."""
+        """Forget the rate limit of a disconnected peer."""
         self._budgets.pop(peer, None)
 
     def on_get_transactions(self, peer: Address, request: GetTransactions) -> None:
-        """Transactions from the pool and from blocks in progress."""
+        """Send the requested transactions from the pool and from proposed blocks."""
         wanted = dict.fromkeys(request.hashes)
         others = self._context.bodies.find(wanted)
         self._context.ports.network.send(peer, self._gossip.answer(request, others))
 
     def on_get_signatures(self, peer: Address, request: GetSignatures) -> None:
-        """The newest known messages of that validator."""
+        """Send the newest known messages of the requested validator."""
         self._context.ports.network.send(peer, self._observed.answer(request))
 
     def on_get_blocks(
         self, peer: Address, request: GetBlocks | GetBlockByDigest
     ) -> None:
-        """A range of final blocks with their certificates, or one, prepared or
-        final."""
+        """Send a range of final blocks with their certificates, or one block by its
+        digest.
+        """
         if self._reading.get(peer, 0) < MAX_SERVING:
             self._reading[peer] = self._reading.get(peer, 0) + 1
             self._context.tasks.spawn(self._serve(peer, request))
@@ -132,7 +137,9 @@ class Serving:
                 del self._reading[peer]
 
     def _charge(self, peer: Address, size: int) -> float:
-        """Charge an answer; return the seconds that it waits for earlier ones."""
+        """Charge a response to the peer's rate limit, and return the seconds to delay
+        it.
+        """
         budget = self._budgets.get(peer)
         if budget is None:
             budget = TokenBucket(BYTES_PER_S, BURST_BYTES, self._now_s)
@@ -147,14 +154,17 @@ class Serving:
     async def _range(
         self, peer: Address, request: GetBlocks
     ) -> tuple[tuple[bytes, bytes], ...]:
-        """As many as fit into an answer, and the first in any case."""
+        """Read as many of the requested blocks as fit into a response, but at least
+        one.
+        """
         store, height = self._context.ports.store, request.first
         end = height + min(request.count, MAX_BLOCKS_PER_ANSWER)
         found: list[tuple[bytes, bytes]] = []
         size = 0
         while height < end:
             if found:
-                ranges = self._reading[peer]  # they share one pace
+                # A peer's concurrent requests share one read rate.
+                ranges = self._reading[peer]
                 await asyncio.sleep(ranges * BETWEEN_PARTS_MS / 1000)
             part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
             for stored in part:
@@ -186,14 +196,16 @@ def _size(answer: Blocks | BlockByDigest) -> int:
 
 
 STATUS_INTERVALS = 5
-"""Status intervals after which a silent peer no longer confirms the head."""
+"""Number of status intervals after which a silent peer no longer confirms the head."""
 OVERDUE_PERIODS = 3
-"""Empty block periods after which the head is too old to be taken for the newest."""
+"""Number of empty block periods after which the head is too old to be the newest block.
+"""
 
 
 class SyncRunner:
-    """Runs the machine that catches up (`node.gossip.catch_up`): sends its requests,
-    applies its blocks."""
+    """The runner of the sync state machine (`node.gossip.catch_up`), which sends its
+    requests and applies its blocks.
+    """
 
     def __init__(self, context: Context, commits: Commits) -> None:
         self._context = context
@@ -243,7 +255,7 @@ class SyncRunner:
         return age_s <= periods_s + consensus.max_clock_drift_s
 
     def resume(self) -> None:
-        """Continue from the head, by the rules of the height after it."""
+        """Continue sync from the head, with the rules of the height after it."""
         head, now_ms = self._context.head, self._context.now_ms
         if self.machine.checks.rules is not (rules := self._context.rules):
             self.machine.checks = replace(self.machine.checks, rules=rules)
@@ -251,33 +263,36 @@ class SyncRunner:
         self._perform(self.machine.on_head(head.header, head.validators, now_ms))
 
     def _limits(self) -> SyncLimits:
-        """Who hears a quorum gets blocks from consensus, a moment after the first; all
-        others wait for nothing."""
+        """Return the sync timeouts. A node that receives the votes of a quorum commits
+        through consensus a moment after its peers, so only such a node gets a grace
+        period.
+        """
         settings = self._context.settings
         hears_quorum = self._context.is_validator or self._follows_quorum()
         grace_ms = settings.sync_grace_ms if hears_quorum else 0
         return SyncLimits(grace_ms, settings.sync_timeout_ms)
 
     def _follows_quorum(self) -> bool:
-        """Whether a node that does not sign hears one for every block. Links with a
-        quorum are too few, because each validator proposes in its turn."""
+        """Return whether a follower sees consensus for every block. It needs links to
+        all validators, not just a quorum, because each one proposes in its turn.
+        """
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()
         return sum(p.address in validators for p in peers) == len(validators)
 
     def on_status(self, peer: Address, status: Status) -> None:
-        """A peer's current height."""
+        """Handle the height that a peer reports."""
         now_ms = self._context.now_ms
         self._reported[peer] = status.height, now_ms
         if self.machine.concerns(peer, status.height):
             self._perform(self.machine.on_status(peer, status.height, now_ms))
 
     def on_blocks(self, peer: Address, answer: Blocks) -> None:
-        """A peer's answer with blocks."""
+        """Handle a peer's response to a block request."""
         self._perform(self.machine.on_blocks(peer, answer, self._context.now_ms))
 
     def on_disconnected(self, peer: Address) -> None:
-        """A peer has disconnected."""
+        """Forget a disconnected peer, and reassign its request."""
         self._reported.pop(peer, None)
         self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
 
@@ -305,7 +320,9 @@ class SyncRunner:
 
 
 class Peers:
-    """Implements `node.driver.ports.Inbox`; pass it to the mesh. Never blocks."""
+    """The `node.driver.ports.Inbox` that is passed to the mesh. Its methods never
+    block.
+    """
 
     def __init__(
         self,
@@ -317,8 +334,9 @@ class Peers:
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
     ) -> None:
-        """`on_confirmed` is called once enough peers told which signatures of this
-        validator they hold; `refuse` stops the node."""
+        """`on_confirmed` is called once enough peers have reported which of this
+        validator's signatures they hold. `refuse` stops the node with an error.
+        """
         self.context = context
         self.spreading = spreading
         self.admission = admission
@@ -353,7 +371,7 @@ class Peers:
         }
 
     def start(self) -> None:
-        """Tell peers of this node, and ask what they know of it."""
+        """Announce this node to its peers, and ask them for its earlier signatures."""
         self.own.start()
         self.lost_logs.start()
         self.spreading.announce()

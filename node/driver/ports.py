@@ -1,8 +1,8 @@
 """The driver's interfaces to the outside world, as small protocols.
 
-Implementations: `node.storage` (disk), `node.transport` (peers), `node.execution`
-(state); the simulator has its own. Methods are called on the driver's event loop; those
-that block say so and are called through `Offload`.
+They are implemented by `node.storage` (disk), `node.transport` (peers) and
+`node.execution` (state), and separately by the simulator. Methods are called on the
+driver's event loop. Blocking methods are marked, and are called through `Offload`.
 """
 
 from collections.abc import (
@@ -62,19 +62,21 @@ WireMessage: TypeAlias = (
 
 
 class Clock(Protocol):
-    """Time. Timers use the monotonic clock and ignore jumps of the wall clock."""
+    """A source of time. Timers use the monotonic clock, so wall clock jumps do not
+    affect them.
+    """
 
     def monotonic_ms(self) -> int:
-        """Milliseconds, never decreasing."""
+        """Return the monotonic time in milliseconds."""
         ...
 
     def wall_s(self) -> int:
-        """Seconds since 1970, for block timestamps."""
+        """Return the Unix time in seconds, for block timestamps."""
         ...
 
 
 class Offload(Protocol):
-    """Runs blocking work on another thread, one call at a time."""
+    """A function that runs blocking work on another thread, one call at a time."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]: ...
 
@@ -89,15 +91,17 @@ class Lanes:
     """
 
     executor: Offload
-    """build, execute, commit, discard."""
+    """The thread that builds, executes, commits and discards blocks."""
     disk: Offload
-    """Safety log and block store."""
+    """The thread that writes the safety log and the block store."""
     admission: Offload
-    """Executor.recover and view, which change no state."""
+    """The thread that recovers senders and reads accounts, which changes no state."""
     background: Offload
-    """Writing look-ups, checking what peers sent: what may take its time."""
+    """The thread for work that is not urgent, such as index writes and checks of
+    bodies.
+    """
     small_at_once: bool = field(default=False, kw_only=True)
-    """Work that is shorter than the way to a thread and back is done on the loop."""
+    """Whether to run work on the event loop if it is shorter than a thread switch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +122,7 @@ class BlockStore(Protocol):
 
     @property
     def identity(self) -> bytes:
-        """16 bytes that also appear in the safety log of the same node."""
+        """Return the 16 bytes that tie this store to the same node's safety log."""
         ...
 
     @property
@@ -127,70 +131,75 @@ class BlockStore(Protocol):
         ...
 
     def head(self) -> StoredBlock | None:
-        """The newest block, None before the first."""
+        """Return the newest block, or None before the first."""
         ...
 
     def append(self, final: FinalBlock) -> None:
-        """Store the block after the head. Durable on return. Bodies of its height and
-        below are dropped. Raises StorageFailed, DiskFull."""
+        """Store the block after the head durably, and delete prepared blocks up to its
+        height. Raises StorageFailed and DiskFull.
+        """
         ...
 
     def at(self, height: int) -> StoredBlock | None: ...
 
     def height_of(self, digest: Hash32) -> int | None:
-        """The height of the final block with this hash."""
+        """Return the height of the final block with this hash."""
         ...
 
     def header_at(self, height: int) -> Header | None: ...
 
     def receipts(self, height: int) -> tuple[bytes, ...] | None:
-        """The receipts of a final block, one per transaction."""
+        """Return the receipts of a final block, one per transaction."""
         ...
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
-        """Consecutive blocks from `first` on, at least one when it exists."""
+        """Return consecutive blocks from height `first`; at least one if that height
+        exists.
+        """
         ...
 
     def validators_of(self, digest: Hash32) -> ValidatorSet | None:
-        """A validator set by its digest, if some stored block named it as the next."""
+        """Return the validator set with this digest, if a stored block has named it."""
         ...
 
     def stage(self, final: FinalBlock) -> None:
-        """Add transactions to the index in memory; `flush` writes them. Never
-        blocks."""
+        """Add a block to the in-memory index without blocking. `flush` writes it."""
         ...
 
     def flush(self) -> None:
-        """Write the staged index. May be lost in a crash: see `indexed_height`."""
+        """Write the staged index. A crash may lose the write; see `indexed_height`."""
         ...
 
     def staged_blocks(self) -> int:
-        """The number of blocks waiting for `flush`."""
+        """Return the number of blocks that wait for `flush`."""
         ...
 
     def indexed_height(self) -> int:
-        """The height up to which the index is written; blocks above are staged
-        again."""
+        """Return the height up to which the index is on disk. Later blocks must be
+        staged again after a restart.
+        """
         ...
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        """(height, position) of a final transaction."""
+        """Return the (height, position) of a final transaction."""
         ...
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
-        """(height, logs bloom) of final blocks, ascending; for scanning logs."""
+        """Return (height, logs bloom) for a range of blocks, in ascending order."""
         ...
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
-        """Store a prepared block that is not final yet. Durable on return; blocks."""
+        """Store a prepared block that is not final yet. This call blocks until it is
+        durable.
+        """
         ...
 
     def body(self, digest: Hash32) -> bytes | None:
-        """A prepared block, until its height is final."""
+        """Return a prepared block. It is kept until its height is final."""
         ...
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Store evidence once. Durable on return; blocks."""
+        """Store evidence unless it is known. This call blocks until it is durable."""
         ...
 
     def evidence(self) -> Iterator[Evidence]: ...
@@ -205,34 +214,36 @@ class SafetyLog(Protocol):
     def append(self, records: Sequence[SafetyRecord]) -> None: ...
 
     def forbid(self, height: int) -> None:
-        """Durably forbid signing for this height or below (a restored log was
-        detected)."""
+        """Durably forbid signing at or below this height, after a restored log was
+        detected.
+        """
         ...
 
 
 class PoolJournal(Protocol):
-    """Keeps the transactions that clients were told are accepted, until they leave the
-    pool. Only `write` may take long."""
+    """A store for the transactions accepted from clients, until they leave the pool.
+    Only `write` may block.
+    """
 
     def load(self) -> list[bytes]:
-        """Those that a restart interrupted, in order."""
+        """Return the transactions that were pending before the restart, in order."""
         ...
 
     @property
     def is_behind(self) -> bool:
-        """True if `write` has something to do."""
+        """Return whether there are changes that `write` has not written yet."""
         ...
 
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
-        """Note accepted transactions."""
+        """Record accepted transactions."""
         ...
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
-        """Note that these left the pool; unknown ones are ignored."""
+        """Record that transactions have left the pool. Unknown hashes are ignored."""
         ...
 
     def write(self) -> None:
-        """Write what was noted: afterwards it survives the end of the process."""
+        """Write the recorded changes, so that they survive the end of the process."""
         ...
 
 
@@ -242,24 +253,24 @@ class NoJournal:
     is_behind = False
 
     def load(self) -> list[bytes]:
-        """Nothing."""
+        """Return no transactions."""
         return []
 
     def add(self, accepted: Mapping[Hash32, bytes]) -> None:
-        """Keeps nothing."""
+        """Do nothing."""
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
-        """Keeps nothing."""
+        """Do nothing."""
 
     def write(self) -> None:
-        """Keeps nothing."""
+        """Do nothing."""
 
 
 class RecordKeeper(Protocol):
-    """Keeps what is known of other nodes' places over a restart."""
+    """A store that keeps other nodes' address records across restarts."""
 
     def save(self, records: Sequence[NodeRecord]) -> None:
-        """Replace what was kept; blocks. A failure is logged and harms nothing."""
+        """Replace the stored records. This call blocks; failures are only logged."""
         ...
 
 
@@ -267,7 +278,7 @@ class NoRecordKeeper:
     """A `RecordKeeper` that keeps nothing."""
 
     def save(self, records: Sequence[NodeRecord]) -> None:
-        """Keeps nothing."""
+        """Do nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,9 +290,9 @@ class PeerInfo:
     inbound: bool
     height: int
     wire_version: int = 0
-    """The newest that it understands."""
+    """The newest wire version that the peer supports."""
     round_trip_ms: int | None = None
-    """To it and back; None if unknown."""
+    """The round-trip time to the peer, or None if it is unknown."""
 
 
 class Network(Protocol):
@@ -293,17 +304,19 @@ class Network(Protocol):
     """
 
     def send(self, peer: Address, message: WireMessage) -> None:
-        """Queue for one peer; a peer that is not connected is ignored."""
+        """Queue a message for one peer. Do nothing if the peer is not connected."""
         ...
 
     def broadcast(self, message: WireMessage) -> None:
-        """Queue for every connected peer; encoded once."""
+        """Encode a message once and queue it for every connected peer."""
         ...
 
     def peers(self) -> list[PeerInfo]: ...
 
     def report(self, peer: Address, reason: str) -> None:
-        """Lower its score; at the limit it is disconnected and banned temporarily."""
+        """Penalize a peer. At the score limit it is disconnected and banned
+        temporarily.
+        """
         ...
 
     def admit(self, validators: Sequence[Address]) -> None:
@@ -323,7 +336,9 @@ class Inbox(Protocol):
 
 
 class StorageFailed(Exception):
-    """An fsync or a write failed: never retried, the node stops (exit code 4)."""
+    """A write or fsync failed. It is never retried, and the node stops with exit code
+    4.
+    """
 
     exit_code = 4
 

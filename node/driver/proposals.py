@@ -1,4 +1,4 @@
-"""Builds new blocks, and fetches, executes and judges proposed ones."""
+"""Builds new blocks, and fetches, executes and validates proposed blocks."""
 
 import asyncio
 import logging
@@ -42,16 +42,17 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import MINIMUM_GAS, Selection
 
 ADMISSION_S, ADMITTED_MEANWHILE = 0.005, 16
-"""So many that have just arrived are in the pool by then, also on a busy machine, and
-need not be asked for."""
+"""Even a busy machine admits ADMITTED_MEANWHILE transactions in ADMISSION_S. A missing
+transaction may be among those being admitted, so the node waits before requesting it.
+"""
 MAX_ADMISSION_WAITS = 20
 ROUNDS_BEFORE_WHOLE = 2
-"""Request timeouts to wait for single transactions before the block is asked for."""
+"""Number of request timeouts after which the whole block is requested as well."""
 
 MAX_ANSWER_MS = 3_000
-"""The longest wait for a peer's whole block."""
+"""Maximum timeout of a request for a whole block."""
 MAX_STASHED = 4
-"""Whole blocks that were fetched and may not have been executed yet."""
+"""Maximum number of fetched blocks that are kept until they are executed."""
 
 
 class _Wanted:
@@ -64,14 +65,14 @@ class _Wanted:
 
 
 class Fetching:
-    """Fetches the bodies of blocks that other validators proposed or prepared.
+    """The fetcher of the bodies of blocks that other validators proposed or prepared.
 
-    A proposal names its transactions by hash. Missing ones are requested from the
-    proposer, then from others (`node.gossip.gossip.Fetcher`). After a delay the whole
-    block is requested by its digest too, because a block prepared before a crash
-    may exist only as a whole. Such a body is accepted only if it has the
-    transactions root of its header. Requests continue until the caller cancels
-    them, at the round's timeout or a new height.
+    A proposal lists its transactions by hash. Missing ones are requested from the
+    proposer, then from other peers (`node.gossip.gossip.Fetcher`). After a delay the
+    whole block is requested too, because a block prepared before a crash may exist only
+    as a whole. Such a body is accepted only if it matches the header's transactions
+    root. Requests continue until the caller cancels them, at the round's timeout or a
+    new height.
     """
 
     def __init__(self, context: Context) -> None:
@@ -87,8 +88,9 @@ class Fetching:
     async def body(
         self, reference: BlockReference, proposer: Address
     ) -> tuple[BlockReference, tuple[bytes, ...]]:
-        """The true reference and the raw transactions; waits until they are
-        available."""
+        """Wait until a block's transactions are available. Return them with the block's
+        reference, which is corrected if the whole block was fetched.
+        """
         stashed = self._stashed.get(reference.digest)
         if stashed is not None:
             return reference_of(stashed), stashed.transactions
@@ -112,7 +114,7 @@ class Fetching:
     def _held(
         self, hashes: Sequence[Hash32]
     ) -> tuple[dict[Hash32, bytes | None], list[Hash32]]:
-        """Transactions as far as they are here, and which are missing."""
+        """Return the locally available transactions and the missing hashes."""
         found = dict(zip(hashes, self._context.pool.get_many(hashes), strict=True))
         missing = [h for h, raw in found.items() if raw is None]
         if missing:
@@ -123,7 +125,7 @@ class Fetching:
     async def whole(
         self, height: int, digest: Hash32, first: Address | None = None
     ) -> Block:
-        """The block with this digest and its true body, from any peer."""
+        """Fetch the block with this digest from any peer, and verify its body."""
         wait_ms = self._context.settings.request_timeout_ms
         while True:
             for peer in self._others(first):
@@ -141,10 +143,10 @@ class Fetching:
                 reason = "its block is not the one that was asked for"
                 self._context.ports.network.report(peer, reason)
             await asyncio.sleep(self._context.settings.request_timeout_ms / 1000)
-            wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)  # they may be far away
+            wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)  # The peers may be far away.
 
     def on_transactions(self, peer: Address, answer: Transactions) -> None:
-        """A peer's answer to GetTransactions."""
+        """Handle a peer's response to GetTransactions."""
         if not self._fetcher.is_expected(peer, answer.request_id):
             return
         held = {keccak256(raw): raw for raw in answer.transactions}
@@ -157,7 +159,7 @@ class Fetching:
         self._finish(done)
 
     def on_admitted(self, transactions: dict[Hash32, bytes]) -> None:
-        """The pool has new transactions, which a block may be waiting for."""
+        """Pass newly admitted transactions to the blocks that are waiting for them."""
         if self._wanted:
             self._hold(transactions)
             self._finish(self._fetcher.on_held(transactions))
@@ -165,7 +167,7 @@ class Fetching:
     async def _fetch(
         self, reference: BlockReference, missing: list[Hash32], proposer: Address
     ) -> dict[Hash32, bytes] | Block:
-        """The missing transactions, or the whole block if it arrives first."""
+        """Return the missing transactions, or the whole block if it arrives first."""
         digest = reference.digest
         wanted = self._wanted[digest] = _Wanted(missing)
         first = next(iter(self._others(proposer)), proposer)
@@ -229,7 +231,7 @@ class Fetching:
         return [peer.address for peer in self._context.ports.network.peers()]
 
     def _others(self, first: Address | None) -> list[Address]:
-        """All peers, with the given one first."""
+        """Return all peers, with the given peer first."""
         peers = self._peers()
         return [p for p in peers if p == first] + [p for p in peers if p != first]
 
@@ -238,12 +240,13 @@ log = logging.getLogger(__name__)
 
 
 def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
-    """How much gas a block of these transactions should hold at most.
+    """Return the gas limit for building a block from these candidates.
 
-    Above its target it raises the base fee (EIP-1559), so it goes there only for those
-    that could pay that too, and for the first. A crowd would else raise the fee above
-    its own offer, and wait for an empty block after each full one. A transaction needs
-    room for its declared gas, so half of the target is added to that of the first.
+    A block above its gas target raises the base fee (EIP-1559). A backlog could thereby
+    raise the fee above its own offers, and would wait for an empty block after each
+    full one. So the target is exceeded only for transactions that can pay the higher
+    fee, and to make room for the first transaction's declared gas plus half of the
+    target.
     """
     step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
     able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
@@ -254,12 +257,12 @@ def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> 
 
 
 class Proposals:
-    """Performs BuildBlock, ValidateBlock and ObtainBlock.
+    """The handler of the effects BuildBlock, ValidateBlock and ObtainBlock.
 
-    Results are posted to the engine as events. The header is validated before the
-    body is fetched, and the body before it is executed; no block is executed twice.
-    A list of transactions that does not match the header does not invalidate the
-    header, because the list is not signed: the true body is then fetched.
+    Results are posted to the engine as events. The header is validated before the body
+    is fetched, and the body before it is executed. No block is executed twice. A
+    proposal's transaction list is not signed, so a list that does not match the header
+    does not invalidate the block; the real body is fetched instead.
     """
 
     def __init__(self, context: Context, fetching: Fetching) -> None:
@@ -268,15 +271,15 @@ class Proposals:
         self._checking: dict[Hash32, ValidateBlock] = {}
 
     def on_build(self, effect: BuildBlock) -> None:
-        """-> BlockBuilt"""
+        """Start building a block, and post BlockBuilt when it is done."""
         self._context.tasks.spawn(self._build(effect), effect.height)
 
     def on_validate(self, effect: ValidateBlock) -> None:
-        """-> BlockValidated"""
+        """Start validating a block, and post BlockValidated when it is done."""
         self._context.tasks.spawn(self._validate(effect), effect.height)
 
     def on_obtain(self, effect: ObtainBlock) -> None:
-        """-> BlockObtained"""
+        """Start fetching a block, and post BlockObtained when it has arrived."""
         self._context.tasks.spawn(self._obtain(effect), effect.height)
 
     async def _build(self, effect: BuildBlock) -> None:
@@ -303,8 +306,8 @@ class Proposals:
     ) -> tuple[Selection, BuildLimits]:
         """Choose the candidates and the limits of a new block.
 
-        Late rounds build smaller blocks. The gas that is used shrinks, but a
-        transaction that only declares much still has room, except in the last size.
+        Late rounds build blocks that use less gas. A transaction that only declares
+        much gas still fits, except after the last halving.
         """
         pool, limits = self._context.pool, self._limits(effect)
         gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
@@ -324,7 +327,8 @@ class Proposals:
         limits: BuildLimits,
         built: BuiltBlock,
     ) -> BuiltBlock:
-        """Build again if a transaction ran out of build time, with it as the last one.
+        """Build the block again with more time if a transaction ran out of build time.
+        That transaction becomes the last one.
 
         The build time only decides when a block is closed. A transaction is dropped for
         its duration only if it exceeds the time that validators give a whole block.
@@ -344,16 +348,15 @@ class Proposals:
 
     @property
     def _execution_ms(self) -> int:
-        """The time limit for executing a proposal: half of the longest round."""
+        """Return the time limit for executing a proposal: half of the longest round."""
         consensus = self._context.consensus
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
     async def _build_without_breakers(
         self, parent: Header, env: BlockEnv, selected: Selection, limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block; if a transaction crashes the executor, find and quarantine it.
-
-        It is found by bisection. A block without transactions is always possible.
+        """Build a block. If a transaction crashes the executor, find it by bisection
+        and quarantine it. An empty block is always possible.
         """
         executor, lane = self._context.ports.executor, self._context.executor_lane
         offered = list(selected.raws[:MAX_PROPOSAL_TRANSACTIONS])
@@ -365,8 +368,8 @@ class Proposals:
                 return await lane(work, gas)
             except ExecutorFailed:
                 raise
-            # A hostile transaction may raise any exception: it must not stop the
-            # height, and is logged.
+            # A hostile transaction may raise any exception, which must not stop
+            # consensus.
             except Exception as error:
                 if not raws:
                     raise ExecutorFailed(f"an empty block: {error!r}") from error
@@ -418,7 +421,8 @@ class Proposals:
         if verdict := self._known_verdict(effect):
             self._context.post(verdict)
         elif digest in self._checking:
-            # One answer is enough; it must say whether a quorum committed the block.
+            # The block is already being validated. That single result must say whether
+            # a quorum has committed the block.
             if effect.certified:
                 self._checking[digest] = effect
         else:
@@ -434,9 +438,8 @@ class Proposals:
                 del self._checking[digest]
 
     async def _fetch_and_execute(self, effect: ValidateBlock) -> str:
-        """The reason why the block is invalid, or empty if it is valid.
-
-        Raises ExecutionTimeout.
+        """Return why the block is invalid, or "" if it is valid. Raises
+        ExecutionTimeout.
         """
         reference, raws = await self._body(effect.block, effect.proposer)
         if sum(map(len, raws)) > self._context.consensus.max_block_bytes:
@@ -444,8 +447,8 @@ class Proposals:
         block = Block(reference.header, raws)
         reason = await self._execute(block, reference)
         if reason and not await self._is_true_body(block):
-            # The list of transactions does not match, which does not invalidate the
-            # header.
+            # The transaction list does not match the header, so the real body is
+            # fetched.
             block = await self._fetching.whole(
                 effect.height, block.digest, effect.proposer
             )
@@ -462,8 +465,7 @@ class Proposals:
         return await self._fetching.body(reference, proposer)
 
     async def _execute(self, block: Block, reference: BlockReference) -> str:
-        """Execute the block and keep the result; returns the reason if it is
-        invalid."""
+        """Execute the block and keep the result. Return why it is invalid, or ""."""
         encoded = block.encode()
         try:
             gas = self._context.gas_of(reference.transaction_hashes)
@@ -481,9 +483,9 @@ class Proposals:
         return ""
 
     async def _executed(self, block: bytes, digest: Hash32, gas: float) -> Executed:
-        """Execute within half of the longest round, so that a hostile proposer cannot
-        block a slow executor; without limit if a quorum has committed the block. Raises
-        ExecutionTimeout."""
+        """Execute a block. Unless a quorum has committed it, the time is limited, so
+        that a hostile proposer cannot tie up the executor. Raises ExecutionTimeout.
+        """
         executor, lane = self._context.ports.executor, self._context.executor_lane
         if not self._checking[digest].certified:
             try:
@@ -499,7 +501,9 @@ class Proposals:
         return await lane(lambda: body_matches(block))
 
     def _refusal_of_header(self, effect: ValidateBlock) -> tuple[str, bool] | None:
-        """(reason, whether only the local clock rejects it), or None."""
+        """Return None if the header is valid. Otherwise return the reason, and whether
+        only the local clock rejects the header.
+        """
         rules = self._context.rules
         header, parent = effect.block.header, self._context.head.header
         try:

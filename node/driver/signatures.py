@@ -1,11 +1,13 @@
-"""Detects a restored or cloned safety log, by asking peers for this node's signatures.
+"""Detects a restored or cloned safety log by asking peers for this node's signatures.
 
-Every node keeps the newest messages of each validator. A validator that starts asks its
-peers for its own, and takes part only after as many have answered as it needs for a
-quorum; later it repeats the question periodically. If it has too few links for that,
-its peers ask others for it (`Collecting`). A signature missing from
-its log was made by a copy, or before an older log was restored. The validator is then
-durably forbidden to sign up to the height after the highest one found.
+Every node keeps the newest messages of each validator. At startup a validator asks its
+peers for its own messages, and joins consensus only once it and the peers that answered
+form a quorum. It then repeats the request periodically. If it has too few links, its
+peers ask further validators on its behalf (`Collecting`).
+
+A signature that is missing from the log was made by a copy of the node, or before an
+older log was restored. The validator is then durably forbidden to sign up to the height
+after the highest such signature.
 """
 
 import asyncio
@@ -38,23 +40,26 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_OBSERVED_VALIDATORS = 128
 KEPT_HEIGHTS = 16
 COLLECT_EVERY_MS = 1_000
-"""While too few have answered, peers are asked to ask others this often."""
+"""Interval at which peers are asked to collect signatures while too few have answered.
+"""
 MAX_FOUND = 64
-"""Signatures that were found in the log, by their bytes: every peer sends the same."""
+"""Maximum number of cached messages that were found in the log. Every peer sends the
+same ones, so the cache saves verifying them again.
+"""
 
 LONG = (ProposalMessage, RoundChangeMessage)
-Key = tuple[int, int, int]  # height, round, code
+Key = tuple[int, int, int]  # A key is (height, round, message code).
 log = logging.getLogger(__name__)
 
 
 class ObservedSignatures:
-    """The newest messages of each validator, for peers that ask."""
+    """The newest messages of each validator, which are served to peers on request."""
 
     def __init__(self) -> None:
         self._messages: dict[Address, dict[Key, Message]] = {}
 
     def note(self, message: Message) -> None:
-        """A validator's message was received or signed."""
+        """Record a validator's message, replacing those of lower heights."""
         author, payload = message.signed.author, message.signed.payload
         key = payload.height, payload.round, int(payload.code)
         held = self._messages.get(author)
@@ -62,7 +67,8 @@ class ObservedSignatures:
             if len(self._messages) >= MAX_OBSERVED_VALIDATORS:
                 return
             held = self._messages[author] = {}
-        newest = next(iter(held))[0] if held else key[0]  # all have the same height
+        # All stored messages of a validator have the same height.
+        newest = next(iter(held))[0] if held else key[0]
         if key[0] < newest:
             return
         if key[0] > newest:
@@ -72,14 +78,14 @@ class ObservedSignatures:
             del held[min(held)]
 
     def answer(self, request: GetSignatures) -> Signatures:
-        """The known messages of the validator."""
+        """Return the stored messages of the requested validator."""
         held = self._messages.get(request.validator, {})
         messages = tuple(codec.encode_message(held[key]) for key in sorted(held))
         return Signatures(request.request_id, messages)
 
 
 class OwnSignatures:
-    """Searches for signatures of this node that its log lacks."""
+    """The check for signatures of this node that its safety log lacks."""
 
     def __init__(
         self,
@@ -87,7 +93,7 @@ class OwnSignatures:
         on_enough: Callable[[], None],
         collect: Callable[[], Awaitable[CollectedSignatures]] | None = None,
     ) -> None:
-        """`collect` asks also those that this node has no link with."""
+        """`collect` also reaches the validators that are not connected to this node."""
         self._context = context
         self._on_enough = on_enough
         self._collect = collect
@@ -102,7 +108,9 @@ class OwnSignatures:
 
     @property
     def is_confirmed(self) -> bool:
-        """True if enough peers have answered."""
+        """Return whether enough validators have answered to form a quorum with this
+        node.
+        """
         validators = self._context.head.validators
         own = self._context.ports.signer.address
         if own not in validators:
@@ -111,7 +119,7 @@ class OwnSignatures:
         return answered + 1 >= validators.quorum
 
     def start(self) -> None:
-        """Read the log, and ask all connected peers."""
+        """Load the safety log, and ask all peers for this node's signatures."""
         state = self._context.ports.safety.load()
         self._sign_above = state.sign_above
         self.note(state.records)
@@ -120,7 +128,7 @@ class OwnSignatures:
             self._collect_later()
 
     def note(self, records: Sequence[SafetyRecord]) -> None:
-        """These records are about to be signed (or were, according to the log)."""
+        """Record messages that this node is about to sign, or that its log contains."""
         for record in records:
             key = (record.height, record.round, int(record.code))
             self._known[key] = record.digest
@@ -130,18 +138,19 @@ class OwnSignatures:
                 del self._known[first]
 
     def on_connected(self, peer: Address) -> None:
-        """Ask the new peer."""
+        """Ask a new peer for this node's signatures."""
         if self._context.ports.safety.load().can_sign:
             self._ask(peer)
 
     def on_disconnected(self, peer: Address) -> None:
-        """Forget the pending question."""
+        """Forget the pending request to a disconnected peer."""
         self._asked.pop(peer, None)
 
     def on_signatures(self, peer: Address, answer: Signatures) -> None:
-        """A peer's answer with signatures of this node."""
+        """Check the signatures of this node that a peer has returned."""
         if self._asked.get(peer) != answer.request_id:
-            return  # not requested, or requested again meanwhile
+            # The response was not requested, or a newer request has replaced it.
+            return
         del self._asked[peer]
         if self._check(peer, answer.messages):
             self._on_answered([peer])
@@ -152,7 +161,9 @@ class OwnSignatures:
             self._on_enough()
 
     def _check(self, peer: Address, messages: Sequence[bytes]) -> bool:
-        """Whether these are signatures; signing stops if the log lacks one of them."""
+        """Forbid signing if the log lacks one of the messages. Return False if a
+        message is invalid.
+        """
         context = self._context
         heights = []
         for raw in messages[:MAX_OBSERVED_SIGNATURES]:
@@ -184,12 +195,14 @@ class OwnSignatures:
         key = _key_of(message)
         oldest = min(self._known)[0] if self._known else 0
         if key[0] < oldest:
-            return False  # too old to be in the log
+            return False  # The message is too old to be in the log.
         return key not in self._known or self._known[key] != _digest_of(message)
 
     def _forbid(self, height: int) -> None:
         if height <= self._sign_above:
-            return  # it is known, or from before a lost log was made anew
+            # This height is already forbidden, or precedes the replacement of a lost
+            # log.
+            return
         self._context.foreign_signature_ms = self._context.now_ms
         self._sign_above = height
         log.error(
@@ -237,8 +250,9 @@ class OwnSignatures:
 
 
 def _bare(message: Message) -> Message:
-    """The message with only the fields that decoding needs: a PROPOSAL may have a
-    megabyte."""
+    """Return a message with only the fields needed for decoding, since a PROPOSAL can
+    be a megabyte large.
+    """
     if isinstance(message, ProposalMessage):
         return ProposalMessage(message.signed, BlockReference(message.block.header, ()))
     if isinstance(message, RoundChangeMessage):
@@ -259,23 +273,22 @@ def _digest_of(message: Message) -> Hash32 | None:
 
 
 WAIT_MS = 4_000
-"""How long this node waits for answers to a question of its own, twice over."""
+"""Time budget for collecting this node's signatures. The first hop gets half of it."""
 MIN_WAIT_MS = 50
-"""With less time left, nobody else is asked."""
+"""Remaining time below which a request is not forwarded to further peers."""
 
 
 class Collecting:
-    """Asks for a validator's signatures also those peers that it has no link with.
+    """The collection of a validator's signatures from peers that are not connected to
+    it.
 
-    A validator that starts needs the answers of a quorum (`OwnSignatures`), and may
-    be linked with fewer. So peers that are asked to collect ask their own peers in
-    turn, except those that were asked already, and answer for all of them. Each hop
-    waits half as long as the one before, so that a silent node costs its own answer
-    alone.
+    A starting validator needs answers from a quorum (`OwnSignatures`), but may have
+    fewer links. So each peer that is asked to collect also asks those of its own peers
+    that were not asked yet, and answers for all of them. Each hop waits half as long as
+    the previous one, so a silent node costs only its own answer.
 
-    The answers are not signed. A peer could claim answers that nobody gave, which
-    matters only if the validator that asks has lost signatures as well: that makes
-    two at fault.
+    The answers are not signed, so a peer could invent some. That matters only if the
+    asking validator has also lost signatures, which makes two faulty validators.
     """
 
     def __init__(self, context: Context, observed: ObservedSignatures) -> None:
@@ -288,14 +301,16 @@ class Collecting:
         self._serving: dict[Address, None] = {}
 
     def on_question(self, peer: Address, question: CollectSignatures) -> None:
-        """One at a time for each validator; further ones are ignored."""
+        """Serve a request to collect signatures. Each validator may have one open
+        request, and further ones are ignored.
+        """
         validators = self._context.head.validators
         if peer in validators and peer not in self._serving:
             self._serving[peer] = None
             self._context.tasks.spawn(self._serve(peer, question))
 
     async def own(self) -> CollectedSignatures:
-        """This validator's signatures, from all that can be reached."""
+        """Collect this validator's signatures from all reachable validators."""
         own = self._context.ports.signer.address
         witnesses = await self._collect(own, (own,), WAIT_MS)
         known = self._observed.answer(GetSignatures(0, own))
@@ -304,8 +319,9 @@ class Collecting:
     async def _collect(
         self, validator: Address, asked: tuple[Address, ...], wait_ms: int
     ) -> list[Address]:
-        """Ask all peers that were not asked yet, and keep what they know of the
-        validator. Returns who answered."""
+        """Ask the connected validators that were not asked yet, and store the messages
+        that they return. Return the validators that answered.
+        """
         network, validators = self._context.ports.network, self._context.head.validators
         connected = [peer.address for peer in network.peers()]
         peers = [p for p in connected if p in validators and p not in asked]
@@ -345,7 +361,7 @@ class Collecting:
         self._context.ports.network.send(peer, answer)
 
     def _keep(self, peer: Address, answer: CollectedSignatures) -> bool:
-        """Note the signatures; false if some are none."""
+        """Store the messages of a response. Return False if one is invalid."""
         ports = self._context.ports
         for raw in answer.messages:
             try:
@@ -361,22 +377,26 @@ class Collecting:
 
 
 INTERVALS_TO_TELL = 2
-"""Status intervals from knowing it to ending: the others must hear of our loss too."""
+"""Number of status intervals to wait before stopping, so that the other validators
+learn of this node's lost log too.
+"""
 
 
 class TooManyLost(RefusedForSafety):
-    """Their operators decide by `chandlery recover`; until then they sign nothing."""
+    """More than f validators have lost their safety logs. They sign nothing until their
+    operators run `chandlery recover`.
+    """
 
 
 class LostLogs:
-    """Stops the node, by `refuse`, if too many validators have lost their safety logs.
+    """The check that stops the node if too many validators have lost their safety logs.
 
-    A validator without its safety log follows but does not sign. Up to f of them
-    count as failed nodes. With more than f, no protocol is both safe and live:
-    nobody knows what they signed, and without them there is no quorum. Nodes
-    affected then exit (code 3) and say so; only `chandlery recover`, run for each
-    of them, lets them sign again. Each node reports in its Status whether it has
-    its log. A node with its own log keeps running, whatever others report.
+    A validator without its safety log follows the chain but does not sign, and says so
+    in its Status. Up to f such validators count as failed nodes. With more than f, no
+    protocol is both safe and live: nobody knows what they signed, and there is no
+    quorum without them. The affected nodes then exit with code 3, and each needs
+    `chandlery recover` to sign again. A node that has its log keeps running, whatever
+    others report.
     """
 
     def __init__(self, context: Context, refuse: Callable[[Exception], None]) -> None:
@@ -387,11 +407,11 @@ class LostLogs:
         self._is_waiting = False
 
     def start(self) -> None:
-        """Check at once, for sets so small that one loss is too many."""
+        """Check immediately, because one lost log is too many in a small set."""
         self._look()
 
     def on_status(self, peer: Address, status: Status) -> None:
-        """A peer reports whether it has its log. The latest report counts."""
+        """Record whether a peer has its safety log, replacing its earlier report."""
         if status.has_log:
             self._lost.pop(peer, None)
         elif peer in self._context.head.validators:
@@ -401,12 +421,14 @@ class LostLogs:
 
     @property
     def lost(self) -> tuple[Address, ...]:
-        """Validators that report a loss."""
+        """Return the validators that report a lost safety log."""
         validators = self._context.head.validators
         return tuple(peer for peer in self._lost if peer in validators)
 
     def _count(self) -> int:
-        """Validators without a log; 0 if this node has its own or needs none."""
+        """Count the validators without a log. Return 0 if this node has its log or is
+        not a validator.
+        """
         context = self._context
         own, validators = context.ports.signer.address, context.head.validators
         if context.ports.safety.load().can_sign or own not in validators:

@@ -1,4 +1,4 @@
-"""Takes transactions from clients and peers into the pool, and passes them on."""
+"""Admits transactions from clients and peers to the pool, and gossips them."""
 
 import asyncio
 import logging
@@ -24,27 +24,31 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 
-if TYPE_CHECKING:  # a dev chain has pool answers, but no consensus
+if TYPE_CHECKING:  # The dev chain imports this module but runs no consensus.
     from chandlery.node.driver.context import Context
     from chandlery.node.driver.pacing import Pacing
     from chandlery.node.driver.proposals import Fetching
 
 AFTER_COMMIT_MS = 1_000
-"""How long the status for validators waits for a vote that it can leave with."""
+"""Maximum time after a commit for which the status waits to be sent together with a
+vote.
+"""
 NEWS_EVERY_MS = 250
-"""Where blocks follow each other sooner, most votes leave without it."""
+"""Minimum interval between status messages that are sent together with votes."""
 OVERDUE_MS = 10_000
-"""What this node accepted and still holds after so long is offered again, and so often:
-the others' pools may have been full."""
+"""Age at which a pending local transaction is offered to peers again, and the interval
+of repetition. The peers may have refused or dropped it.
+"""
 
 
 class GossipRunner:
-    """Runs transaction gossip, and sends this node's status to its peers.
+    """The runner of transaction gossip, which also sends this node's status to its
+    peers.
 
-    The status is sent periodically, and after commits: at once to those who follow,
-    since they learn of a block by it; to validators with the first vote for the next
-    block (a few times a second at most), or after a while, since only one that fell
-    behind needs it, and a message of its own would wake them all.
+    The status is sent periodically and after commits. Followers get it immediately,
+    because it is how they learn of a block. Validators need it only if they have fallen
+    behind, and a separate message would wake them all. So they get it together with the
+    next vote, or after AFTER_COMMIT_MS.
     """
 
     def __init__(self, context: "Context", gossip: Gossip) -> None:
@@ -54,18 +58,18 @@ class GossipRunner:
         self._status_alarm = context.alarm(self.announce)
         self._status_due_ms = self._news_from_ms = self._overdue_at_ms = 0
         self._has_news = False
-        """There were commits since the last status."""
+        """Whether a block was committed since the last status was sent."""
         context.dropped.subscribe(lambda dropped: gossip.on_evicted(dropped.raw))
 
     @property
     def status(self) -> Status:
-        """The status that peers receive."""
+        """Return the status message for peers."""
         context, header = self._context, self._context.head.header
         has_log = context.ports.safety.load().can_sign
         return Status(header.number, header.digest, len(context.pool), has_log)
 
     def announce(self) -> None:
-        """Send the status to all peers, now and after every interval."""
+        """Send the status to all peers, and schedule the next periodic status."""
         self._has_news = False
         self._context.ports.network.broadcast(self.status)
         now_ms = self._context.now_ms
@@ -73,7 +77,7 @@ class GossipRunner:
         self._announce_at(now_ms + self._context.settings.status_interval_ms)
 
     def on_head(self) -> None:
-        """There is a new block to tell of."""
+        """Announce a new block to followers now, and to validators soon."""
         network, validators = self._context.ports.network, self._context.head.validators
         followers = [p.address for p in network.peers() if p.address not in validators]
         if followers:
@@ -86,7 +90,7 @@ class GossipRunner:
             self._announce_at(soon_ms)
 
     def on_vote(self) -> None:
-        """A vote of this node is about to leave, and the status may go with it."""
+        """Send the status together with an outgoing vote, if a status is due."""
         if self._has_news and self._context.now_ms >= self._news_from_ms:
             self.announce()
 
@@ -95,23 +99,26 @@ class GossipRunner:
         self._status_alarm.set(due_ms)
 
     def on_connected(self, peer: Address) -> None:
-        """The peer may lack pending transactions."""
+        """Send a new peer the status, and queue the pending transactions for it."""
         self._context.ports.network.send(peer, self.status)
         self.gossip.on_connected(peer, self._context.now_ms)
         self._set_alarm()
 
     def on_disconnected(self, peer: Address) -> None:
-        """A peer has disconnected."""
+        """Stop gossiping to a disconnected peer."""
         self.gossip.on_disconnected(peer)
 
     def on_status(self, peer: Address, theirs: Status) -> None:
-        """The peer's pool may be much smaller than ours, or lack what waits here."""
+        """Resend transactions if the peer's pool is much smaller, or if some are
+        overdue.
+        """
         context, now_ms = self._context, self._context.now_ms
         if self.gossip.on_status(peer, theirs, context.height, now_ms):
             self._set_alarm()
         elif now_ms >= self._overdue_at_ms:
             self._overdue_at_ms = now_ms + OVERDUE_MS
-            # A follower that serves other followers is their way to the validators.
+            # A follower that serves other followers is their only path to the
+            # validators.
             is_relay = bool(self.gossip.routes) and not context.is_validator
             since_ms, base_fee = now_ms - OVERDUE_MS, context.next_base_fee
             self.send_again(context.pool.overdue(since_ms, base_fee, not is_relay))
@@ -124,13 +131,16 @@ class GossipRunner:
     def on_admitted(
         self, transactions: Sequence[tuple[Hash32, bytes]], origin: Address | None
     ) -> None:
-        """The pool admitted these transactions, from a peer or from a client (None)."""
+        """Gossip newly admitted transactions. `origin` is the peer that sent them, or
+        None for a local client.
+        """
         self.gossip.on_admitted(transactions, origin, self._context.now_ms)
         self._set_alarm()
 
     def hurry(self) -> None:
-        """Send new transactions now: a block begins, and others should not have to ask
-        for what it names."""
+        """Send new transactions now, so that peers have them before the next proposal
+        arrives.
+        """
         self.gossip.hurry()
         self._on_due()
 
@@ -151,12 +161,14 @@ MAX_WAITING = 20_000
 MAX_WAITING_BYTES = 64_000_000
 MAX_BATCH = 2_048
 FEW, FEW_BYTES = 2, 4_096
-"""So many transactions, of so many bytes in all, are checked sooner than a thread is
-woken and wakes the loop again."""
+"""A batch up to this count and total size is checked on the event loop, because that is
+faster than a thread switch.
+"""
 LOOKED_AT_WHEN_FULL = 256
 MAX_JUNK = 16
-"""Transactions in one batch that nobody could have admitted, before its sender is
-reported. A few may be decoded otherwise by another executor: an error of ours."""
+"""Number of malformed transactions in one batch above which the peer is reported. A few
+are tolerated, in case the two executors decode them differently.
+"""
 MAX_DETAIL_CHARACTERS = 300
 """Maximum remembered length of an error, which may quote the whole transaction."""
 JUNK = (ErrorKind.MALFORMED, ErrorKind.BAD_SIGNATURE, ErrorKind.WRONG_CHAIN)
@@ -167,7 +179,7 @@ Accounts = dict[Address, tuple[int, int]]
 
 
 Answer = Hash32 | TxError
-"""A transaction's hash once the pool has admitted it, or why it was refused."""
+"""A transaction's hash if the pool has admitted it, or else the refusal."""
 
 
 @dataclass(slots=True)
@@ -179,19 +191,18 @@ class _Waiting:
 
 
 class TransactionIntake:
-    """Admits transactions to the pool in batches, recovering their senders in bulk.
+    """The queue that admits transactions to the pool, recovering their senders in
+    batches.
 
-    What arrives in one turn of the loop is one batch. A larger one is processed on a
-    thread; meanwhile, arriving transactions form the next.
-    Clients get an answer for each transaction; peers get none. The queue is bounded
-    in number and bytes: beyond that, clients are told that the node is busy, and
-    peers' batches are dropped (gossip repairs this).
+    The transactions that arrive in one iteration of the event loop form a batch. A
+    large batch is processed on a thread, while new arrivals form the next one. Clients
+    get an answer for each transaction; peers get none. When the queue is full, clients
+    get an error and peers' batches are dropped, which gossip repairs later.
 
-    While the pool is full, only LOOKED_AT_WHEN_FULL more client transactions are
-    processed before the next block. Better-paying ones still get in, but recovering
-    thousands of senders in vain does not slow down block production. Peers that
-    send many invalid transactions are reported, since honest ones never forward
-    them.
+    While the pool is full, only LOOKED_AT_WHEN_FULL client transactions are processed
+    per block. Transactions with a higher tip can still enter, but recovering thousands
+    of senders in vain does not slow down block production. Peers that send many
+    malformed transactions are reported, since honest peers never forward them.
     """
 
     def __init__(
@@ -208,7 +219,8 @@ class TransactionIntake:
         self._waiting: deque[_Waiting] = deque()
         self._admitting: list[_Waiting] = []
         self._count = self._bytes = 0
-        # While the pool is full: the height, and how many were processed since.
+        # The height, and the number of transactions processed at it while the pool was
+        # full.
         self._looked_at = (-1, 0)
         self._is_running = False
 
@@ -246,8 +258,9 @@ class TransactionIntake:
         return looked_at >= LOOKED_AT_WHEN_FULL
 
     async def restore(self, raws: Sequence[bytes]) -> None:
-        """Transactions that were accepted before a restart; the journal forgets those
-        that are refused now, since another one used their nonce."""
+        """Admit the transactions that were accepted before a restart. Those that are
+        refused now are recorded as dropped and removed from the journal.
+        """
         restored = 0
         for first in range(0, len(raws), MAX_BATCH):
             answers = await self.submit(raws[first : first + MAX_BATCH])
@@ -264,7 +277,9 @@ class TransactionIntake:
             log.info("%d transactions accepted before the restart wait again", restored)
 
     def offer(self, raws: Sequence[bytes], peer: Address) -> None:
-        """New transactions from a peer."""
+        """Queue a peer's new transactions for admission, or drop them if the queue is
+        full.
+        """
         if not raws or not self._has_room(raws):
             return
         self._enqueue(_Waiting(list(raws), peer, None))
@@ -308,7 +323,7 @@ class TransactionIntake:
     async def _admit(self, batch: list[_Waiting]) -> None:
         context = self._context
         executor, digest = context.ports.executor, context.head.header.digest
-        # What clients sent is admitted, gossiped and told as one.
+        # The transactions of all clients are admitted and gossiped together.
         clients = [waiting for waiting in batch if waiting.answer is not None]
         peers = [waiting for waiting in batch if waiting.answer is None]
         batch = clients + peers
@@ -323,7 +338,7 @@ class TransactionIntake:
         else:
             infos, accounts = await context.ports.lanes.admission(work)
         while digest != context.head.header.digest:
-            # A block was committed meanwhile; with outdated nonces, a transaction
+            # A block was committed meanwhile. With an outdated nonce, a transaction
             # could wait forever.
             digest = context.head.header.digest
             accounts = await context.ports.lanes.admission(
@@ -389,7 +404,8 @@ class TransactionIntake:
             context.admitted.publish_soon(tuple(new))
             if origin is None:
                 context.ports.journal.add(new)
-        # After the admissions, because one may have been replaced in the same call.
+        # Drops are published after the admissions, because a transaction may have been
+        # admitted and replaced in the same call.
         context.note_dropped(result.dropped)
         return answers
 
@@ -406,7 +422,9 @@ class TransactionIntake:
 def answers_of(
     infos: Sequence[TxInfo | TxError], admissions: Sequence[Admission]
 ) -> list[Answer]:
-    """What recovering and the pool said of each; the pool saw only whole ones."""
+    """Merge the results of sender recovery and of admission into one answer per
+    transaction. `admissions` covers only the recovered transactions.
+    """
     said = iter(admissions)
     answers: list[Answer] = []
     for info in infos:
@@ -438,8 +456,9 @@ def _refuse_all(raws: Sequence[bytes], message: str) -> list[Answer]:
 def _accounts_at(
     executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
 ) -> Accounts:
-    """Nonce and balance of each sender after a block; none if so many came since that
-    its state is kept no more: the caller asks again for every newer head."""
+    """Return each sender's (nonce, balance) after a block. Return nothing if that state
+    is pruned; the caller then asks again at the newer head.
+    """
     senders = list(dict.fromkeys(i.sender for i in infos if isinstance(i, TxInfo)))
     try:
         found = executor.view(digest).accounts(senders)
@@ -449,8 +468,9 @@ def _accounts_at(
 
 
 def _recover(executor: Executor, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-    """Recover all in one call; if that crashes, one by one, refusing those that
-    crash."""
+    """Recover all senders in one call. If that raises, recover them one by one, and
+    refuse the transactions that cause the exception.
+    """
     try:
         return executor.recover(raws)
     except ExecutorFailed:

@@ -1,1 +1,1 @@
-"""Transaction gossip: push, repair, requests, deduplication. Pure."""
+"""Transaction gossip, block sync and node records, as state machines without I/O."""

@@ -1,14 +1,15 @@
-"""Catches up with the chain: decides which blocks to request from whom, and when to
-apply.
+"""The block sync state machine: decides which blocks to request from which peer, and
+when to apply them.
 
-A node that was offline, or missed consensus messages, must reach the others' head
-without trusting any of them. Ranges of blocks are requested from several peers at once
-and verified strictly in order, each against the validator set that resulted from its
-parent. A peer that lies or does not answer is reported, and others are asked; its
-claimed height is then ignored. Memory is bounded by named limits.
+A node that was offline, or missed consensus messages, must reach the head of the chain
+without trusting any peer. Block ranges are requested from several peers concurrently
+and verified strictly in order, each block against the validator set that resulted from
+its parent. A peer that sends invalid data or does not respond is reported, its claimed
+height is ignored, and other peers are asked.
 
-The driver passes in statuses, answers and the time, performs the returned effects, and
-reports every new head. There are no forks to resolve among blocks with certificates.
+The driver passes in statuses, responses and the time, performs the returned effects,
+and reports every new head. Certified blocks are final, so there are no forks to
+resolve.
 """
 
 from dataclasses import dataclass, field
@@ -35,7 +36,9 @@ class BlockRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Checks:
-    """The parameters for verifying blocks, besides their parent."""
+    """The chain parameters that are needed to verify a block, in addition to its
+    parent.
+    """
 
     domain: SigningDomain
     verifier: Verifier
@@ -50,7 +53,9 @@ class CertifiedBlock:
     certificate: CommitCertificate
     raw_block: bytes
     signers: tuple[Address, ...] = ()
-    """Whose seals the certificate holds; empty where nobody looked."""
+    """The validators whose seals are in the certificate; empty if they were not
+    recovered.
+    """
 
 
 def verify(
@@ -60,13 +65,13 @@ def verify(
     validators: ValidatorSet,
     checks: Checks,
 ) -> CertifiedBlock:
-    """Check the block that follows `parent`, before it is executed. Raises
+    """Verify the block that follows `parent`, before it is executed. Raises
     BlockRefused.
 
-    The certificate proves the header: a quorum of the validators of exactly that
-    height signed its hash. The body is tied to the header only by the transactions
-    root, which execution checks. If execution fails, `body_matches` tells whether
-    the peer sent a false body for a true header, or this node diverged.
+    The certificate proves the header, because a quorum of that height's validators
+    signed its hash. The body is tied to the header only by the transactions root, which
+    execution checks. If execution fails, `body_matches` shows whether the peer sent a
+    forged body or this node has diverged.
     """
     try:
         block = Block.decode(raw_block)
@@ -85,7 +90,7 @@ def verify(
 
 
 def body_matches(block: Block) -> bool:
-    """True if the body has the transactions root of its header."""
+    """Return whether the body has the transactions root of its header."""
     return list_root(block.transactions) == block.header.transactions_root
 
 
@@ -98,20 +103,21 @@ MAX_BACKOFF_MS = 30_000
 
 @dataclass(frozen=True, slots=True)
 class SyncLimits:
-    """Timeouts in milliseconds."""
+    """The timeouts of block sync, in milliseconds."""
 
     grace_ms: int = 300
-    """How long a peer may be ahead before its blocks are asked for: in normal running
-    some node is always first to commit."""
+    """Time for which a peer may be ahead before its blocks are requested. In normal
+    operation some node always commits first.
+    """
     timeout_ms: int = 3_000
-    """How long a peer may take to answer."""
+    """Timeout of a block request."""
     backoff_ms: int = 1_000
-    """How long a peer that failed is left alone at first; doubles each time."""
+    """Initial backoff after a peer has failed; it doubles with each further failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Send the request to the peer."""
+    """An effect: send a block request to a peer."""
 
     peer: Address
     request: GetBlocks
@@ -119,14 +125,14 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Execute and commit the block; answer with `on_head` or `on_apply_failed`."""
+    """An effect: commit a block, then call `on_head` or `on_apply_failed`."""
 
     certified: CertifiedBlock
 
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """Report the peer, which lied or did not answer."""
+    """An effect: report a peer that sent invalid data or did not respond."""
 
     peer: Address
     reason: str
@@ -158,7 +164,9 @@ class _Buffered:
 
 @dataclass(slots=True)
 class CatchUp:
-    """The state machine; `head` and `validators` are where it continues."""
+    """The sync state machine. It continues from `head`, whose successor `validators`
+    sign.
+    """
 
     head: Header
     validators: ValidatorSet
@@ -173,25 +181,27 @@ class CatchUp:
 
     @property
     def target(self) -> int:
-        """The highest height that a peer claims; our own head if none is ahead."""
+        """Return the highest height that a peer claims, or the local height if none is
+        ahead.
+        """
         heights = [peer.height for peer in self._peers.values()]
         return max([self.head.number, *heights])
 
     @property
     def is_behind(self) -> bool:
-        """True if a peer claims to be ahead."""
+        """Return whether a peer claims to be ahead."""
         number = self.head.number
         return any([peer.height > number for peer in self._peers.values()])
 
     @property
     def is_active(self) -> bool:
-        """True if blocks are being requested or applied."""
+        """Return whether blocks are being requested or applied."""
         if self._buffer or self._applying is not None:
             return True
         return any([peer.request for peer in self._peers.values()])
 
     def deadline_ms(self) -> int | None:
-        """When `on_tick` must be called next; None if there is no timeout."""
+        """Return when `on_tick` must be called next, or None without timeouts."""
         requests = [peer.deadline_ms for peer in self._peers.values() if peer.request]
         waits: list[int] = []
         if self.is_behind:
@@ -200,19 +210,18 @@ class CatchUp:
             waits += [
                 peer.rests_until_ms for peer in self._peers.values() if not peer.request
             ]
-        # Other timeouts are handled on any event, but those of requests only by
-        # `on_tick`.
+        # Expired waits were already handled by the last event. Expired requests are
+        # handled only by `on_tick`, so their deadlines are kept.
         waits = [wait for wait in waits if wait > self._now_ms]
         return min([*requests, *waits], default=None)
 
     def concerns(self, peer: Address, height: int) -> bool:
-        """True if a status may change anything: the peer is new, ahead, or was
-        ahead."""
+        """Return whether a status matters: the peer is new, or is or was ahead."""
         known = self._peers.get(peer)
         return known is None or max(height, known.height) > self.head.number
 
     def on_status(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
-        """A peer reports its height."""
+        """Record the height that a peer reports."""
         if peer not in self._peers and len(self._peers) >= MAX_PEERS:
             return []
         known = self._peers.get(peer)
@@ -223,19 +232,22 @@ class CatchUp:
         return self._continue(at_ms)
 
     def on_disconnected(self, peer: Address, at_ms: int) -> list[SyncEffect]:
-        """Its requests go to other peers; blocks that it sent are kept."""
+        """Move a disconnected peer's request to other peers. Blocks that it sent are
+        kept.
+        """
         self._peers.pop(peer, None)
         return self._continue(at_ms)
 
     def on_blocks(self, peer: Address, answer: Blocks, at_ms: int) -> list[SyncEffect]:
-        """Keep requested blocks; unexpected answers are ignored."""
+        """Buffer the blocks of a response. Unexpected responses are ignored."""
         known = self._peers.get(peer)
         request = known.request if known else None
         if not known or not request or request.request_id != answer.request_id:
             return []
         known.request = None
         if not answer.blocks:
-            # Not necessarily a lie: its claimed height may be newer than its store.
+            # The peer may be honest: its claimed height can be ahead of its block
+            # store.
             blame = self._fail(peer, "it has no blocks that it claims", at_ms)
             return [*blame, *self._continue(at_ms)]
         known.failures = 0
@@ -246,7 +258,7 @@ class CatchUp:
     def on_head(
         self, head: Header, validators: ValidatorSet, at_ms: int
     ) -> list[SyncEffect]:
-        """The chain grew, by consensus or by an Apply."""
+        """Continue from a new head, whether it came from consensus or from sync."""
         self.head, self.validators = head, validators
         self._applying = None
         self._ahead_since_ms = at_ms if self.is_behind else None
@@ -254,13 +266,13 @@ class CatchUp:
         return self._continue(at_ms)
 
     def on_apply_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
-        """The body did not match the header, so the peer that sent it lied."""
+        """Blame the peer that sent a body which does not match its header."""
         liar, self._applying = self._applying, None
         effects = self._distrust(liar.peer, reason, at_ms) if liar else []
         return [*effects, *self._continue(at_ms)]
 
     def on_tick(self, at_ms: int) -> list[SyncEffect]:
-        """Overdue requests go to other peers."""
+        """Move timed-out requests to other peers."""
         effects: list[SyncEffect] = []
         for address, peer in list(self._peers.items()):
             if peer.request and at_ms >= peer.deadline_ms:
@@ -316,12 +328,14 @@ class CatchUp:
             effects.append(Ask(address, peer.request))
 
     def _missing(self, flying: list[GetBlocks]) -> tuple[int, int]:
-        """(first, count) of the lowest range that is neither available nor
-        requested."""
+        """Return (first height, count) of the lowest range that is neither buffered nor
+        requested.
+        """
         first = self.head.number + (2 if self._applying else 1)
         last = min(self.target, self.head.number + MAX_BUFFERED_BLOCKS)
         if sum(b.size for b in self._buffer.values()) > MAX_BUFFERED_BYTES:
-            last = min(last, first)  # only the blocks that the others wait for
+            # The buffer is full, so only the first missing block is requested.
+            last = min(last, first)
         taken = [range(r.first, r.first + r.count) for r in flying]
 
         def is_missing(height: int) -> bool:
@@ -336,8 +350,9 @@ class CatchUp:
         return first, end - first
 
     def _idle_peer(self, height: int, at_ms: int) -> tuple[Address, _Peer] | None:
-        """An idle peer with the block: the one with the fewest failures, then the least
-        recently asked."""
+        """Choose an idle peer that has the block, preferring the fewest failures and
+        then the least recently asked.
+        """
         able = [
             (peer.failures, peer.asked, address)
             for address, peer in self._peers.items()
@@ -355,7 +370,7 @@ class CatchUp:
             self._buffer[height] = buffered
 
     def _distrust(self, peer: Address, reason: str, at_ms: int) -> list[SyncEffect]:
-        """A proven lie: discard everything that this peer sent."""
+        """Blame a peer that sent invalid data, and discard its buffered blocks."""
         self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
         return self._fail(peer, reason, at_ms)
 

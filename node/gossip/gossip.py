@@ -1,27 +1,27 @@
-"""Distributes transactions to every validator, with about one copy per peer. Pure.
+"""Distributes transactions to every validator, with about one copy per peer.
 
-The scheme, made for a full mesh of validators:
+The protocol is designed for a full mesh of validators:
 
-1. Push. A transaction admitted from a client goes to all connected peers in one batch,
-   a few milliseconds after the first of the batch or when the batch is full.
-2. No echo. What came from a peer is not relayed at once: its origin pushes to everyone.
-   Only peers that have no link with it (`routes`) are sent it from here.
-3. Repair, slow and bounded. What came from a peer and still waits in the pool after
-   `relay_after_ms` (the mesh is not full, the origin is not connected to all, or the
-   network stands still) is sent to those peers that neither sent it nor got it from
-   here. A peer that connects is sent the oldest of the pool in the same way. A peer
-   whose Status has long shown a much smaller pool at our height is sent it once more:
-   it may have refused them while it was behind. At most `repair_count` transactions and
-   about `repair_bytes` per peer and `repair_interval_ms`; and while more than
-   `busy_count` wait here, what others sent is not relayed at all: it waits because of
-   the load, not because it was lost, and an overloaded network must not load itself.
-4. Request. A proposal names transactions by hash; what is missing is asked of the
-   proposer, then of others (`Fetcher`).
+1. Push. Transactions from local clients are batched for a few milliseconds and sent to
+   all connected peers.
+2. No echo. A transaction from a peer is not relayed immediately, because its origin
+   pushes it to everyone. The exception is peers without a link to the origin
+   (`routes`).
+3. Repair. A peer's transaction that is still pending after `relay_after_ms` is sent to
+   the peers that are not known to have it. A new peer gets the oldest pending
+   transactions. A peer at the same height whose pool stays much smaller gets the recent
+   ones again, since it may have refused them while it was behind. Repair is
+   rate-limited per peer. Relaying stops while the pool exceeds `busy_count`, because
+   transactions then wait due to load and were not lost.
+4. Request. A proposal lists transactions by hash. Missing ones are requested from the
+   proposer, then from other peers (`Fetcher`).
 
-A transaction that a pool refused or evicted is not requested again. The node that
-accepted it keeps it, and offers it once more if it waits for long (`send_again`): a
-follower cannot propose it. The driver calls this module with events and `at_ms`, and
-sends the messages that it returns.
+A node does not request a transaction that its pool refused or dropped. Instead, the
+node that accepted it from a client offers it again periodically (`send_again`), which
+matters because a follower cannot propose it.
+
+This module does no I/O. The driver passes in events and the time, and sends the
+returned messages.
 """
 
 from collections import deque
@@ -40,56 +40,61 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_REQUEST_HASHES = MAX_BATCH_TRANSACTIONS
-"""Hashes in one GetTransactions."""
+"""Maximum number of hashes in one GetTransactions request."""
 
 MAX_WANTS = 16
-"""Blocks whose missing transactions are asked for at a time."""
+"""Maximum number of blocks whose missing transactions are requested concurrently."""
 
 MAX_RELAY_PENDING = 32_768
-"""Transactions of others that wait to be relayed; the oldest are given up first."""
+"""Maximum number of peers' transactions queued for relaying; the oldest are dropped."""
 
 MAX_BACKLOG = 4_096
-"""Transactions that wait to be sent to one peer by repair."""
+"""Maximum number of transactions in one peer's repair queue."""
 
 MAX_LATE = 8
-"""Requests of a block whose answers still count after another peer was asked."""
+"""Maximum number of unanswered requests per block whose late responses are accepted."""
 
 REPAIR_STEP = 16
-"""Transactions that repair takes from the backlog between two looks at its limits."""
+"""Number of transactions that repair takes from a queue between checks of its limits.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipLimits:
-    """Timing and memory of gossip."""
+    """The timeouts, rate limits and memory limits of gossip."""
 
     flush_ms: int = 3
-    """A local transaction waits at most this long for others in its batch."""
+    """Maximum time for which a local transaction waits for its batch to fill."""
     flush_count: int = 256
-    """A batch of this size is sent at once."""
+    """Batch size at which local transactions are sent immediately."""
     relay_after_ms: int = 2_000
-    """What came from a peer and still waits is offered to others after this time."""
+    """Time after which a peer's transaction is relayed if it is still pending."""
     busy_count: int = 2_048
-    """While more wait in the pool, nothing of others is relayed."""
+    """Pool size above which peers' transactions are not relayed."""
     repair_interval_ms: int = 250
     repair_count: int = 256
-    """Transactions sent to one peer per interval by repair."""
+    """Maximum number of transactions that repair sends to one peer per interval."""
     repair_bytes: int = 1_000_000
-    """And no more than this, give or take REPAIR_STEP transactions."""
+    """Maximum bytes that repair sends to one peer per interval. It may be exceeded by
+    up to REPAIR_STEP transactions.
+    """
     refill_after_ms: int = 5_000
-    """A peer whose pool has been much smaller for this long is sent ours again."""
+    """Time for which a peer's pool must be much smaller before transactions are resent.
+    """
     seen_count: int = 32_768
     seen_bytes: int = 16_000_000
-    """Size of one of the two generations of remembered transactions."""
+    """`seen_count` and `seen_bytes` limit each of the two generations of `Seen`."""
     request_timeout_ms: int = 300
-    """After this time, another peer is asked."""
+    """Timeout of a transaction request, after which another peer is asked."""
 
 
 class Seen:
-    """Which peers have which of the remembered transactions.
+    """A record of which peers have which recent transactions, as one bit mask each.
 
-    Keys are the raw bytes: the pool holds the same objects, a lookup takes a tenth
-    of a microsecond, and duplicates are detected without hashing. Memory is bounded
-    by two generations: when the newer one is full, the older one is dropped.
+    The keys are the raw transactions. They cost no extra memory while the pool holds
+    the same objects, and duplicates are detected without computing a Keccak hash.
+    Memory is bounded by two generations: when the newer one is full, the older one is
+    dropped.
     """
 
     def __init__(self, count: int, max_bytes: int) -> None:
@@ -103,11 +108,11 @@ class Seen:
         return len(self._young) + len(self._old)
 
     def mask(self, raw: bytes) -> int:
-        """The peers known to have it; 0 if there are none or it is not remembered."""
+        """Return the bits of the peers that are known to have a transaction, or 0."""
         return self._young.get(raw) or self._old.get(raw, 0)
 
     def mark(self, raws: Iterable[bytes], bits: int) -> None:
-        """Record that these peers have the transactions."""
+        """Record that the peers in `bits` have the transactions."""
         for raw in raws:
             if raw in self._young:
                 self._young[raw] |= bits
@@ -117,8 +122,9 @@ class Seen:
                 self._insert(raw, bits)
 
     def screen(self, raws: Iterable[bytes], bits: int) -> list[bytes]:
-        """Return the transactions that are not remembered; for the others, record these
-        peers."""
+        """Return the transactions that are new. For the others, record that the peers
+        in `bits` have them.
+        """
         unknown = []
         for raw in raws:
             if raw in self._young:
@@ -130,13 +136,13 @@ class Seen:
         return unknown
 
     def forget(self, raw: bytes) -> None:
-        """The transaction is new if it comes again."""
+        """Forget a transaction, so that it counts as new if it arrives again."""
         self._old.pop(raw, None)
         if self._young.pop(raw, None) is not None:
             self._young_bytes -= len(raw)
 
     def clear(self, raws: Iterable[bytes], bits: int) -> None:
-        """These peers do not have the transactions."""
+        """Record that the peers in `bits` do not have the transactions."""
         for raw in raws:
             generation = self._young if raw in self._young else self._old
             if generation.get(raw, 0) & bits:
@@ -161,11 +167,11 @@ class PoolView(Protocol):
     def __len__(self) -> int: ...
 
     def get_many(self, hashes: Sequence[Hash32]) -> list[bytes | None]:
-        """Raw bytes by hash, None where the pool has none; in order."""
+        """Return the raw transaction for each hash, or None where it is not pending."""
         ...
 
     def oldest(self, count: int) -> list[tuple[Hash32, bytes]]:
-        """Up to `count` transactions in the order of their admission."""
+        """Return up to `count` transactions in the order of their admission."""
         ...
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
@@ -175,7 +181,7 @@ class PoolView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """A message to send; `peer` is None for every connected peer."""
+    """A message to send to `peer`, or to all connected peers if `peer` is None."""
 
     peer: Address | None
     message: GossipMessage
@@ -186,7 +192,7 @@ class _Peer:
     bit: int
     backlog: deque[Hash32] = field(default_factory=lambda: deque(maxlen=MAX_BACKLOG))
     resend: bool = False
-    """Send the backlog even where the peer is believed to have it."""
+    """Whether to send the backlog even if the peer is believed to have it."""
     lacking_since_ms: int | None = None
 
 
@@ -198,27 +204,30 @@ class Gossip:
         self._limits = limits or GossipLimits()
         self._seen = Seen(self._limits.seen_count, self._limits.seen_bytes)
         self._peers: dict[Address, _Peer] = {}
-        # From clients; bounded by the pool's limits, since only admitted ones are
-        # added.
+        # Local transactions that are not pushed yet. Only admitted ones are added, so
+        # the pool's limits bound this list.
         self._fresh: list[bytes] = []
         self._fresh_since_ms = 0
         self._relay: deque[tuple[int, list[Hash32]]] = deque()
         self.relay_count = 0
-        """Transactions of others that wait to be relayed."""
+        """The number of peers' transactions that are queued for relaying."""
         self._repair_at_ms = 0
         self.routes: Mapping[Address, Sequence[Address]] = {}
-        """Peers by the validator that they have no link with."""
+        """For each origin, the peers that receive its transactions only through this
+        node.
+        """
 
     def on_connected(self, peer: Address, at_ms: int) -> None:
-        """A new peer, which may lack pending transactions."""
+        """Register a new peer and queue the oldest pending transactions for it."""
         self.on_disconnected(peer)
         bit = 1
         used = self._all_bits()
         while used & bit:
             bit <<= 1
         entry = _Peer(bit)
-        # What the bit's last owner had matters only while it waits. To go through all
-        # that is remembered would hold up a block for each follower that comes.
+        # The bit may have belonged to an earlier peer. It is cleared only for pending
+        # transactions, because a scan of all remembered ones would delay a block
+        # whenever a follower connects.
         waiting = self._pool.oldest(len(self._pool))
         self._seen.clear([raw for _, raw in waiting], bit)
         entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
@@ -226,11 +235,11 @@ class Gossip:
         self._repair_at_ms = min(self._repair_at_ms, at_ms)
 
     def on_disconnected(self, peer: Address) -> None:
-        """A peer disconnected; another may get its bit."""
+        """Forget a disconnected peer, which frees its bit for another peer."""
         self._peers.pop(peer, None)
 
     def screen(self, peer: Address, transactions: Sequence[bytes]) -> list[bytes]:
-        """Filter a peer's transactions: returns those that are new here."""
+        """Return those of a peer's transactions that this node has not seen."""
         return self._seen.screen(transactions, self._bit_of(peer))
 
     def on_admitted(
@@ -239,7 +248,9 @@ class Gossip:
         origin: Address | None,
         at_ms: int,
     ) -> None:
-        """The pool admitted transactions from a peer, or from a client here (None)."""
+        """Schedule newly admitted transactions for gossip. `origin` is the peer that
+        sent them, or None for a local client.
+        """
         admitted = list(transactions)
         if not admitted:
             return
@@ -260,10 +271,8 @@ class Gossip:
             self.relay_count -= len(self._relay.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
-        """Compare pools: a peer at our height whose pool stays much smaller gets ours
-        again.
-
-        Returns whether there is more to send than before.
+        """Resend recent transactions to a peer at this height whose pool stays less
+        than half as large. Return whether any were queued.
         """
         entry = self._peers.get(peer)
         if entry is None:
@@ -288,8 +297,9 @@ class Gossip:
             self._fresh.remove(raw)
 
     def send_again(self, hashes: Iterable[Hash32]) -> None:
-        """Repair these also for peers that were sent them, unless they wait because
-        of the load."""
+        """Queue transactions for all peers, including those that received them before.
+        Do nothing while the pool exceeds `busy_count`.
+        """
         if len(self._pool) > self._limits.busy_count or not (overdue := list(hashes)):
             return
         for entry in self._peers.values():
@@ -297,12 +307,13 @@ class Gossip:
             entry.backlog.extend(overdue)
 
     def hurry(self) -> None:
-        """A block that names them is about to be proposed: send new transactions at the
-        next `tick`."""
+        """Make the next `tick` push new local transactions, because a block is about to
+        be proposed.
+        """
         self._fresh_since_ms = -self._limits.flush_ms
 
     def deadline_ms(self) -> int | None:
-        """When `tick` must be called next; None: not before another event."""
+        """Return when `tick` must be called next, or None if nothing is scheduled."""
         deadlines = []
         if self._fresh:
             full = len(self._fresh) >= self._limits.flush_count
@@ -315,7 +326,7 @@ class Gossip:
         return min(deadlines, default=None)
 
     def tick(self, at_ms: int) -> list[Outgoing]:
-        """The messages to send now."""
+        """Return the messages that are due."""
         outgoing = self._flush(at_ms)
         if at_ms >= self._repair_at_ms and self._peers:
             self._relay_due(at_ms)
@@ -325,8 +336,9 @@ class Gossip:
     def answer(
         self, request: GetTransactions, others: Mapping[Hash32, bytes]
     ) -> Transactions:
-        """The requested transactions that are in the pool or in `others` (bodies of
-        proposed blocks)."""
+        """Answer a request from the pool and from `others`, the transactions of
+        proposed blocks.
+        """
         hashes = request.hashes[:MAX_BATCH_TRANSACTIONS]
         found: list[bytes] = []
         size = 0
@@ -354,7 +366,7 @@ class Gossip:
         return [Outgoing(None, TransactionBatch(part)) for part in _batches(fresh)]
 
     def _relay_due(self, at_ms: int) -> None:
-        """Queue peers' older transactions for those peers that lack them."""
+        """Queue transactions that are due for relaying for the peers that lack them."""
         if len(self._pool) > self._limits.busy_count:
             self._repair_at_ms = at_ms + self._limits.repair_interval_ms
             return
@@ -362,7 +374,8 @@ class Gossip:
         while self._relay:
             due_ms, hashes = self._relay[0]
             raws = self._pool.get_many(hashes)
-            # What has left the pool goes early: nobody need be woken for it.
+            # A batch that has left the pool is discarded early, which saves a timer
+            # wake-up.
             if due_ms > at_ms and any(raws):
                 return
             self._relay.popleft()
@@ -388,8 +401,9 @@ class Gossip:
         return outgoing
 
     def _next_repairs(self, entry: _Peer) -> list[bytes]:
-        """The oldest queued transactions that are still pending and that the peer
-        lacks."""
+        """Take the oldest transactions from a peer's backlog that are still pending and
+        that the peer lacks.
+        """
         chosen: list[bytes] = []
         size = 0
         backlog = entry.backlog
@@ -417,7 +431,9 @@ class Gossip:
 
 
 def _batches(raws: Sequence[bytes]) -> list[tuple[bytes, ...]]:
-    """Split into messages within MAX_BATCH_TRANSACTIONS and MAX_BATCH_BYTES."""
+    """Split transactions into messages within MAX_BATCH_TRANSACTIONS and
+    MAX_BATCH_BYTES.
+    """
     if not raws:
         return []
     if len(raws) <= MAX_BATCH_TRANSACTIONS and sum(map(len, raws)) <= MAX_BATCH_BYTES:
@@ -440,19 +456,21 @@ class _Want:
     missing: dict[Hash32, None]
     asked: Address
     requests: dict[int, Address] = field(default_factory=dict)
-    """Those without an answer, by number: one may come late, from far away."""
+    """The peer of each unanswered request, by request id. A distant peer may answer
+    late.
+    """
     deadline_ms: int = 0
     tried: list[Address] = field(default_factory=list)
 
 
 class Fetcher:
-    """Fetches the transactions of proposed blocks that are missing here. Pure.
+    """A state machine that fetches the missing transactions of proposed blocks.
 
-    The proposer is asked first, then the other peers in turn, one request at a time per
-    block; after a partial answer, the same peer is asked for the rest at once. If any
-    connected peer has the transactions, they are found; a silent peer costs one
-    timeout. Unexpected answers are ignored. The caller verifies hashes and reports
-    transactions from any source.
+    The proposer is asked first, then the other peers in turn, with one request at a
+    time per block. After a partial response, the same peer is asked for the rest. The
+    transactions are found if any connected peer has them, and a silent peer costs one
+    timeout. Unexpected responses are ignored. The caller verifies hashes, and reports
+    transactions that arrive from any source.
     """
 
     def __init__(self, limits: GossipLimits | None = None) -> None:
@@ -466,8 +484,9 @@ class Fetcher:
     def want(
         self, block: Hash32, missing: Iterable[Hash32], proposer: Address, at_ms: int
     ) -> list[Outgoing]:
-        """Request missing transactions of a block. With MAX_WANTS pending, the oldest
-        is abandoned."""
+        """Request a block's missing transactions. If MAX_WANTS blocks are being fetched
+        already, the oldest is abandoned.
+        """
         if block in self._wants:
             return []
         if len(self._wants) >= MAX_WANTS:
@@ -479,7 +498,7 @@ class Fetcher:
         return [self._ask(want, proposer, at_ms)]
 
     def is_expected(self, peer: Address, request_id: int) -> bool:
-        """True if this peer has a pending request with this number."""
+        """Return whether a request with this id to this peer is unanswered."""
         return self._find(peer, request_id) is not None
 
     def on_answer(
@@ -490,8 +509,9 @@ class Fetcher:
         at_ms: int,
         peers: Sequence[Address],
     ) -> tuple[list[Hash32], list[Outgoing]]:
-        """An answer with these (verified) hashes arrived: (complete blocks,
-        requests)."""
+        """Handle a response whose transactions have the verified hashes `held`. Return
+        the blocks that are now complete, and further requests.
+        """
         want = self._find(peer, request_id)
         if want is None:
             return [], []
@@ -503,15 +523,16 @@ class Fetcher:
         if progress:
             return complete, [self._ask(want, peer, at_ms)]
         if all(other in want.tried for other in peers):
-            # No peer has it: `tick` starts again, so that empty answers cannot cause a
-            # loop.
+            # No peer has the transactions. The next attempt waits for `tick`, so that
+            # empty responses cannot cause a busy loop.
             want.deadline_ms = at_ms + self._limits.request_timeout_ms
             return complete, []
         return complete, [self._ask(want, self._next_peer(want, peers), at_ms)]
 
     def on_held(self, hashes: Iterable[Hash32]) -> list[Hash32]:
-        """Transactions are now available, perhaps by gossip; returns blocks that are
-        complete."""
+        """Record that transactions are available, and return the blocks that are now
+        complete.
+        """
         for tx_hash in hashes:
             for want in self._wants.values():
                 want.missing.pop(tx_hash, None)
@@ -521,19 +542,19 @@ class Fetcher:
         return complete
 
     def forget(self, block: Hash32) -> None:
-        """The block is no longer needed."""
+        """Stop fetching a block's transactions."""
         self._wants.pop(block, None)
 
     def clear(self) -> None:
-        """No block is needed any more: a new height began."""
+        """Stop fetching for all blocks, because a new height has begun."""
         self._wants.clear()
 
     def deadline_ms(self) -> int | None:
-        """When `tick` will ask another peer."""
+        """Return when the earliest request times out, or None."""
         return min((want.deadline_ms for want in self._wants.values()), default=None)
 
     def tick(self, at_ms: int, peers: Sequence[Address]) -> list[Outgoing]:
-        """Ask the next peer where one did not answer."""
+        """Ask the next peer for each request that has timed out."""
         outgoing = []
         for want in self._wants.values():
             if at_ms >= want.deadline_ms:
@@ -552,7 +573,9 @@ class Fetcher:
         return Outgoing(peer, GetTransactions(self._request_id, hashes))
 
     def _next_peer(self, want: _Want, peers: Sequence[Address]) -> Address:
-        """The first connected peer not tried yet; if all were, start again."""
+        """Return the first connected peer that was not tried yet. Start over if all
+        were.
+        """
         fresh = [peer for peer in peers if peer not in want.tried]
         if fresh:
             return fresh[0]

@@ -1,4 +1,4 @@
-"""Wire messages between nodes, beside those of consensus."""
+"""The peer-to-peer messages other than those of consensus."""
 
 from dataclasses import dataclass
 
@@ -9,7 +9,7 @@ MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_RECORDS = 1_024
 RECORDS_SINCE = 4
-"""The wire version that brought NodeRecords."""
+"""The first wire version that supports NodeRecords."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class TransactionBatch:
 
 @dataclass(frozen=True, slots=True)
 class GetTransactions:
-    """Requests transactions by hash, which the sender needs for a proposal."""
+    """A request for transactions by hash, which the sender needs for a proposal."""
 
     request_id: int
     hashes: tuple[Hash32, ...]
@@ -30,7 +30,7 @@ class GetTransactions:
 
 @dataclass(frozen=True, slots=True)
 class Transactions:
-    """Answer to GetTransactions: the available ones, in any order."""
+    """The response to GetTransactions, with the available transactions in any order."""
 
     request_id: int
     transactions: tuple[bytes, ...]
@@ -38,25 +38,29 @@ class Transactions:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The sender's position in the chain; sent on connect and after commits."""
+    """The sender's head and pool size. It is sent on connecting, after commits and
+    periodically.
+    """
 
     height: int
     digest: Hash32
     pool_size: int
     has_log: bool = True
-    """False: a validator whose safety log is missing or foreign, so it cannot sign."""
+    """False if the sender's safety log is missing or belongs to another node, so that
+    it cannot sign.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Unlinked:
-    """Other validators that the sender, a validator, has no link with."""
+    """A validator's list of the other validators that it has no connection to."""
 
     validators: tuple[Address, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecords:
-    """Where nodes are found, as they say themselves."""
+    """Records in which nodes announce their own addresses."""
 
     seen_as: str
     """The receiver's IP address as the sender sees it; empty if the sender dialled."""
@@ -67,14 +71,14 @@ MAX_BLOCKS_PER_ANSWER = 128
 MAX_ANSWER_BYTES = 4_000_000
 MAX_OBSERVED_SIGNATURES = 16
 MAX_BARE_BYTES = 2_000
-"""A signed message without body and justification, a header at most."""
+"""Maximum size of a signed message without its transaction list and justification."""
 MAX_WAIT_MS = 10_000
-"""For collected signatures."""
+"""Maximum value of `CollectSignatures.wait_ms`."""
 
 
 @dataclass(frozen=True, slots=True)
 class GetBlocks:
-    """Requests certified blocks from height `first` on, at most `count`."""
+    """A request for up to `count` certified blocks, starting at height `first`."""
 
     request_id: int
     first: int
@@ -83,9 +87,11 @@ class GetBlocks:
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """Answer: (encoded block, encoded commit certificate) in ascending height.
+    """The response to GetBlocks: (encoded block, encoded certificate) by ascending
+    height.
 
-    Fewer than requested if the answer would be too large or the sender has no more.
+    It holds fewer blocks than requested if it would be too large or the sender has no
+    more.
     """
 
     request_id: int
@@ -94,7 +100,7 @@ class Blocks:
 
 @dataclass(frozen=True, slots=True)
 class GetBlockByDigest:
-    """Requests one block that was proposed or prepared at `height`, final or not."""
+    """A request for one block of a height, which may be proposed, prepared or final."""
 
     request_id: int
     height: int
@@ -103,7 +109,9 @@ class GetBlockByDigest:
 
 @dataclass(frozen=True, slots=True)
 class BlockByDigest:
-    """Answer: the encoded block, or empty if the sender does not have it."""
+    """The response to GetBlockByDigest. `block` is empty if the sender does not have
+    it.
+    """
 
     request_id: int
     block: bytes
@@ -111,8 +119,7 @@ class BlockByDigest:
 
 @dataclass(frozen=True, slots=True)
 class GetSignatures:
-    """Sent by a starting validator, to learn which newest signatures of its own others
-    have."""
+    """A validator's request for the newest messages that the peer has seen it sign."""
 
     request_id: int
     validator: Address
@@ -120,7 +127,9 @@ class GetSignatures:
 
 @dataclass(frozen=True, slots=True)
 class Signatures:
-    """Answer: encoded consensus messages signed by that validator, newest height."""
+    """The response to GetSignatures: the validator's encoded consensus messages of the
+    newest height.
+    """
 
     request_id: int
     messages: tuple[bytes, ...]
@@ -128,20 +137,22 @@ class Signatures:
 
 @dataclass(frozen=True, slots=True)
 class CollectSignatures:
-    """As GetSignatures, for a validator with too few links: the receiver also asks its
-    own peers, except those in `asked`."""
+    """A variant of GetSignatures for a validator with too few connections. The receiver
+    also asks its own peers, except those in `asked`.
+    """
 
     request_id: int
     validator: Address
     asked: tuple[Address, ...]
     wait_ms: int
-    """How long the sender waits for the answer."""
+    """Time for which the sender waits for the response."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectedSignatures:
-    """Answer: who was asked and answered, and the newest messages that any of them
-    knows."""
+    """The response to CollectSignatures: the validators that answered, and the newest
+    messages that any of them has seen.
+    """
 
     request_id: int
     witnesses: tuple[Address, ...]

@@ -1,12 +1,11 @@
-"""Signed, dated records of where a node is found. Pure.
+"""Signed, timestamped records in which a node announces its addresses.
 
-    record = sign_record(signer, domain, Kind.PUBLIC, at_ms, "https://anna.example")
+    record = sign_record(signer, domain, RecordKind.PUBLIC, at_ms, "https://a.example")
     record.is_signed(domain, verifier)
 
-A node says two things of itself, each in a record of its own, so that who asks a node's
-public port learns nothing about its place in the mesh: where peers dial it (`PEERS`),
-and under which URL everybody may ask it (`PUBLIC`). The newest record of a kind counts;
-an empty location says that there is none any more.
+A node announces its peer endpoints (`PEERS`) and its public JSON-RPC URL (`PUBLIC`) in
+separate records, so that clients of the public port learn nothing about the peer
+network. The newest record of each kind is valid. An empty location withdraws it.
 
 The node key signs keccak(rlp([DOMAIN, chain id, genesis hash, kind, [at, location]])).
 """
@@ -28,7 +27,7 @@ from chandlery.node.primitives.types import address as to_address
 DOMAIN = b"chandlery/node/1"
 MAX_LOCATION_BYTES = 256
 MAX_MS = 2**53
-"""Browsers count so far."""
+"""Upper bound of a timestamp, because JavaScript numbers are exact only up to here."""
 MAX_ENDPOINTS = 3
 MAX_RECORD_BYTES = 400
 MAX_IP_BYTES = 45
@@ -38,17 +37,17 @@ _URL = re.compile(rf"https?://{_HOST}(?::([0-9]{{1,5}}))?(?:/[\w.~/-]*)?", re.AS
 
 
 class RecordKind(IntEnum):
-    """What a record tells; the numbers are part of the protocol and never change."""
+    """The kind of address in a record. The numbers are part of the protocol."""
 
     PEERS = 1
-    """HOST:PORT for other nodes; several are separated by blanks."""
+    """The HOST:PORT endpoints for peers, separated by spaces."""
     PUBLIC = 2
-    """The URL of the JSON-RPC port for everybody."""
+    """The URL of the public JSON-RPC port."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """One record; `at_ms` is in milliseconds since 1970."""
+    """A node's signed announcement. `at_ms` is its Unix time in milliseconds."""
 
     address: Address
     kind: RecordKind
@@ -58,24 +57,26 @@ class NodeRecord:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where peers dial it."""
+        """Return the endpoints at which peers can dial the node."""
         return tuple(self.location.split()) if self.kind is RecordKind.PEERS else ()
 
     @property
     def is_near(self) -> bool:
-        """Whether only programs on the same machine find it there."""
+        """Return whether the record names an address that works only on the node's
+        machine.
+        """
         form = _ENDPOINT if self.kind is RecordKind.PEERS else _URL
         found = map(form.fullmatch, self.location.split())
         return any(match is not None and is_near(match[1]) for match in found)
 
     def encode(self) -> bytes:
-        """RLP; `decode_record` reads it."""
+        """Return the RLP encoding, which `decode_record` reads."""
         numbers = rlp.from_int(self.kind), rlp.from_int(self.at_ms)
         fields = [self.address, *numbers, self.location.encode(), self.signature]
         return rlp.encode(fields)
 
     def is_signed(self, domain: SigningDomain, verifier: Verifier) -> bool:
-        """Whether the node itself says so."""
+        """Return whether the record is signed by the node that it describes."""
         digest = _digest(domain, self.kind, self.at_ms, self.location)
         try:
             return verifier.recover(digest, self.signature) == self.address
@@ -84,7 +85,7 @@ class NodeRecord:
 
 
 def decode_record(raw: bytes) -> NodeRecord:
-    """Raises ValueError; the signature is checked by `is_signed`."""
+    """Decode a record without checking its signature. Raises ValueError."""
     fields = list(map(rlp.to_bytes, rlp.to_list(rlp.decode(raw))))
     if len(fields) != 5 or len(fields[4]) != 65:
         raise ValueError("expected five fields, the last one a signature")
@@ -97,7 +98,7 @@ def decode_record(raw: bytes) -> NodeRecord:
 
 
 def ip_of(text: str) -> str:
-    """An IP address as peers are told of it; empty for any other text."""
+    """Return an IP address in canonical form, or "" for any other text."""
     try:
         address = ip_address(text.partition("%")[0])
     except ValueError:
@@ -106,7 +107,7 @@ def ip_of(text: str) -> str:
 
 
 def read_ip(raw: bytes) -> str:
-    """What `ip_of` gave. Raises ValueError."""
+    """Decode an IP address in the canonical form of `ip_of`. Raises ValueError."""
     text = raw.decode("ascii")
     if ip_of(text) != text:
         raise ValueError("expected an IP address")
@@ -116,13 +117,13 @@ def read_ip(raw: bytes) -> str:
 def sign_record(
     signer: Signer, domain: SigningDomain, kind: RecordKind, at_ms: int, location: str
 ) -> NodeRecord:
-    """A record of the signer itself."""
+    """Create and sign a record that describes the signer."""
     signature = signer.sign(_digest(domain, kind, at_ms, location))
     return NodeRecord(signer.address, kind, at_ms, location, signature)
 
 
 def is_location(kind: RecordKind, text: str) -> bool:
-    """Whether a record of this kind may say so; nobody dials or shows other texts."""
+    """Return whether a text is a valid location for a record of this kind."""
     if len(text) > MAX_LOCATION_BYTES:
         return False
     if not text:
@@ -135,7 +136,7 @@ def is_location(kind: RecordKind, text: str) -> bool:
 
 
 def is_near(host: str) -> bool:
-    """Whether a host is the machine that asks for it."""
+    """Return whether a host is localhost, or a loopback or unspecified address."""
     try:
         address = ip_address(host.strip("[]"))
     except ValueError:
@@ -144,7 +145,9 @@ def is_near(host: str) -> bool:
 
 
 def _is_reachable(found: re.Match[str] | None) -> bool:
-    """Whether host and port can be ones. Systems take 127.1 for an address, too."""
+    """Return whether a matched host and port are valid. A host that ends in a number
+    must be a complete IP address, because resolvers read 127.1 as an address too.
+    """
     if found is None or not 0 < int(found[2] or 80) <= 65_535:
         return False
     host = found[1]
@@ -167,69 +170,72 @@ def _digest(
 
 MAX_OTHERS = 512
 MAX_AHEAD_MS = 24 * 3_600_000
-"""Clocks are wrong sometimes. A record from a later time would hide all that follow."""
+"""Maximum time by which a record may be dated in the future. A record from a wrong
+clock would otherwise supersede all later ones.
+"""
 KEPT_MS = 24 * 3_600_000
 RENEW_MS = 3_600_000
-"""How often a node signs its records anew."""
+"""Interval at which a node signs its records again."""
 TELL_MS = 200
-"""News are gathered for so long."""
+"""Time for which new records are batched before they are forwarded."""
 AGAIN_MS = 10_000
 
 Key = tuple[Address, RecordKind]
 
 
 class AddressBook:
-    """The newest signed records of where nodes are found, and what to tell peers.
-    Pure.
+    """The newest records of other nodes, and the schedule for forwarding them.
 
-        book.restore(records)               those of the last run
-        book.is_news(record, wall_ms)       is it worth checking its signature?
-        book.note(record, source, now_ms)   keep it, and pass it on
-        book.due(now_ms)                    what to pass on now, and whom it came from
+        book.restore(records)               # loads the records of the last run
+        book.is_news(record, wall_ms)       # says whether to check the signature
+        book.note(record, source, now_ms)   # stores a record and schedules it
+        book.due(now_ms)                    # returns the records to forward
 
-    `wall_ms` counts from 1970, as the dates of records do, `now_ms` never goes
-    back.
+    `wall_ms` is Unix time, like the dates of records; `now_ms` is monotonic.
 
-    Members are validators and candidates: theirs are kept for good, since one may
-    come back after months. Of others at most MAX_OTHERS are kept, for a day; as
-    long as these are fresh, nobody who makes new keys can displace them. Each
-    record is passed on once, and those of one node at most every AGAIN_MS, however
-    often it signs.
+    Members are validators and candidates. Their records are kept indefinitely, since a
+    member may return after months. At most MAX_OTHERS other records are kept, for a
+    day, and new keys cannot displace them meanwhile. Each record is forwarded once, and
+    those of one node at most every AGAIN_MS.
     """
 
     def __init__(self) -> None:
         self._records: dict[Key, NodeRecord] = {}
         self._members: Mapping[Address, None] = MappingProxyType({})
         self._pending: dict[Key, tuple[int, Address | None]] = {}
-        """When to tell of it, and who need not be told."""
+        """For each record to forward, the due time and the peer that it came from."""
         self._told_ms: dict[Key, int] = {}
         self.on_change: Callable[[], None] = _nothing
-        """Called when members or, perhaps many, records have changed."""
+        """Called after the members have changed or a batch of records has arrived."""
 
     def restore(self, records: Iterable[NodeRecord]) -> None:
-        """Add what was kept over a restart; nobody is told."""
+        """Add the records that were saved before a restart, without forwarding them."""
         self._records.update({(r.address, r.kind): r for r in records})
 
     def set_members(self, members: Iterable[Address]) -> None:
-        """Who is a validator or candidate now."""
+        """Set the current validators and candidates."""
         self._members = dict.fromkeys(members)
         self.on_change()
 
     def is_member(self, address: Address) -> bool:
-        """Whether it is a validator or candidate."""
+        """Return whether an address is a validator or candidate."""
         return address in self._members
 
     def get(self, address: Address, kind: RecordKind) -> NodeRecord | None:
-        """The newest record of a node."""
+        """Return a node's newest record of a kind."""
         return self._records.get((address, kind))
 
     def all(self, wall_ms: int) -> list[NodeRecord]:
-        """Members' records, then those of others from the last day, newest first."""
+        """Return the members' records, then other nodes' records of the last day. Each
+        group is sorted newest first.
+        """
         fresh = [r for r in self._records.values() if not self._is_old(r, wall_ms)]
         return sorted(fresh, key=lambda r: (not self.is_member(r.address), -r.at_ms))
 
     def is_news(self, record: NodeRecord, wall_ms: int) -> bool:
-        """Whether the record is newer than what is known, and there is room for it."""
+        """Return whether a record is newer than the stored one, and there is room for
+        it.
+        """
         key, latest_ms = (record.address, record.kind), wall_ms + MAX_AHEAD_MS
         known = self._records.get(key)
         if record.at_ms > latest_ms or self._is_old(record, wall_ms):
@@ -239,14 +245,16 @@ class AddressBook:
         return self.is_member(record.address) or self._has_room(wall_ms)
 
     def next_ms(self, address: Address, kind: RecordKind, wall_ms: int) -> int:
-        """The date of a node's next record, also if its clock was set back."""
+        """Return a timestamp for a node's next record that supersedes its last one,
+        even if the clock was set back.
+        """
         known = self._records.get((address, kind))
         if known is None or known.at_ms > wall_ms + MAX_AHEAD_MS:
             return wall_ms
         return max(wall_ms, known.at_ms + 1)
 
     def note(self, record: NodeRecord, source: Address | None, now_ms: int) -> None:
-        """Keep a signed record that is news, and pass it on to all but its source."""
+        """Store a verified record, and schedule it for all peers except its source."""
         key = record.address, record.kind
         self._records[key] = record
         again_ms = self._told_ms.get(key, now_ms - AGAIN_MS) + AGAIN_MS
@@ -254,11 +262,11 @@ class AddressBook:
         self._pending[key] = due_ms, source
 
     def deadline_ms(self) -> int | None:
-        """When there is something to pass on."""
+        """Return when the next record is due to be forwarded, or None."""
         return min((due_ms for due_ms, _ in self._pending.values()), default=None)
 
     def due(self, now_ms: int) -> list[tuple[NodeRecord, Address | None]]:
-        """What is to be passed on now, each with the peer that it came from."""
+        """Return the records to forward now, each with the peer that it came from."""
         found = []
         for key, (due_ms, source) in list(self._pending.items()):
             if due_ms <= now_ms:
@@ -273,7 +281,9 @@ class AddressBook:
         return is_old and not self.is_member(record.address)
 
     def _has_room(self, wall_ms: int) -> bool:
-        """Room for one more that is no member; forgets old ones where there is none."""
+        """Return whether another non-member's record fits, deleting expired ones if
+        needed.
+        """
         others = [key for key in self._records if not self.is_member(key[0])]
         if len(others) < MAX_OTHERS:
             return True

@@ -76,7 +76,7 @@ class TxPool:
         self._entries: dict[Hash32, Entry] = {}
         self._queues: dict[Address, SenderQueue] = {}
         self._local: dict[Hash32, Entry] = {}
-        """Those of this node's own clients, oldest first."""
+        """The transactions that this node's own clients submitted, oldest first."""
         self._quarantined: dict[Hash32, tuple[str, int]] = {}
         """The reason and the end of each quarantine."""
         self.drops = RecentDrops()
@@ -85,7 +85,8 @@ class TxPool:
         self._gapped = 0
         self._seq = 0
         self._expired_at_ms = 0
-        # The worst rank, if a search since the last block found nothing to evict.
+        # The lowest rank in the pool, cached if a search since the last block found
+        # nothing to evict.
         self._staying: Rank | None = None
 
     def __len__(self) -> int:
@@ -96,12 +97,14 @@ class TxPool:
 
     @property
     def size_bytes(self) -> int:
-        """Total size of the raw transactions."""
+        """Return the total size of the raw transactions."""
         return self._bytes
 
     @property
     def counts(self) -> tuple[int, int]:
-        """(executable, behind a nonce gap)."""
+        """Return the numbers of executable transactions and of those behind a nonce
+        gap.
+        """
         return len(self._entries) - self._gapped, self._gapped
 
     # Admission
@@ -114,12 +117,12 @@ class TxPool:
         at_ms: int,
         is_local: bool = False,
     ) -> AddResult:
-        """Admit valid transactions; returns one admission per entry, in order.
+        """Admit valid transactions and return one admission per entry, in order.
 
-        `accounts` gives (nonce, balance) at the head for every sender of the entries; a
-        missing one counts as an empty account. `is_local` marks transactions of this
-        node's own clients, which have less room (`PoolLimits.room`) and are harder to
-        evict (`worse_than`).
+        `accounts` gives each sender's (nonce, balance) at the head; a missing sender
+        counts as an empty account. `is_local` marks transactions from this node's own
+        clients, which get less of the pool (`PoolLimits.room`) but are harder to evict
+        (`worse_than`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self._expire(at_ms)
@@ -205,7 +208,9 @@ class TxPool:
     def _make_payable(
         self, queue: SenderQueue, nonce: int, more: int, batch: _Batch
     ) -> bool:
-        """Drop what waits behind a gap if it takes the money of an executable one."""
+        """Drop transactions behind a nonce gap whose funds an executable transaction
+        needs. Return whether the sender can then pay `more` wei.
+        """
         displaced = queue.displaced_by(nonce, more)
         for entry in displaced or ():
             self._remove(queue, entry)
@@ -226,13 +231,17 @@ class TxPool:
     def _make_room(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
     ) -> bool:
-        """Evict worse transactions, at most a fixed number, since the search scans all
-        senders. A search without result is remembered until the next block."""
+        """Evict lower-ranked transactions and return whether the new one now fits.
+
+        A search scans all senders, so it evicts several transactions (`evict_share`),
+        and an unsuccessful search is cached until the next block.
+        """
         is_first = not queue.txs and info.nonce == queue.nonce
         transactions, most_bytes = room = self.limits.room(batch.is_local, is_first)
         if not self._is_full(raw, room):
             return True
-        # It needs one place, however much of the reserve others have taken.
+        # The new transaction needs only one slot, even if peers have filled the
+        # reserve.
         room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
         newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
         if self._staying is not None and not gives_way(self._staying, newcomer):
@@ -255,31 +264,29 @@ class TxPool:
     # Selection and queries
 
     def select(self, gas: int, max_bytes: int, base_fee: int) -> Selection:
-        """Return the best candidates for a block, in execution order (see `best`).
-
-        They stay in the pool until `on_block`. A sender is skipped if its next
-        transaction does not fit or does not cover the base fee.
+        """Return the best candidates for a block, in execution order (see `best`). They
+        stay in the pool until `on_block`.
         """
         return best(self._queues.values(), gas, max_bytes, base_fee)
 
     def has_executable(self, base_fee: int) -> bool:
-        """True if `select` with enough room would return anything."""
+        """Return whether any transaction is executable and covers the base fee."""
         if len(self._entries) == self._gapped:
             return False
         return any(is_payable(queue, base_fee) for queue in self._queues.values())
 
     def get(self, tx_hash: Hash32) -> Entry | None:
-        """A pending transaction."""
+        """Return a pending transaction, or None."""
         return self._entries.get(tx_hash)
 
     def get_many(self, hashes: Sequence[Hash32]) -> list[bytes | None]:
-        """Raw bytes by hash, None where the pool has none; in order."""
+        """Return the raw transaction for each hash, or None where it is not pending."""
         entries = self._entries
         found = [entries.get(tx_hash) for tx_hash in hashes]
         return [entry.raw if entry is not None else None for entry in found]
 
     def oldest(self, count: int) -> list[tuple[Hash32, bytes]]:
-        """Up to `count` transactions in the order of their admission."""
+        """Return up to `count` transactions in the order of their admission."""
         return [(h, entry.raw) for h, entry in islice(self._entries.items(), count)]
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
@@ -313,17 +320,18 @@ class TxPool:
         return {at: (queue.nonce, queue.balance) for at, queue in self._queues.items()}
 
     def next_nonce(self, sender: Address) -> int | None:
-        """The nonce after the sender's executable transactions; None if there are
-        none."""
+        """Return the nonce that follows the sender's executable transactions, or None
+        if the sender has nothing in the pool.
+        """
         queue = self._queues.get(sender)
         return queue.ready_end if queue is not None else None
 
     def content(self) -> Content:
-        """All transactions by sender (txpool_content)."""
+        """Return all transactions by sender, for txpool_content."""
         return _content(self._queues.values())
 
     def content_from(self, sender: Address) -> Content:
-        """One sender's transactions (txpool_contentFrom)."""
+        """Return one sender's transactions, for txpool_contentFrom."""
         queue = self._queues.get(sender)
         return _content([queue] if queue is not None else [])
 
@@ -335,12 +343,10 @@ class TxPool:
         touched: Iterable[tuple[Address, int, int]],
         at_ms: int,
     ) -> list[Dropped]:
-        """Update the pool for a final block. `touched` is (sender, nonce, balance)
-        after it.
+        """Remove a final block's transactions, and return those that had to be dropped.
 
-        Included transactions are removed, and the next nonces become executable.
-        Returns those removed for another reason. Also used for accounts that changed
-        without a block, with an empty `included`.
+        `touched` holds (sender, nonce, balance) after the block. To report changed
+        accounts without a block, pass an empty `included`.
         """
         done = frozenset(included)
         self._staying = None
@@ -411,7 +417,7 @@ class TxPool:
         return dropped
 
     def expire(self, at_ms: int) -> list[Dropped]:
-        """Drop transactions past their lifetime; checks every EXPIRE_INTERVAL_MS."""
+        """Drop expired transactions, checking at most once per EXPIRE_INTERVAL_MS."""
         return self._record(self._expire(at_ms))
 
     def _record(self, dropped: list[Dropped]) -> list[Dropped]:
@@ -466,7 +472,7 @@ class TxPool:
             self._bytes -= len(raw)
 
     def _trim(self, queue: SenderQueue) -> list[Dropped]:
-        """Transactions behind a new nonce gap now count against the limits of gaps."""
+        """Evict a sender's highest nonces until the nonce gap limits hold again."""
         dropped = []
         while queue.gapped and (
             queue.gapped > self.limits.gapped_per_sender

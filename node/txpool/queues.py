@@ -1,5 +1,5 @@
-"""Transactions that wait, by sender: which are admitted, next, give way, or replace
-another.
+"""Per-sender transaction queues, and the rules for admission, ordering, eviction and
+replacement.
 
 Refusals use geth's wording.
 """
@@ -16,7 +16,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 
 class Entry(NamedTuple):
-    """One pending transaction; `seq` numbers admissions, `at_ms` is the time."""
+    """A pending transaction, with the sequence number and time of its admission."""
 
     info: TxInfo
     raw: bytes
@@ -25,7 +25,9 @@ class Entry(NamedTuple):
 
 
 class Refusal(StrEnum):
-    """Why a transaction was not admitted; client libraries match these texts."""
+    """The reason why a transaction was not admitted. Client libraries match these
+    texts.
+    """
 
     ALREADY_KNOWN = "already known"
     NONCE_TOO_LOW = "nonce too low"
@@ -43,21 +45,21 @@ class Refusal(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The result for one transaction: admitted (`refusal` is None), or why not."""
+    """The result of offering one transaction. It was admitted if `refusal` is None."""
 
     refusal: Refusal | None = None
     detail: str = ""
     replaced: Hash32 | None = None
-    """The transaction of the same sender and nonce that this one took the place of."""
+    """The hash of the transaction with the same sender and nonce that was replaced."""
 
     @property
     def ok(self) -> bool:
-        """True if this call added the transaction to the pool."""
+        """Return whether the transaction was added to the pool."""
         return self.refusal is None
 
     @property
     def message(self) -> str:
-        """The error for the sender: geth's wording, then the numbers."""
+        """Return the error for the sender: geth's wording, followed by the details."""
         if self.refusal is None:
             return ""
         return f"{self.refusal}: {self.detail}" if self.detail else str(self.refusal)
@@ -67,7 +69,7 @@ ADMITTED = Admission()
 
 
 class DropReason(StrEnum):
-    """Why an admitted transaction was removed without being included."""
+    """The reason why an admitted transaction was removed without being included."""
 
     REPLACED = "replaced by another transaction with its nonce"
     NONCE_USED = "another transaction used its nonce"
@@ -91,7 +93,7 @@ class Dropped:
 
     @property
     def message(self) -> str:
-        """The reason and its details, for the sender."""
+        """Return the reason and its details, for the sender."""
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
 
     @classmethod
@@ -101,14 +103,15 @@ class Dropped:
 
     @classmethod
     def evicted(cls, entry: Entry) -> "Dropped":
-        """One for which there is no room now."""
+        """Describe the eviction of an entry from a full pool."""
         return cls.of(entry, DropReason.EVICTED)
 
 
 @dataclass(frozen=True, slots=True)
 class AddResult:
-    """One admission per entry, in order, and the transactions that were removed for
-    them."""
+    """The result of `TxPool.add`: one admission per entry, in order, and the
+    transactions that were dropped.
+    """
 
     admissions: list[Admission]
     dropped: list[Dropped]
@@ -124,14 +127,18 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """The pool by sender, in nonce order: executable, and behind a nonce gap."""
+    """The pool's transactions by sender, in nonce order. `pending` holds the executable
+    ones and `queued` those behind a nonce gap.
+    """
 
     pending: dict[Address, list[Entry]]
     queued: dict[Address, list[Entry]]
 
 
 def effective_tip(info: TxInfo, base_fee: int) -> int:
-    """Wei per gas for the proposer; negative if the base fee is not covered."""
+    """Return the proposer's tip in wei per gas; it is negative if the transaction does
+    not cover the base fee.
+    """
     return min(info.priority_fee, info.max_fee - base_fee)
 
 
@@ -142,57 +149,64 @@ QUARANTINE_MS = 600_000
 """Time for which peers cannot offer a transaction that the executor failed on."""
 
 EXPIRE_INTERVAL_MS = 5_000
-"""Minimum interval between checks of lifetimes, which scan the whole pool."""
+"""Minimum interval between expiry checks, because each one scans the whole pool."""
 
 MINIMUM_GAS = 21_000
-"""The minimum gas of a transaction: a selection with less room left is complete."""
+"""The least gas that any transaction uses."""
 
 
 @dataclass(frozen=True, slots=True)
 class PoolLimits:
-    """Settings of `[txpool]`; the pool reports the consequence of reaching one."""
+    """The pool's limits, some of which come from the `[txpool]` settings."""
 
     transactions: int = 20_000
     bytes: int = 64_000_000
     per_sender: int = 2_048
     gapped_per_sender: int = 1_024
     gapped_share: float = 0.25
-    """Part of `transactions` that may wait behind a missing nonce."""
+    """Maximum share of `transactions` that may be behind nonce gaps."""
     lifetime_ms: int = 3 * 3_600_000
     gapped_lifetime_ms: int = 600_000
     stuck_ms: int = 3_000
-    """Zero base fee only: after waiting this long, an equal price replaces."""
+    """With a zero base fee, the age after which a transaction can be replaced at the
+    same price.
+    """
     price_bump_percent: int = 10
     min_priority_fee: int = 0
-    """Wei per gas below which nothing is admitted."""
+    """Minimum priority fee for admission, in wei per gas."""
     transaction_gas: int = 30_000_000
-    """The block gas limit: more can never be included."""
+    """Maximum gas that a transaction may declare, normally the block gas limit."""
     transaction_bytes: int = 4_000_000
-    """The limit of a block's body: more can never be included."""
+    """Maximum size of a transaction, normally that of a block body."""
     reserved_share: float = 1 / 8
-    """Part of `transactions` and `bytes` that this node's own clients cannot use: it is
-    for what other validators have admitted. Half of it is open to a client who has
-    nothing waiting, so that a flood of a few senders keeps no newcomer out."""
+    """Share of `transactions` and `bytes` that is reserved for transactions from peers.
+    Half of it is also open to local senders with nothing pending, so that a flood from
+    a few senders cannot keep new senders out.
+    """
     evict_share: float = 1 / 256
-    """Part of a full pool that one search for worse transactions frees at most."""
+    """Share of a full pool that one eviction search tries to free."""
 
     def room(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
-        """(transactions, bytes) available to local clients, or to peers. `is_first`:
-        nothing else of the sender waits."""
+        """Return the (transactions, bytes) available to local clients or to peers.
+        `is_first` means that the sender has no other pending transaction.
+        """
         reserved = self.reserved_share / 2 if is_first else self.reserved_share
         share = 1 - reserved if is_local else 1
         return int(self.transactions * share), int(self.bytes * share)
 
     @property
     def gapped(self) -> int:
-        """Transactions allowed behind nonce gaps, for all senders together."""
+        """Return the maximum number of transactions behind nonce gaps, over all
+        senders.
+        """
         return int(self.transactions * self.gapped_share)
 
     def never_included(
         self, info: TxInfo, size: int, base_fee: int
     ) -> Admission | None:
-        """The refusal of a transaction that no block will ever take; it would keep the
-        sender's next ones waiting."""
+        """Return a refusal if no block could ever include the transaction, since it
+        would block the sender's later ones.
+        """
         if info.gas_limit > self.transaction_gas:
             detail = f"gas {info.gas_limit}, limit {self.transaction_gas}"
             return Admission(Refusal.GAS_LIMIT, detail)
@@ -230,7 +244,7 @@ class SenderQueue:
 
     @property
     def gapped(self) -> int:
-        """The number of transactions behind a nonce gap."""
+        """Return the number of transactions behind a nonce gap."""
         return len(self.txs) - (self.ready_end - self.nonce)
 
     def put(self, entry: Entry) -> None:
@@ -242,14 +256,14 @@ class SenderQueue:
             self._extend()
 
     def replace(self, entry: Entry) -> Entry:
-        """Replace the entry with the same nonce; returns the old one."""
+        """Replace the entry that has the same nonce, and return the old entry."""
         old = self.txs[entry.info.nonce]
         self.txs[entry.info.nonce] = entry
         self.cost += entry.info.max_cost - old.info.max_cost
         return old
 
     def remove(self, nonce: int) -> Entry:
-        """Remove an entry; those above it now wait for its nonce."""
+        """Remove and return an entry, which leaves a gap before any higher nonces."""
         entry = self.txs.pop(nonce)
         self.cost -= entry.info.max_cost
         if nonce < self.ready_end:
@@ -257,7 +271,9 @@ class SenderQueue:
         return entry
 
     def advance(self, nonce: int) -> list[Entry]:
-        """The account's nonce is now `nonce`: remove all entries below, in order."""
+        """Raise the account's nonce, and remove and return the entries below it, in
+        order.
+        """
         if nonce <= self.nonce:
             return []
         gone = range(self.nonce, min(nonce, self.ready_end))
@@ -273,11 +289,12 @@ class SenderQueue:
         return used
 
     def displaced_by(self, nonce: int, more: int) -> list[Entry] | None:
-        """The entries to remove so that `more` wei for this nonce are payable, the last
-        first; None if that is impossible.
+        """Return the entries to remove, highest nonce first, so that the sender can pay
+        `more` wei for this nonce. Return None if that is impossible.
 
-        Only entries behind the gap give way, and only to an executable one: it would
-        wait for as long as they do, and they for it.
+        Only entries behind a nonce gap are removed, and only for an executable
+        transaction. Otherwise they would hold the funds of the transaction that they
+        are waiting for.
         """
         over = self.cost + more - self.balance
         if over <= 0:
@@ -292,7 +309,9 @@ class SenderQueue:
         return gone if over <= 0 else None
 
     def insufficient(self, more: int) -> Admission:
-        """The refusal of what costs `more` wei than the sender has left."""
+        """Return the refusal for a sender who cannot pay `more` wei in addition to the
+        pending transactions.
+        """
         overshot = self.cost + more - self.balance
         detail = (
             f"balance {self.balance}, queued cost {self.cost}, tx cost {more}, "
@@ -319,8 +338,9 @@ class SenderQueue:
         return ""
 
     def unpayable(self) -> list[int]:
-        """Nonces of transactions that cost more than the whole balance, highest
-        first."""
+        """Return the nonces, highest first, of the transactions that each cost more
+        than the balance.
+        """
         if self.cost <= self.balance:
             return []
         found = [
@@ -329,17 +349,17 @@ class SenderQueue:
         return sorted(found, reverse=True)
 
     def tail(self) -> Entry:
-        """The entry with the highest nonce, on which no other depends."""
+        """Return the entry with the highest nonce, on which no other entry depends."""
         if self.gapped:
             return self.txs[max(self.txs)]
         return self.txs[self.ready_end - 1]
 
     def ready(self) -> list[Entry]:
-        """Executable entries in order."""
+        """Return the executable entries in nonce order."""
         return [self.txs[at] for at in range(self.nonce, self.ready_end)]
 
     def waiting(self) -> list[Entry]:
-        """Entries behind a nonce gap, in order."""
+        """Return the entries behind a nonce gap in nonce order."""
         return [self.txs[at] for at in sorted(self.txs) if at >= self.ready_end]
 
     def _extend(self) -> None:
@@ -358,14 +378,14 @@ def best(
     MINIMUM_GAS here, and the executor takes as many as really fit. A sender is skipped
     if its next transaction cannot fit or does not cover the base fee.
 
-    They are ordered by effective tip (min of priority fee and max fee - base fee), each
-    sender's nonces in order. At equal tips, the n-th transaction of every sender comes
-    before anyone's (n+1)-th, then the earlier arrival. So with free gas, a flood from
-    one sender cannot delay another's first transaction.
+    Transactions are ordered by effective tip, keeping each sender's nonces in order. At
+    equal tips, every sender's n-th transaction precedes any sender's (n+1)-th, and then
+    the earlier arrival wins. So even with free gas, a flood from one sender cannot
+    delay another sender's first transaction.
     """
     chosen = Selection([], [])
-    # (-tip, index within the sender, arrival, nonce, queue, entry); arrivals are
-    # unique.
+    # Heap items are (-tip, index within the sender, arrival, nonce, queue, entry).
+    # Arrival numbers are unique, so later fields are never compared.
     heap: list[tuple[int, int, int, int, SenderQueue, Entry]] = []
     for queue in queues:
         if is_payable(queue, base_fee):
@@ -395,25 +415,32 @@ def best(
 
 
 def is_payable(queue: SenderQueue, base_fee: int) -> bool:
-    """True if the sender's next transaction is here and covers the base fee."""
+    """Return whether the sender's next nonce is pending and covers the base fee."""
     if queue.ready_end == queue.nonce:
         return False
     return queue.txs[queue.nonce].info.max_fee >= base_fee
 
 
 FLOOD_FACTOR = 2
-"""How many times as much a sender must hold to give way at one price."""
+"""At equal tips, a sender is evicted only if it has more than this many times the
+pending transactions of the new transaction's sender.
+"""
 
 SMALL_BYTES = 3_000
-"""Transactions behind gaps that are no larger cannot fill a pool: their number is
-limited."""
+"""Size up to which a local transaction behind a nonce gap is protected from eviction.
+Their number is limited, so transactions of this size cannot fill the pool.
+"""
 
 Rank: TypeAlias = tuple[int, int, int]
-"""(executable, effective tip, minus the sender's count): the smallest leaves first."""
+"""An eviction rank: (is executable, effective tip, negated number of the sender's
+transactions). The lowest rank is evicted first.
+"""
 
 
 def rank(info: TxInfo, queue: SenderQueue, count: int, base_fee: int) -> Rank:
-    """The rank of a transaction that is, or would be, the sender's highest nonce."""
+    """Return the rank of a transaction that has, or would have, its sender's highest
+    nonce.
+    """
     executable = int(info.nonce <= queue.ready_end)
     return executable, effective_tip(info, base_fee), -count
 
@@ -424,19 +451,18 @@ def worse_than(
     base_fee: int,
     local: Container[Hash32] = (),
 ) -> Iterator[tuple[SenderQueue, Entry]]:
-    """Candidates for eviction from a full pool in favour of the newcomer, worst first.
-    The caller removes each one before requesting the next.
+    """Yield the transactions that may be evicted for a new one, lowest rank first. The
+    caller must remove each one before requesting the next.
 
-    Only a sender's highest nonce can be evicted, so that the others stay executable.
-    The order is: transactions behind a nonce gap before executable ones, lower
-    effective tip before higher, and at equal price those of the sender with the most
-    transactions. At equal price, a sender's transaction is evicted only for a sender
-    with less than half as many. So a flood makes room for others, while the senders of
-    an overloaded network, who all have about as many, do not evict each other's
-    transactions, which would create nonce gaps.
+    Only a sender's highest nonce is evicted, so that its other transactions stay
+    executable. Transactions behind a nonce gap go first, then those with a lower tip,
+    then those of the sender with the most transactions. At equal tips, eviction favours
+    only a sender with less than half as many. So a flooding sender is evicted for
+    others, but the senders on an overloaded network do not evict each other, which
+    would create nonce gaps.
 
-    What this node accepted from its own clients (`local`) gives way only to a higher
-    tip, unless it is large and behind a gap: no other node need have it.
+    A transaction from a local client may exist on no other node. It is evicted only for
+    a higher tip, unless it is large and behind a nonce gap.
     """
     heap: list[tuple[Rank, int, SenderQueue]] = []
     for queue in queues:
@@ -457,13 +483,15 @@ def worse_than(
 def worst_rank(
     queues: Iterable[SenderQueue], base_fee: int, local: Container[Hash32] = ()
 ) -> Rank | None:
-    """The rank of the first candidate; if it is not evicted, none is."""
+    """Return the lowest rank in the pool, or None if the pool is empty."""
     ranks = (_ranked(queue, base_fee, local)[0] for queue in queues if queue.txs)
     return min(ranks, default=None)
 
 
 def gives_way(worst: Rank, newcomer: Rank) -> bool:
-    """True if the first would be evicted for the second."""
+    """Return whether a transaction of rank `worst` is evicted for one of rank
+    `newcomer`.
+    """
     if worst[:2] != newcomer[:2]:
         return worst < newcomer
     return -worst[2] > FLOOD_FACTOR * -newcomer[2]
@@ -472,7 +500,7 @@ def gives_way(worst: Rank, newcomer: Rank) -> bool:
 def _ranked(
     queue: SenderQueue, base_fee: int, local: Container[Hash32]
 ) -> tuple[Rank, int, SenderQueue]:
-    """Ties are broken by the newest arrival first; `seq` is unique."""
+    """Return a queue's heap item. Among equal ranks, the newest arrival goes first."""
     entry = queue.tail()
     executable, tip, count = rank(entry.info, queue, len(queue.txs), base_fee)
     if entry.info.hash in local and (executable or len(entry.raw) <= SMALL_BYTES):
@@ -485,10 +513,8 @@ def refuse_evicted(
     admissions: list[Admission],
     dropped: Sequence[Dropped],
 ) -> list[Dropped]:
-    """Correct the results of transactions that were evicted by later ones of the same
-    call.
-
-    They were never admitted. Returns all other dropped transactions.
+    """Turn admissions into refusals for transactions that a later one of the same batch
+    evicted. Return the remaining drops.
     """
     evicted = {item.hash: item for item in dropped if item.reason is DropReason.EVICTED}
     for position, (info, _) in enumerate(entries if evicted else ()):
@@ -505,13 +531,12 @@ def refuse_evicted(
 
 @dataclass(frozen=True, slots=True)
 class ReplacementRule:
-    """Decides when a transaction replaces another with the same sender and nonce.
+    """The rule by which a transaction replaces another with the same sender and nonce.
 
-    As in geth, both fees must rise by a percentage. With a zero base fee a percentage
-    has no effect: there, neither fee may fall, and one must rise by at least a wei.
-    Since senders of free transactions may have no ether, an equal price also replaces a
-    transaction that has been pending for `stuck_ms`, which allows one replacement per
-    nonce per waiting period.
+    As in geth, both fees must rise by a percentage. With a zero base fee, a percentage
+    of zero is meaningless, so neither fee may fall and one must rise by at least one
+    wei. Senders of free transactions may have no ether, so an equal price also replaces
+    a transaction that has been pending for `stuck_ms`.
     """
 
     zero_base_fee: bool
@@ -519,7 +544,7 @@ class ReplacementRule:
     stuck_ms: int
 
     def outbids(self, info: TxInfo, old: Entry, at_ms: int) -> bool:
-        """True if `info` may replace `old` now."""
+        """Return whether `info` may replace `old` now."""
         max_fee, priority_fee = old.info.max_fee, old.info.priority_fee
         if info.max_fee < max_fee or info.priority_fee < priority_fee:
             return False
