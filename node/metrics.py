@@ -49,23 +49,29 @@ LABELS = {
     "rpc_refusals": ("reason", "JSON-RPC messages refused by a limit, by reason"),
     "peer_messages_sent": ("kind", "messages sent to peers"),
     "peer_messages_received": ("kind", "messages received from peers"),
-    "peer_bytes_sent": ("kind", "bytes sent to peers, by message"),
-    "peer_bytes_received": ("kind", "bytes received from peers, by message"),
+    "peer_bytes_sent": ("kind", "bytes sent to peers, by kind of message"),
+    "peer_bytes_received": ("kind", "bytes received from peers, by kind of message"),
     "peer_refusals": ("reason", "peers and messages refused, by reason"),
     "commit_rounds": ("round", "blocks committed, by round"),
     "proposed_blocks": ("validator", "final blocks, by proposer"),
     "missed_blocks": ("validator", "turns to propose that a validator missed"),
-    "late_messages": ("kind", "consensus messages of heights that were final already"),
+    "late_messages": ("kind", "consensus messages for heights that were already final"),
     "standby": ("outcome", "retired: it has no samples"),
-    "evidence": ("kind", "double signatures noticed since the start"),
+    "evidence": ("kind", "double signatures detected since the start"),
     "pool_refused": ("reason", "transactions not admitted, by reason"),
     "pool_dropped": ("reason", "transactions dropped from the pool, by reason"),
 }
 HISTOGRAMS = {
-    "round_seconds": ("", "how long consensus rounds lasted"),
-    "durable_write_seconds": ("", "durable writes: waiting, writing and fsync"),
-    "loop_lag_seconds": ("", "event loop iterations while JSON-RPC is served"),
-    "step_seconds": ("event", "steps of the consensus engine, by event"),
+    "round_seconds": ("", "duration of consensus rounds"),
+    "durable_write_seconds": (
+        "",
+        "duration of durable writes, including queueing and fsync",
+    ),
+    "loop_lag_seconds": (
+        "",
+        "duration of event loop iterations while JSON-RPC is served",
+    ),
+    "step_seconds": ("event", "duration of consensus engine steps, by event"),
 }
 
 
@@ -73,7 +79,7 @@ Status = Mapping[str, Any]
 
 
 def _signing(status: Status) -> int:
-    """Validators that take part, as far as this node knows."""
+    """Count the validators that are signing, as far as this node knows."""
     return sum(
         status["consensus"]["signing"] == "yes" if row.get("self") else row["signs"]
         for row in status["validators"]
@@ -89,47 +95,56 @@ def _head_age_s(status: Status) -> float:
 
 GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     "height": ("height of the newest final block", lambda s: s["head"]["height"]),
-    "head_age_seconds": ("age of that block", _head_age_s),
+    "head_age_seconds": ("age of the newest final block", _head_age_s),
     "consensus_round": (
-        "round of the height in work",
+        "current consensus round",
         lambda s: s["consensus"]["round"],
     ),
-    "validators": ("validators of that height", lambda s: len(s["validators"])),
+    "validators": ("number of validators", lambda s: len(s["validators"])),
     "validators_missing": (
-        "of them not connected to this node",
+        "validators not connected to this node",
         lambda s: sum(not row["connected"] for row in s["validators"]),
     ),
-    "validators_signing": ("of them that sign lately", _signing),
-    "quorum": ("validators that must sign a block", lambda s: s["quorum"]),
-    "validator": ("1 on a validator", lambda s: s["role"] == "validator"),
-    "signing": ("1 when this node signs", lambda s: s["consensus"]["signing"] == "yes"),
-    "faults": ("what chandlery doctor finds here", lambda s: s["faults"]),
+    "validators_signing": ("validators that have signed recently", _signing),
+    "quorum": ("number of validators that must sign a block", lambda s: s["quorum"]),
+    "validator": ("1 if this node is a validator", lambda s: s["role"] == "validator"),
+    "signing": (
+        "1 if this node is signing",
+        lambda s: s["consensus"]["signing"] == "yes",
+    ),
+    "faults": (
+        "number of faults that chandlery doctor finds on this node",
+        lambda s: s["faults"],
+    ),
     "clock_offset_seconds": (
-        "how far this clock is ahead of most validators'",
+        "offset of this node's clock from the median of the validators' clocks",
         lambda s: s["clock_offset_s"],
     ),
     "farthest_round_trip_seconds": (
-        "to the farthest connected validator and back",
+        "round-trip time to the farthest connected validator",
         lambda s: max(row["round_trip_ms"] or 0 for row in s["validators"]) / 1000,
     ),
     "order_distance_seconds": (
-        "what an order sent here waits for distance alone",
+        "minimum order latency on this node due to network delay",
         lambda s: nan if (ms := s["least_wait_ms"]) is None else ms / 1000,
     ),
     "peers": ("connected peers", lambda s: len(s["peers"])),
     "syncing": ("1 while catching up", lambda s: bool(s["syncing"])),
-    "ready": ("whether /ready answers 200", lambda s: s["ready"]),
+    "ready": ("1 if /ready answers 200", lambda s: s["ready"]),
     "pool_executable": (
-        "waiting transactions that could be executed",
+        "pending transactions that are executable",
         lambda s: s["pool"]["executable"],
     ),
     "pool_gapped": (
-        "waiting transactions behind a missing nonce",
+        "pending transactions behind a missing nonce",
         lambda s: s["pool"]["gapped"],
     ),
     "evidence_kept": ("double signatures on record", lambda s: s["evidence"]),
-    "disk_full": ("1 when there is no room to write", lambda s: s["disk_full"]),
-    "disk_free_bytes": ("free on the node's disk", lambda s: _disk(s, "free_bytes")),
+    "disk_full": ("1 if the disk is full", lambda s: s["disk_full"]),
+    "disk_free_bytes": (
+        "free space on the node's disk",
+        lambda s: _disk(s, "free_bytes"),
+    ),
     "disk_bytes": ("size of the node's disk", lambda s: _disk(s, "total_bytes")),
 }
 """Name -> help, and the value in the status document."""

@@ -129,11 +129,14 @@ def distance(status: Status) -> str:
     if not trips or max(trips.values()) < FAR_MS:
         return ""
     (one, other), farthest_ms = min(trips.items(), key=lambda item: (-item[1], item[0]))
-    told = f"{one} and {other} are farthest apart, {farthest_ms:.0f} ms there and back"
+    told = (
+        f"{one} and {other} are farthest apart, with a round-trip time of "
+        f"{farthest_ms:.0f} ms"
+    )
     least_ms = least_wait_ms(status)
     if least_ms is None:
         return told
-    return f"{told}; an order sent here waits {least_ms:.0f} ms for distance alone"
+    return f"{told}; network delay alone adds {least_ms:.0f} ms to an order sent here"
 
 
 def shown(count: int) -> str:
@@ -174,8 +177,8 @@ def loss(status: Status, behind: list[str]) -> str:
     """Describe whether the chain can continue without the validators in `behind`."""
     left, quorum = len(status["validators"]) - len(behind), status["quorum"]
     if left < quorum:
-        return f"{left} would be left, {quorum} are needed: the chain would stand still"
-    return "the others go on without them"
+        return f"{left} would be left, {quorum} are needed: the chain would halt"
+    return "the others would continue without them"
 
 
 def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
@@ -188,9 +191,9 @@ def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
     height = told["height"]
     yield (
         f"{LEFT_BEHIND}{height}",
-        f"the settings change at block {height}, where {', '.join(behind)} would stop: "
-        f"an earlier release, or not connected; {loss(status, behind)}. Upgrade them "
-        "first, or withdraw the change: `chandlery changes withdraw`",
+        f"the settings change at block {height}, where {', '.join(behind)} would stop "
+        f"(earlier release, or not connected); {loss(status, behind)}. Upgrade them "
+        "first, or withdraw the change with `chandlery changes withdraw`",
     )
 
 
@@ -226,7 +229,10 @@ def countdown(status: Status) -> str:
     at = time.strftime(
         "%Y-%m-%d %H:%M:%S UTC", time.gmtime(status["head"]["timestamp"])
     )
-    return f"the chain starts in {duration(left_s)}, at {at}: no block is made before"
+    return (
+        f"the chain starts in {duration(left_s)}, at {at}; no block is produced "
+        "before then"
+    )
 
 
 class StartWatch:
@@ -250,6 +256,7 @@ class StartWatch:
 
 
 FEW_DAYS = 7.0
+"""A disk that will be full within this many days is reported."""
 CERTIFICATE_DAYS = 14.0
 """Days before its expiry from which a certificate is reported. Automatic renewal
 happens a month ahead.
@@ -336,10 +343,10 @@ def _reason(status: Status) -> str:
     if status.get("disk_full"):
         return "the disk of this node is full"
     if any(clocks_off(status)):
-        return "clocks differ, so that blocks are refused"
+        return "blocks are refused because clocks differ"
     if not _is_validator(status):
         return "this node only follows; ask a validator: `chandlery doctor URL`"
-    return f"round {status['consensus']['round']}, all needed validators are heard"
+    return f"round {status['consensus']['round']}, a quorum of validators is responding"
 
 
 def _validators(status: Status) -> Iterator[Finding]:
@@ -352,10 +359,10 @@ def _validators(status: Status) -> Iterator[Finding]:
     subject = MISSING + ", ".join(row["address"] for row in gone)
     if present < quorum:
         sentence = (
-            f"no quorum: {present} of {len(rows)} validators are here, {quorum} are "
-            f"needed; missing: {missing}; {_where(status)}; start the missing ones: "
-            f"{LOOK}. If their keys are lost for ever, the others go on by `chandlery "
-            "genesis continue`"
+            f"no quorum: {present} of {len(rows)} validators are present, {quorum} "
+            f"are needed; missing: {missing}; {_where(status)}; start the missing "
+            f"ones: {LOOK}. If their keys are permanently lost, the others can resume "
+            "with `chandlery genesis continue`"
         )
     else:
         remedy = "start it, or read its log" if len(gone) == 1 else "start them"
@@ -370,11 +377,15 @@ def _margin(status: Status, margin: int) -> str:
     """Describe how the remaining validators cope without the missing ones."""
     if status["head"]["overdue"]:
         return (
-            "the others are a quorum and make no block: `chandlery doctor` at each of "
-            "them tells who does not hear whom"
+            "the remaining validators form a quorum but produce no blocks; run "
+            "`chandlery doctor` on each to find the broken links"
         )
-    more = f"{margin} more may go" if margin else "one more loss stops the chain"
-    return f"blocks are still made, {more}"
+    more = (
+        f"the chain tolerates the loss of {margin} more"
+        if margin
+        else "one more loss stops the chain"
+    )
+    return f"blocks are still produced, {more}"
 
 
 def is_taking_part(address: str, status: Status) -> bool:
@@ -417,8 +428,8 @@ def _shown_absence(row: Status, status: Status) -> str:
     address, known = row["address"], []
     if not row.get("has_log", True):
         known.append(
-            "lost its safety log and signs nothing: after `chandlery join --key` it "
-            "signs again by itself, otherwise by `chandlery recover`"
+            "lost its safety log and does not sign: it resumes automatically after "
+            "`chandlery join --key`, and otherwise needs `chandlery recover`"
         )
     elif row.get("signed_age_s") is not None:
         connected = "connected, but " if row["connected"] else ""
@@ -437,7 +448,7 @@ def _doubles(status: Status) -> Iterator[Finding]:
             yield Finding(
                 f"{row['address']} runs twice",
                 f"two nodes with the key of {whose} replace each other's connection: "
-                "stop one of them, a key may run only once",
+                "stop one of them, because only one node may use a key",
             )
 
 
@@ -445,9 +456,9 @@ def _evidence(status: Status) -> Iterator[Finding]:
     if status.get("evidence"):
         yield Finding(
             "evidence",
-            f"{status['evidence']} double signatures are on record: a key runs twice, "
-            "or its validator lies; see qbft_getEvidence, and remove it with "
-            "`chandlery validators remove`",
+            f"{status['evidence']} double signatures are on record: a key is in use "
+            "on two nodes, or a validator is Byzantine; see qbft_getEvidence, and "
+            "remove the validator with `chandlery validators remove`",
         )
 
 
@@ -462,8 +473,8 @@ def _start(status: Status) -> Iterator[Finding]:
         missing = ", ".join(_shown_absence(row, status) for row in gone)
         yield Finding(
             "not here yet",
-            f"{len(gone)} of {len(status['validators'])} validators are not here yet: "
-            f"{missing}; {status['quorum']} are needed for the first block",
+            f"{len(gone)} of {len(status['validators'])} validators have not started "
+            f"yet: {missing}; {status['quorum']} are needed for the first block",
         )
 
 
@@ -484,7 +495,8 @@ def _own_links(status: Status) -> Iterator[Finding]:
             yield Finding(
                 NO_LINKS,
                 f"this node has no link to {', '.join(whom)}, though blocks show that "
-                "it signs: check the network between them; others pass messages on",
+                "it signs: check the network between them; other validators relay "
+                "their messages meanwhile",
             )
     if status.get("syncing"):
         now, goal = (
@@ -504,15 +516,13 @@ def _isolation(status: Status) -> str:
     if any(NOT_ADMITTED in reason for reason in reasons.values()):
         node = status["node"]
         return (
-            f"{alone}: the others do not admit it. The owner of one of them invites it "
-            f"by `chandlery peers allow NODE_DIR {node}`"
+            f"{alone}: the other nodes do not admit it. The operator of one of them "
+            f"can invite it with `chandlery peers allow NODE_DIR {node}`"
         )
     told = "; ".join(f"{who} at {why}" for who, why in list(reasons.items())[:3])
     age = duration(status["head"]["age_s"])
-    return (
-        f"{alone}, and got no block for {age}: "
-        f"{told or 'nobody is named in [p2p] peers of its node.toml, or dials it'}"
-    )
+    no_peers = "[p2p] peers in its node.toml is empty, and no node dials it"
+    return f"{alone}, and has received no block for {age}: {told or no_peers}"
 
 
 def _own_signing(status: Status) -> Iterator[Finding]:
@@ -540,13 +550,15 @@ def _own_machine(status: Status) -> Iterator[Finding]:
         yield Finding(
             "disk",
             f"only {shown(free)} ({free / disk['total_bytes']:.0%}) are free on the "
-            "disk of this node: make room; when it is full, it signs nothing",
+            "disk of this node: make room, because it stops signing when the disk is "
+            "full",
         )
     elif (days := disk.get("days_left")) is not None and days < FEW_DAYS:
         yield Finding(
             DISK_FILLING,
-            f"the disk of this node ({free / 1e9:.0f} GB free) is full in {days:.1f} "
-            "days at the last day's pace: make room, or see what fills it",
+            f"the disk of this node ({free / 1e9:.0f} GB free) will be full in "
+            f"{days:.1f} days at the last day's rate: make room, or find out what "
+            "fills it",
         )
 
 
@@ -555,8 +567,8 @@ def _certificate(status: Status) -> Iterator[Finding]:
     if why := status.get("why_not_public"):
         yield Finding(
             "the public port is closed",
-            f"the public port is closed: {why}; it opens by itself within a minute "
-            "once that is mended",
+            f"the public port is closed: {why}; it opens automatically within a "
+            "minute once that is fixed",
         )
     days = status.get("certificate_days_left")
     if days is None or days > CERTIFICATE_DAYS:
@@ -566,8 +578,8 @@ def _certificate(status: Status) -> Iterator[Finding]:
     )
     yield Finding(
         CERTIFICATE,
-        f"the certificate of the public port {when}; renew it, the node takes the new "
-        "one without a restart",
+        f"the certificate of the public port {when}; renew it, and the node loads the "
+        "new one without a restart",
     )
 
 
@@ -580,7 +592,7 @@ def _own_role(status: Status) -> Iterator[Finding]:
             "it again",
         )
     elif status.get("role") == "follower":
-        yield Finding("follower", "this node follows the chain; it is no validator")
+        yield Finding("follower", "this node follows the chain; it is not a validator")
 
 
 def _continued(status: Status) -> Iterator[Finding]:
@@ -590,9 +602,9 @@ def _continued(status: Status) -> Iterator[Finding]:
     for record in status.get("continued", ()):
         yield Finding(
             f"continued after block {record['after']}",
-            f"after block {record['after']} this chain went on without "
-            f"{', '.join(record['without'])}, whose keys were lost, by decision of the "
-            f"others: record {record['record']}",
+            f"after block {record['after']} this chain continued without "
+            f"{', '.join(record['without'])}, whose keys were lost, by decision of "
+            f"the other validators: record {record['record']}",
         )
 
 
@@ -609,7 +621,8 @@ def _versions(status: Status) -> Iterator[Finding]:
             )
             yield Finding(
                 f"version of {address}",
-                f"{address} runs {words}, this node {own}: upgrade one after the other",
+                f"{address} runs {words} and this node runs {own}: upgrade the nodes "
+                "one at a time",
             )
 
 
@@ -619,8 +632,8 @@ def _early_time(status: Status) -> Iterator[Finding]:
         yield Finding(
             "early time",
             f"the newest block is dated {duration(ahead_s)} ahead of this clock: "
-            "clocks were ahead when it was made, or this one is behind; blocks keep "
-            "that time until it has come",
+            "either this clock is behind, or the proposer's was ahead; new blocks "
+            "repeat that timestamp until the clocks reach it",
         )
 
 

@@ -53,7 +53,10 @@ class FilePoolJournal:
         except FileNotFoundError:
             return []
         except OSError as error:
-            log.error("%s cannot be read, what waited in it is lost: %s", *_of(error))
+            log.error(
+                "%s cannot be read, so its pending transactions are lost: %s",
+                *_of(error),
+            )
             return []
         for kind, content in _records(data):
             if kind == ACCEPTED:
@@ -195,7 +198,7 @@ class KnownNodes:
         try:
             lines = read_text(self._path, MAX_BYTES).splitlines()
         except Unreadable as error:
-            log.warning("%s; it is made anew", error)
+            log.warning("%s; the file will be rewritten", error)
             return []
         found = []
         for line in lines:

@@ -50,7 +50,9 @@ class Repetitions(logging.Filter):
             said.unsaid += 1
             return False
         if said.unsaid:
-            record.msg = f"{record.getMessage()} ({said.unsaid} more like it before)"
+            record.msg = (
+                f"{record.getMessage()} ({said.unsaid} similar messages suppressed)"
+            )
             record.args = ()
         said.said_s, said.unsaid = record.created, 0
         return True

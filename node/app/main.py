@@ -176,8 +176,8 @@ def open_state(
     newest = store.head()
     log.warning(
         "the state of block %d does not belong to the block log, which ends at block "
-        "%d: it is computed again from the blocks; the former one is in %s until you "
-        "remove it",
+        "%d, and is being rebuilt from the blocks; the old state stays in %s until "
+        "you remove it",
         height,
         newest.height if newest else 0,
         aside,
@@ -282,7 +282,7 @@ async def _serving(
     """Wait until the public port and its certificate are usable, then restart."""
     await until_certificate_usable(directory, public)
     await until_port_usable(public)
-    log.info("the node starts again, with its public port")
+    log.info("restarting the node to open its public port")
     node.driver.stop()
     return lambda: None
 
@@ -372,7 +372,7 @@ def _unused_cores(config: NodeConfig) -> str:
         return ""
     return (
         f"blocks are executed on {threads} of {cores} cores: remove `threads` from "
-        f"{directory / 'node.toml'} if this machine is the node's own"
+        f"{directory / 'node.toml'} unless the node shares this machine"
     )
 
 
@@ -402,7 +402,7 @@ def _open_ports(
     executor = open_state(directory.state, genesis, config.executor, settings, store)
     stack.callback(executor.close)
     if config.p2p.tls and renew_if_damaged(config.directory / "tls"):
-        log.warning("the TLS certificate was damaged: the node has made a new one")
+        log.warning("the TLS certificate was damaged, so the node created a new one")
     invitations, kept = Invitations(config.directory), KnownNodes(config.directory)
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
@@ -469,12 +469,14 @@ def _settings(config: NodeConfig) -> DriverSettings:
     endpoint, url = config.p2p.address, config.public.url
     if not is_location(RecordKind.PUBLIC, url):
         raise ConfigError(
-            f"[public] url is '{url}': expected one such as https://anna.example"
+            f"[public] url is '{url}': expected a URL such as https://anna.example"
         )
     if endpoint == AUTO:
         endpoint = ""
     if not is_location(RecordKind.PEERS, endpoint):
-        log.warning("[p2p] address is no HOST:PORT, and is not told to others")
+        log.warning(
+            "[p2p] address is not of the form HOST:PORT, so it is not announced"
+        )
         endpoint = ""
     return DriverSettings(
         endpoint=endpoint,

@@ -41,8 +41,9 @@ async def until_there(hosts: Iterable[str], longest_s: float = LONGEST_S) -> Non
         while not is_own(host):
             if loop.time() >= end_s:
                 raise AddressMissing(
-                    f"{host} is no address of this machine: correct `host` in "
-                    "node.toml (0.0.0.0 stands for all), or start again when it is"
+                    f"{host} is not an address of this machine: correct `host` in "
+                    "node.toml (0.0.0.0 means all addresses), or start the node once "
+                    "the address exists"
                 )
             if not is_told:
                 log.warning("waiting until this machine has the address %s", host)
@@ -95,10 +96,11 @@ def hindrance(status: Status) -> str:
     if status.get("endpoint") != "" or not _far_peers(status):
         return ""
     return (
-        "no other machine can dial this node: once those that it dials are gone, the "
-        'chain stops though a quorum runs. Set host = "0.0.0.0" and address = '
-        '"HOST:PORT" below [p2p] in its node.toml, open that port to the others, and '
-        "start it again (a new node gets both by `chandlery join --address HOST:PORT`)"
+        "no other machine can dial this node, so the chain can stop when the nodes "
+        'that it dials fail, even if a quorum is running. Set host = "0.0.0.0" and '
+        'address = "HOST:PORT" under [p2p] in its node.toml, open that port to the '
+        "other nodes, and restart it (`chandlery join --address HOST:PORT` sets both "
+        "for a new node)"
     )
 
 

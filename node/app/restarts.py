@@ -34,8 +34,8 @@ trusted. Polls are a second apart, and peers report their heights every two seco
 """
 LOOK_S = 1.0
 WHY_SILENT = (
-    "its safety log was lost: it signs again by itself once the others have made "
-    f"{BLOCKS_WITHOUT_US} blocks without it"
+    "its safety log was lost: it resumes signing automatically once the other "
+    f"validators have made {BLOCKS_WITHOUT_US} blocks without it"
 )
 
 
@@ -144,8 +144,9 @@ def port_hindrance(public: PublicConfig) -> str:
     error = refusal_of(public.host, public.port) if public.port else None
     if isinstance(error, PermissionError):
         return (
-            f"port {public.port} needs a right that this process lacks: install the "
-            "unit that `chandlery node manifests` prints now, or choose one from 1024"
+            f"port {public.port} needs a privilege that this process lacks: install "
+            "the unit that `chandlery node manifests` now prints, or choose a port "
+            "from 1024 upwards"
         )
     if error is not None and error.errno == errno.EADDRINUSE:
         return f"another program listens on port {public.port}"
@@ -167,7 +168,7 @@ async def until_certificate_usable(directory: Path, public: PublicConfig) -> Non
     public port meanwhile.
     """
     if why := certificate_hindrance(directory, public):
-        log.error("%s: the node runs without its public port until they can", why)
+        log.error("%s: the node runs without its public port until this is fixed", why)
     while certificate_hindrance(directory, public):  # noqa: ASYNC110
         await asyncio.sleep(CERTIFICATE_LOOK_S)
 

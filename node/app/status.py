@@ -125,7 +125,7 @@ def _consensus(
             "phase": (
                 "waiting for the genesis time"
                 if status.starts_in_s
-                else "asking peers which signatures of ours they hold"
+                else "asking peers which signatures of this node they hold"
             ),
             "proposer": None,
             "prepared_round": None,
@@ -149,13 +149,18 @@ def _consensus(
 def _signing(engine: EngineStatus | None, status: DriverStatus) -> str:
     """Return "yes", "observer", or the reason why the validator does not sign."""
     if status.disk_full:
-        return "the disk is full: make room, signing goes on by itself"
+        return "the disk is full: free some space, and signing resumes automatically"
     if not status.can_sign:
-        return "the safety log is missing or foreign; see `chandlery recover`"
+        return (
+            "the safety log is missing or belongs to another node; see `chandlery "
+            "recover`"
+        )
     if status.starts_in_s:
         return "not before the genesis time"
     if engine is None:
-        return "waiting for peers to say which signatures of this validator they hold"
+        return (
+            "waiting for peers to report which signatures of this validator they hold"
+        )
     return "yes" if engine.may_sign else engine.refusal or "observer"
 
 

@@ -56,13 +56,17 @@ class StallWatch:
             if not status.get("ready", True):  # The blocks may be old ones from sync.
                 return None
             stood_s, self._stood_s, self._next_age_s = self._stood_s, 0.0, 0.0
-            return f"blocks are made again, after {stood_s:.0f} s" if stood_s else None
+            return (
+                f"blocks are produced again, after {stood_s:.0f} s" if stood_s else None
+            )
         self._stood_s = age_s
         if age_s < self._next_age_s:
             return None
         self._next_age_s = age_s + min(max(age_s, FIRST_S), LATEST_S)
         why = [f.sentence for f in findings(status) if f.subject != STALL]
-        why = why or [f"round {status['consensus']['round']}, all validators are heard"]
+        why = why or [
+            f"round {status['consensus']['round']}, all validators are responding"
+        ]
         return f"no block for {age_s:.0f} s: " + "; ".join(why)
 
 
@@ -217,11 +221,11 @@ class DiskSpace:
             self._told_bytes = None
             if told is None:
                 return None
-            return f"there is room on the disk again: {shown(free)}"
+            return f"the disk has enough free space again: {shown(free)}"
         if told is not None and (free > told / 2 or not told):
             return None
         self._told_bytes = free
         return (
-            f"only {shown(free)} are free on the disk of {self._folder}: make room; "
-            "when it is full, this node signs nothing until there is some"
+            f"only {shown(free)} are free on the disk of {self._folder}: make room, "
+            "because this node stops signing when the disk is full"
         )

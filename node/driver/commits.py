@@ -138,8 +138,9 @@ class Commits:
                 raise BodyForged(str(error)) from error
             raise RefusedForSafety(
                 f"a quorum committed block {block.header.number} "
-                f"0x{block.digest.hex()}, which is invalid here: {error}; this node's "
-                "executor or state is wrong, or more than f validators lie"
+                f"0x{block.digest.hex()}, which is invalid here: {error}; either this "
+                "node's executor or state is wrong, or more than f validators are "
+                "Byzantine"
             ) from error
         return Body(
             reference_of(block), certified.raw_block, block.transactions, executed

@@ -465,7 +465,7 @@ class Context:
             return
         executor = self.ports.executor
         if consensus.rules.fork > executor.newest_fork:
-            what = f"the executor {executor.name} here"
+            what = f"this node's {executor.name} executor"
             raise ReleaseTooOld.to_run(consensus.fork_schedule[0], what)
         log.info("settings from block %d on: %s", self.height + 1, consensus)
         self.consensus, self.rules = consensus, consensus.header_rules
@@ -549,7 +549,9 @@ class Context:
                 await self.ports.lanes.disk(work)
             except DiskFull as error:
                 if not self.disk_full:
-                    log.error("%s: nothing is signed until there is room", error)
+                    log.error(
+                        "%s: this node signs nothing until disk space is freed", error
+                    )
                 self.disk_full = True
                 await asyncio.sleep(self.settings.disk_retry_ms / 1000)
             else:

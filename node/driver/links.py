@@ -80,7 +80,9 @@ class PeerExchange:
             if not self._is_news(info, record):
                 continue
             if not record.is_signed(self._context.domain, ports.verifier):
-                ports.network.report(peer, "a node's record that it did not sign")
+                ports.network.report(
+                    peer, "it sent a node record with an invalid signature"
+                )
                 break
             self._book.note(record, peer, self._context.now_ms)
             is_changed = True

@@ -222,8 +222,8 @@ class EngineLoop:
             return None
         if block is None:
             raise RefusedForSafety(
-                f"the body of block {effect.height} 0x{effect.digest.hex()} is not "
-                "here, so this node cannot commit to it"
+                f"the body of block {effect.height} 0x{effect.digest.hex()} is "
+                "missing, so this node cannot commit to it"
             )
         return effect.height, effect.digest, block
 

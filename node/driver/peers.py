@@ -417,7 +417,7 @@ class Peers:
         head = self.context.head.header
         if status.height == head.number and status.digest != head.digest:
             log.error(
-                "peer 0x%s names another block at height %d: 0x%s here, 0x%s there",
+                "peer 0x%s reports another block at height %d: 0x%s here, 0x%s there",
                 peer.hex(),
                 head.number,
                 head.digest.hex(),

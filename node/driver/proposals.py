@@ -140,7 +140,7 @@ class Fetching:
                 if block is not None:
                     self._stash(block)
                     return block
-                reason = "its block is not the one that was asked for"
+                reason = "it sent a block other than the requested one"
                 self._context.ports.network.report(peer, reason)
             await asyncio.sleep(self._context.settings.request_timeout_ms / 1000)
             wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)  # The peers may be far away.
@@ -372,7 +372,9 @@ class Proposals:
             # consensus.
             except Exception as error:
                 if not raws:
-                    raise ExecutorFailed(f"an empty block: {error!r}") from error
+                    raise ExecutorFailed(
+                        f"building an empty block failed: {error!r}"
+                    ) from error
                 if len(raws) == 1:
                     is_slow = isinstance(error, ExecutionTimeout)
                     if is_slow and limits.time_ms < self._execution_ms:
@@ -386,7 +388,9 @@ class Proposals:
                     self._context.note_dropped(
                         drop_refused(self._context.pool, refusal)
                     )
-                    log.warning("a transaction broke the builder", exc_info=error)
+                    log.warning(
+                        "the block builder crashed on a transaction", exc_info=error
+                    )
                 offered = offered[: len(offered) // 2]
 
     def _env(self, parent: Header) -> BlockEnv:
@@ -443,7 +447,7 @@ class Proposals:
         """
         reference, raws = await self._body(effect.block, effect.proposer)
         if sum(map(len, raws)) > self._context.consensus.max_block_bytes:
-            return "its body is above max_block_bytes"
+            return "its body exceeds max_block_bytes"
         block = Block(reference.header, raws)
         reason = await self._execute(block, reference)
         if reason and not await self._is_true_body(block):
@@ -471,13 +475,13 @@ class Proposals:
             gas = self._context.gas_of(reference.transaction_hashes)
             executed = await self._executed(encoded, block.digest, gas)
         except BlockInvalid as error:
-            return str(error) or "it contradicts its execution"
+            return str(error) or "its header does not match the result of executing it"
         except (ExecutorFailed, ExecutionTimeout):
             raise
         # A hostile block may raise any exception: this node does not vote for it. If a
         # quorum commits it anyway, this node halts.
         except Exception as error:
-            log.error("a block broke the executor", exc_info=error)
+            log.error("the executor crashed on a block", exc_info=error)
             return f"executing it failed: {error!r}"
         self._keep(Body(reference, encoded, block.transactions, executed))
         return ""

@@ -207,8 +207,8 @@ class OwnSignatures:
         self._sign_above = height
         log.error(
             "peers hold signatures of this validator that its safety log lacks (an "
-            "older copy was restored, or the key is in use elsewhere): it signs "
-            "nothing up to height %d",
+            "older copy was restored, or the key is in use elsewhere): it will not "
+            "sign up to height %d",
             height,
         )
         self._context.post(SigningForbidden(self._context.now_ms, height))
@@ -456,11 +456,11 @@ class LostLogs:
         validators = self._context.head.validators
         self._refuse(
             TooManyLost(
-                f"{self._count()} of {len(validators)} validators, this one included, "
-                "have no safety log of their own; at most "
-                f"{faulty_max(len(validators))} may lack it. Nothing can be agreed "
-                "upon safely: stop all nodes, find the newest block that any of them "
-                "holds (`chandlery status`), then run `chandlery recover NODE_DIR "
-                "--above HEIGHT` with its height for each that lost its log"
+                f"{self._count()} of {len(validators)} validators, including this "
+                "one, have no safety log of their own; at most "
+                f"{faulty_max(len(validators))} may lack it, so consensus is unsafe. "
+                "Stop all nodes, find the highest block that any of them holds "
+                "(`chandlery status`), then run `chandlery recover NODE_DIR --above "
+                "HEIGHT` with that height for each node that lost its log"
             )
         )

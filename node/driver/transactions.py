@@ -235,7 +235,7 @@ class TransactionIntake:
         """
         if not self._has_room(raws) or self._is_overrun(len(raws)):
             waiting = self._count + len(self._context.pool)
-            busy = f"{Refusal.POOL_FULL}: {waiting} transactions wait; try again"
+            busy = f"{Refusal.POOL_FULL}: {waiting} transactions are pending; try again"
             return _refuse_all(raws, busy)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[list[Answer]] = loop.create_future()
@@ -274,7 +274,9 @@ class TransactionIntake:
             )
             restored += len(answers) - len(gone)
         if restored:
-            log.info("%d transactions accepted before the restart wait again", restored)
+            log.info(
+                "restored %d pending transactions from before the restart", restored
+            )
 
     def offer(self, raws: Sequence[bytes], peer: Address) -> None:
         """Queue a peer's new transactions for admission, or drop them if the queue is
@@ -415,7 +417,7 @@ class TransactionIntake:
             return
         self._context.ports.on_wasted(origin, len(refused))
         if sum(kind in JUNK for kind in refused) > MAX_JUNK:
-            reason = "many of its transactions are none"
+            reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
 
 
@@ -478,7 +480,9 @@ def _recover(executor: Executor, raws: Sequence[bytes]) -> list[TxInfo | TxError
     # A hostile transaction may raise any exception, which must not stop the node.
     except Exception as error:
         if len(raws) == 1:
-            log.error("a transaction broke the executor", exc_info=error)
+            log.error(
+                "the executor crashed while decoding a transaction", exc_info=error
+            )
             reason = f"decoding failed: {error!r}"
             return [TxError(keccak256(raws[0]), ErrorKind.MALFORMED, reason)]
         return [found for raw in raws for found in _recover(executor, [raw])]

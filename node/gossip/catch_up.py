@@ -78,9 +78,9 @@ def verify(
         certificate = CommitCertificate.decode(raw_certificate)
         checks.rules.validate(block.header, parent, now_s=None)
         if certificate.height != block.header.number:
-            raise BlockRefused("the certificate is of another height")
+            raise BlockRefused("the certificate is for another height")
         if certificate.digest != block.digest:
-            raise BlockRefused("the certificate is of another block")
+            raise BlockRefused("the certificate is for another block")
         signers = validate_certificate(
             certificate, validators, checks.domain, checks.verifier
         )
@@ -248,7 +248,9 @@ class CatchUp:
         if not answer.blocks:
             # The peer may be honest: its claimed height can be ahead of its block
             # store.
-            blame = self._fail(peer, "it has no blocks that it claims", at_ms)
+            blame = self._fail(
+                peer, "it sent none of the blocks that it claims to have", at_ms
+            )
             return [*blame, *self._continue(at_ms)]
         known.failures = 0
         for offset, (block, certificate) in enumerate(answer.blocks[: request.count]):

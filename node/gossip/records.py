@@ -92,7 +92,7 @@ def decode_record(raw: bytes) -> NodeRecord:
     kind, at_ms = RecordKind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
     location = fields[3].decode("ascii")
     if not is_location(kind, location) or at_ms >= MAX_MS:
-        raise ValueError("no node is found there")
+        raise ValueError("the record has an invalid location or time")
     signature = Signature(fields[4])
     return NodeRecord(to_address(fields[0]), kind, at_ms, location, signature)
 

@@ -167,7 +167,7 @@ class TxPool:
         if not (is_covered or self._make_payable(queue, nonce, info.max_cost, batch)):
             return queue.insufficient(info.max_cost)
         if len(queue.txs) >= self.limits.per_sender:
-            detail = f"{len(queue.txs)} transactions of the sender wait already"
+            detail = f"the sender has {len(queue.txs)} pending transactions"
             return Admission(Refusal.SENDER_LIMIT, detail)
         if nonce != queue.ready_end and self._has_no_room_for_gaps(queue):
             detail = f"nonce {queue.ready_end} is missing, tx nonce {nonce}"

@@ -520,7 +520,7 @@ def refuse_evicted(
     for position, (info, _) in enumerate(entries if evicted else ()):
         if admissions[position].ok and info.hash in evicted:
             del evicted[info.hash]
-            detail = "others of the same batch pay more, or hold less"
+            detail = "a later transaction of the same batch evicted it"
             admissions[position] = Admission(Refusal.POOL_FULL, detail)
     return [
         item

@@ -38,7 +38,7 @@ def test_an_hour_of_one_sentence_is_a_line_a_minute_that_counts_the_rest() -> No
     assert log.messages[:SAID_AT_FIRST] == [f"connected,{n}" for n in range(10)]
     assert 59 <= len(log.messages) - SAID_AT_FIRST <= 60
     said = log.messages[SAID_AT_FIRST]
-    assert said.endswith(" (119 more like it before)")
+    assert said.endswith(" (119 similar messages suppressed)")
 
 
 def test_a_sentence_about_another_peer_is_another_one() -> None:

@@ -123,7 +123,7 @@ async def test_a_peer_that_sends_what_no_pool_takes_is_reported(
         for junk in (few, many):
             node.driver.inbox.on_message(peer, TransactionBatch(tuple(junk)))
             await node.driver.submit([b""])  # batches are taken in their order
-        assert node.mesh.reports == [(peer, "many of its transactions are none")]
+        assert node.mesh.reports == [(peer, "it sent many malformed transactions")]
 
 
 async def test_the_network_hears_what_a_peer_sent_in_vain(tmp_path: Path) -> None:
@@ -177,7 +177,8 @@ async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
         answers = await driver.submit([transfer(0, 6), transfer(1, 0)])
         assert list(map(kind_of, answers)) == [Refusal.POOL_FULL] * 2
         assert (
-            message_of(answers[0]) == "txpool is full: 1 transactions wait; try again"
+            message_of(answers[0])
+            == "txpool is full: 1 transactions are pending; try again"
         )
         assert calls == [1]
         driver._admission._looked_at = (driver.head.header.number - 1, 99)
