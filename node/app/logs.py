@@ -18,7 +18,7 @@ from chandlery.node.config import LogConfig
 
 FIELDS = ("height", "round", "peer")
 PLAIN = "%(asctime)s %(levelname)-7s %(message)s"
-SAID_AT_FIRST = 10
+UNTHROTTLED_REPEATS = 10
 """Number of times that a message is logged before it is rate-limited."""
 REPEAT_S = 60.0
 MAX_SENTENCES = 1_000
@@ -46,7 +46,7 @@ class Repetitions(logging.Filter):
             del self._said[next(iter(self._said))]
         said.heard_s = record.created
         said.times += 1
-        if said.times > SAID_AT_FIRST and record.created - said.said_s < REPEAT_S:
+        if said.times > UNTHROTTLED_REPEATS and record.created - said.said_s < REPEAT_S:
             said.unsaid += 1
             return False
         if said.unsaid:

@@ -41,7 +41,7 @@ from chandlery.node.app.journals import (
 )
 from chandlery.node.app.logs import EventLog, configure_logging
 from chandlery.node.app.maintenance import Maintenance
-from chandlery.node.app.reachability import endpoint_finder, until_there
+from chandlery.node.app.reachability import endpoint_finder, wait_for_addresses
 from chandlery.node.app.restarts import (
     WHY_SILENT,
     certificate_days_left,
@@ -105,7 +105,7 @@ MALLOC_OPTIONS = {
 }
 
 
-def quieten_collector() -> None:
+def tune_garbage_collector() -> None:
     """Run the garbage collector rarely, since reference counting frees almost
     everything.
 
@@ -118,7 +118,7 @@ def quieten_collector() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Make glibc keep freed memory until `give_back` releases it.
+    """Make glibc keep freed memory until `release_free_memory` releases it.
 
     By default, glibc returns the memory of each large block or response to the kernel,
     which must then map and clear it again for the next one. Source: mallopt(3).
@@ -128,7 +128,7 @@ def keep_freed_memory() -> None:
             ctypes.CDLL(None).mallopt(option, size)
 
 
-async def give_back() -> None:
+async def release_free_memory() -> None:
     """Return free memory to the operating system periodically, until cancelled.
 
     glibc keeps free memory between live allocations, which grows by a megabyte per ten
@@ -235,7 +235,7 @@ async def _run(
     """Run the node once. Return a function to call before restarting it, or None if it
     has stopped for good.
     """
-    await until_there(_hosts(config))
+    await wait_for_addresses(_hosts(config))
     public = config.public
     hindrance = certificate_hindrance(config.directory, public) or port_hindrance(
         public
@@ -247,7 +247,7 @@ async def _run(
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, node.driver.stop)
-        quieten_collector()
+        tune_garbage_collector()
         if remark := _unused_cores(config):
             log.warning(remark)
         log.info("ready", extra={"height": node.driver.head.header.number})
@@ -326,8 +326,8 @@ async def open_node(
         names = config.rpc.allowed_hosts
         admin = AdminServer(config.metrics, chain.status, collector, names)
         stack.callback(chain.stop)
-        watch = _tell_of_troubles(chain, disk, config.directory)
-        for duty in (watch, give_back()):
+        watch = _log_warnings(chain, disk, config.directory)
+        for duty in (watch, release_free_memory()):
             stack.callback(asyncio.create_task(duty).cancel)
         await mesh.start(driver.inbox)
         stack.push_async_callback(mesh.stop)
@@ -435,7 +435,7 @@ def _open_ports(
     return ports, mesh, Maintenance(genesis, store, index, executor, lanes, kept_blocks)
 
 
-async def _tell_of_troubles(chain: NodeChain, disk: DiskSpace, folder: Path) -> None:
+async def _log_warnings(chain: NodeChain, disk: DiskSpace, folder: Path) -> None:
     """Log stalls, faults and low disk space periodically, until cancelled."""
     starts, stalls, others = StartWatch(), StallWatch(), TroubleWatch()
     while True:

@@ -27,7 +27,9 @@ class AddressMissing(Exception):
     exit_code = 4
 
 
-async def until_there(hosts: Iterable[str], longest_s: float = LONGEST_S) -> None:
+async def wait_for_addresses(
+    hosts: Iterable[str], longest_s: float = LONGEST_S
+) -> None:
     """Wait until this machine has all the given listen addresses. Raises
     AddressMissing.
 

@@ -28,7 +28,7 @@ from chandlery.node.storage.directory import StateDirectory
 log = logging.getLogger("chandlery")
 
 BLOCKS_WITHOUT_US = 2
-LOOKS_BEFORE_COUNTING = 5
+SETTLING_POLLS = 5
 """Number of consecutive polls with a quorum connected before peers' heights are
 trusted. Polls are a second apart, and peers report their heights every two seconds.
 """
@@ -40,7 +40,7 @@ WHY_SILENT = (
 
 
 class ObservedStatus(Protocol):
-    """The fields of `DriverStatus` that `Returning` reads."""
+    """The fields of `DriverStatus` that `LostLogRecovery` reads."""
 
     @property
     def height(self) -> int: ...
@@ -55,7 +55,7 @@ class ObservedStatus(Protocol):
     def peers(self) -> tuple[PeerInfo, ...]: ...
 
 
-class Returning:
+class LostLogRecovery:
     """A check for when a validator that lost its safety log may sign again. It is
     polled once a second.
     """
@@ -81,7 +81,7 @@ class Returning:
         heights = [peer.height for peer in status.peers if peer.address in others]
         is_enough = len(heights) + 1 >= quorum(len(status.validators))
         self._looks = self._looks + 1 if is_enough else 0
-        if self._looks < LOOKS_BEFORE_COUNTING:
+        if self._looks < SETTLING_POLLS:
             return None
         return max([status.height, *heights])
 
@@ -100,7 +100,7 @@ async def until_safe(driver: Driver, own: Address) -> int:
     If the others cannot make blocks without this validator, that never happens, and an
     operator must decide (`chandlery recover --above`).
     """
-    returning = Returning(own)
+    returning = LostLogRecovery(own)
     while True:
         above = returning.safe_height(driver.status())
         if above is not None:

@@ -36,7 +36,7 @@ from chandlery.node.app.diagnosis import (
 
 FIRST_S = 60.0
 LATEST_S = 3_600.0
-LASTING = 2
+POLLS_BEFORE_WARNING = 2
 """Number of consecutive polls in which a finding must appear before it is logged."""
 
 
@@ -84,8 +84,8 @@ class TroubleWatch:
         """Subjects of the faults that were logged and are not known to be over."""
 
     def sentences(self, status: Status) -> list[str]:
-        """Return the messages to log now. A fault is logged after LASTING polls and
-        whenever that count has doubled. A remark is logged once.
+        """Return the messages to log now. A fault is logged after POLLS_BEFORE_WARNING
+        polls and whenever that count has doubled. A remark is logged once.
         """
         if status["head"]["overdue"]:
             return []
@@ -103,7 +103,11 @@ class TroubleWatch:
         return [
             *(f"no longer: {subject}" for subject in ended),
             *dict.fromkeys(due.values()),
-            *(sentence for at, sentence in notes.items() if polls[at] == LASTING),
+            *(
+                sentence
+                for at, sentence in notes.items()
+                if polls[at] == POLLS_BEFORE_WARNING
+            ),
         ]
 
 
@@ -147,7 +151,7 @@ def _is_over(subject: str, status: Status) -> bool:
 
 
 def _is_due(polls: int) -> bool:
-    return polls >= LASTING and polls.bit_count() == 1
+    return polls >= POLLS_BEFORE_WARNING and polls.bit_count() == 1
 
 
 LOW_BYTES = 5 << 30

@@ -37,7 +37,7 @@ START_POLL_S = 0.25
 MAX_UNWRITTEN = 64
 """Maximum number of blocks whose index is not written yet; beyond it, commits wait."""
 WRITE_AFTER_S = 10.0
-WRITTEN_TOGETHER = MAX_UNWRITTEN // 2
+INDEX_BATCH_BLOCKS = MAX_UNWRITTEN // 2
 """The index is written after WRITE_AFTER_S, or once this many blocks are staged. Writes
 are batched because each one touches pages all over the index.
 """
@@ -228,7 +228,7 @@ class Commits:
         staged = self._context.ports.store.staged_blocks()
         if self._is_flushing or not staged:
             return
-        if staged >= WRITTEN_TOGETHER:
+        if staged >= INDEX_BATCH_BLOCKS:
             self._begin_flush()
         elif not self._is_flush_planned:
             self._is_flush_planned = True

@@ -40,7 +40,7 @@ from chandlery.node.driver.pacing import Pacing
 from chandlery.node.driver.participation import SigningReport
 from chandlery.node.driver.peers import Peers
 from chandlery.node.driver.ports import PeerInfo
-from chandlery.node.driver.proposals import Fetching, Proposals
+from chandlery.node.driver.proposals import BodyFetcher, Proposals
 from chandlery.node.driver.recovery import recover
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
@@ -158,7 +158,7 @@ class Driver:
         )
         spreading = GossipRunner(context, gossip)
         self.pacing = pacing = Pacing(context, spreading.hurry)
-        self._fetching = fetching = Fetching(context)
+        self._fetching = fetching = BodyFetcher(context)
         self._proposals = Proposals(context, fetching)
         self._accounts = AccountRefresher(context, pacing.on_admitted)
         self._commits = commits = Commits(context, pacing, self._on_head)

@@ -19,12 +19,12 @@ from chandlery.node.driver.commits import BodyForged, Commits
 from chandlery.node.driver.context import Context
 from chandlery.node.driver.links import PeerExchange, Routes
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.proposals import Fetching
+from chandlery.node.driver.proposals import BodyFetcher
 from chandlery.node.driver.signatures import (
-    Collecting,
     LostLogs,
     ObservedSignatures,
     OwnSignatures,
+    SignatureCollector,
 )
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.catch_up import (
@@ -75,7 +75,7 @@ delays a vote for long.
 log = logging.getLogger(__name__)
 
 
-class Serving:
+class BlockServer:
     """The server for peers' requests for blocks, transactions and signatures.
 
     At most MAX_SERVING block requests per peer are served concurrently. Further ones
@@ -329,7 +329,7 @@ class Peers:
         context: Context,
         spreading: GossipRunner,
         admission: TransactionIntake,
-        fetching: Fetching,
+        fetching: BodyFetcher,
         commits: Commits,
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
@@ -342,10 +342,10 @@ class Peers:
         self.admission = admission
         self.fetching = fetching
         self.observed = ObservedSignatures()
-        self.collecting = Collecting(context, self.observed)
+        self.collecting = SignatureCollector(context, self.observed)
         self.own = OwnSignatures(context, on_confirmed, self.collecting.own)
         self.lost_logs = LostLogs(context, refuse)
-        self.serving = Serving(context, spreading.gossip, self.observed)
+        self.serving = BlockServer(context, spreading.gossip, self.observed)
         self.catching_up = SyncRunner(context, commits)
         self.routes = Routes(context, spreading.gossip)
         self.exchange = PeerExchange(context)

@@ -41,8 +41,8 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import MINIMUM_GAS, Selection
 
-ADMISSION_S, ADMITTED_MEANWHILE = 0.005, 16
-"""Even a busy machine admits ADMITTED_MEANWHILE transactions in ADMISSION_S. A missing
+ADMISSION_S, ADMITTED_PER_WAIT = 0.005, 16
+"""Even a busy machine admits ADMITTED_PER_WAIT transactions in ADMISSION_S. A missing
 transaction may be among those being admitted, so the node waits before requesting it.
 """
 MAX_ADMISSION_WAITS = 20
@@ -64,7 +64,7 @@ class _Wanted:
         self.complete = asyncio.Event()
 
 
-class Fetching:
+class BodyFetcher:
     """The fetcher of the bodies of blocks that other validators proposed or prepared.
 
     A proposal lists its transactions by hash. Missing ones are requested from the
@@ -97,7 +97,7 @@ class Fetching:
         hashes = reference.transaction_hashes
         found, missing = self._held(hashes)
         arrived = self._context.unadmitted() if missing else 0
-        waits = min(math.ceil(arrived / ADMITTED_MEANWHILE), MAX_ADMISSION_WAITS)
+        waits = min(math.ceil(arrived / ADMITTED_PER_WAIT), MAX_ADMISSION_WAITS)
         while missing and waits:
             await asyncio.sleep(ADMISSION_S)
             admitted, missing = self._held(missing)
@@ -265,7 +265,7 @@ class Proposals:
     does not invalidate the block; the real body is fetched instead.
     """
 
-    def __init__(self, context: Context, fetching: Fetching) -> None:
+    def __init__(self, context: Context, fetching: BodyFetcher) -> None:
         self._context = context
         self._fetching = fetching
         self._checking: dict[Hash32, ValidateBlock] = {}

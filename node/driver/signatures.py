@@ -3,7 +3,7 @@
 Every node keeps the newest messages of each validator. At startup a validator asks its
 peers for its own messages, and joins consensus only once it and the peers that answered
 form a quorum. It then repeats the request periodically. If it has too few links, its
-peers ask further validators on its behalf (`Collecting`).
+peers ask further validators on its behalf (`SignatureCollector`).
 
 A signature that is missing from the log was made by a copy of the node, or before an
 older log was restored. The validator is then durably forbidden to sign up to the height
@@ -278,7 +278,7 @@ MIN_WAIT_MS = 50
 """Remaining time below which a request is not forwarded to further peers."""
 
 
-class Collecting:
+class SignatureCollector:
     """The collection of a validator's signatures from peers that are not connected to
     it.
 
@@ -376,7 +376,7 @@ class Collecting:
         return True
 
 
-INTERVALS_TO_TELL = 2
+EXIT_DELAY_INTERVALS = 2
 """Number of status intervals to wait before stopping, so that the other validators
 learn of this node's lost log too.
 """
@@ -445,7 +445,7 @@ class LostLogs:
         elif not self._is_waiting:
             interval_ms = self._context.settings.status_interval_ms
             can_wait = bool(faulty_max(len(self._context.head.validators)))
-            wait_ms = INTERVALS_TO_TELL * interval_ms if can_wait else 0
+            wait_ms = EXIT_DELAY_INTERVALS * interval_ms if can_wait else 0
             self._alarm.set(self._context.now_ms + wait_ms)
             self._is_waiting = True
 

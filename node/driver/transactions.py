@@ -27,13 +27,13 @@ from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 if TYPE_CHECKING:  # The dev chain imports this module but runs no consensus.
     from chandlery.node.driver.context import Context
     from chandlery.node.driver.pacing import Pacing
-    from chandlery.node.driver.proposals import Fetching
+    from chandlery.node.driver.proposals import BodyFetcher
 
 AFTER_COMMIT_MS = 1_000
 """Maximum time after a commit for which the status waits to be sent together with a
 vote.
 """
-NEWS_EVERY_MS = 250
+STATUS_MIN_INTERVAL_MS = 250
 """Minimum interval between status messages that are sent together with votes."""
 OVERDUE_MS = 10_000
 """Age at which a pending local transaction is offered to peers again, and the interval
@@ -73,7 +73,7 @@ class GossipRunner:
         self._has_news = False
         self._context.ports.network.broadcast(self.status)
         now_ms = self._context.now_ms
-        self._news_from_ms = now_ms + NEWS_EVERY_MS
+        self._news_from_ms = now_ms + STATUS_MIN_INTERVAL_MS
         self._announce_at(now_ms + self._context.settings.status_interval_ms)
 
     def on_head(self) -> None:
@@ -160,11 +160,11 @@ class GossipRunner:
 MAX_WAITING = 20_000
 MAX_WAITING_BYTES = 64_000_000
 MAX_BATCH = 2_048
-FEW, FEW_BYTES = 2, 4_096
+INLINE_TRANSACTIONS, INLINE_BYTES = 2, 4_096
 """A batch up to this count and total size is checked on the event loop, because that is
 faster than a thread switch.
 """
-LOOKED_AT_WHEN_FULL = 256
+MAX_CHECKED_WHEN_FULL = 256
 MAX_JUNK = 16
 """Number of malformed transactions in one batch above which the peer is reported. A few
 are tolerated, in case the two executors decode them differently.
@@ -199,7 +199,7 @@ class TransactionIntake:
     get an answer for each transaction; peers get none. When the queue is full, clients
     get an error and peers' batches are dropped, which gossip repairs later.
 
-    While the pool is full, only LOOKED_AT_WHEN_FULL client transactions are processed
+    While the pool is full, only MAX_CHECKED_WHEN_FULL client transactions are processed
     per block. Transactions with a higher tip can still enter, but recovering thousands
     of senders in vain does not slow down block production. Peers that send many
     malformed transactions are reported, since honest peers never forward them.
@@ -209,7 +209,7 @@ class TransactionIntake:
         self,
         context: "Context",
         spreading: GossipRunner,
-        fetching: "Fetching",
+        fetching: "BodyFetcher",
         pacing: "Pacing",
     ) -> None:
         self._context = context
@@ -255,7 +255,7 @@ class TransactionIntake:
         if height != context.height:
             looked_at = 0
         self._looked_at = (context.height, looked_at + count)
-        return looked_at >= LOOKED_AT_WHEN_FULL
+        return looked_at >= MAX_CHECKED_WHEN_FULL
 
     async def restore(self, raws: Sequence[bytes]) -> None:
         """Admit the transactions that were accepted before a restart. Those that are
@@ -335,7 +335,7 @@ class TransactionIntake:
             found = _recover(executor, raws)
             return found, _accounts_at(executor, digest, found)
 
-        if len(raws) <= FEW and sum(map(len, raws)) <= FEW_BYTES:
+        if len(raws) <= INLINE_TRANSACTIONS and sum(map(len, raws)) <= INLINE_BYTES:
             infos, accounts = work()
         else:
             infos, accounts = await context.ports.lanes.admission(work)

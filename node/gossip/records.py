@@ -176,7 +176,7 @@ clock would otherwise supersede all later ones.
 KEPT_MS = 24 * 3_600_000
 RENEW_MS = 3_600_000
 """Interval at which a node signs its records again."""
-TELL_MS = 200
+FORWARD_DELAY_MS = 200
 """Time for which new records are batched before they are forwarded."""
 AGAIN_MS = 10_000
 
@@ -258,7 +258,9 @@ class AddressBook:
         key = record.address, record.kind
         self._records[key] = record
         again_ms = self._told_ms.get(key, now_ms - AGAIN_MS) + AGAIN_MS
-        due_ms, _ = self._pending.get(key, (max(now_ms + TELL_MS, again_ms), None))
+        due_ms, _ = self._pending.get(
+            key, (max(now_ms + FORWARD_DELAY_MS, again_ms), None)
+        )
         self._pending[key] = due_ms, source
 
     def deadline_ms(self) -> int | None:

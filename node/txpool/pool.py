@@ -32,7 +32,7 @@ from chandlery.node.txpool.queues import (
     Selection,
     SenderQueue,
     best,
-    gives_way,
+    is_evicted_for,
     is_payable,
     rank,
     refuse_evicted,
@@ -244,7 +244,7 @@ class TxPool:
         # reserve.
         room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
         newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
-        if self._staying is not None and not gives_way(self._staying, newcomer):
+        if self._staying is not None and not is_evicted_for(self._staying, newcomer):
             return False
         others = (other for other in self._queues.values() if other is not queue)
         enough = int(len(self._entries) * self.limits.evict_share)

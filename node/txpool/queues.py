@@ -471,7 +471,7 @@ def worse_than(
     heapq.heapify(heap)
     while heap:
         worst, _, queue = heap[0]
-        if not gives_way(worst, newcomer):
+        if not is_evicted_for(worst, newcomer):
             return
         yield queue, queue.tail()
         if queue.txs:
@@ -488,7 +488,7 @@ def worst_rank(
     return min(ranks, default=None)
 
 
-def gives_way(worst: Rank, newcomer: Rank) -> bool:
+def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
     """Return whether a transaction of rank `worst` is evicted for one of rank
     `newcomer`.
     """

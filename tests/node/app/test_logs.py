@@ -4,7 +4,12 @@ import io
 import json
 import logging
 
-from chandlery.node.app.logs import REPEAT_S, SAID_AT_FIRST, JsonFormatter, Repetitions
+from chandlery.node.app.logs import (
+    REPEAT_S,
+    UNTHROTTLED_REPEATS,
+    JsonFormatter,
+    Repetitions,
+)
 from tests.common.wording import figures_in
 
 
@@ -35,9 +40,9 @@ def test_an_hour_of_one_sentence_is_a_line_a_minute_that_counts_the_rest() -> No
     hour_s, each_s = 3_600, 0.5
     for number in range(int(hour_s / each_s)):
         log.say(1_000 + number * each_s, "connected,%d", number)
-    assert log.messages[:SAID_AT_FIRST] == [f"connected,{n}" for n in range(10)]
-    assert 59 <= len(log.messages) - SAID_AT_FIRST <= 60
-    said = log.messages[SAID_AT_FIRST]
+    assert log.messages[:UNTHROTTLED_REPEATS] == [f"connected,{n}" for n in range(10)]
+    assert 59 <= len(log.messages) - UNTHROTTLED_REPEATS <= 60
+    said = log.messages[UNTHROTTLED_REPEATS]
     assert said.endswith(" (119 similar messages suppressed)")
 
 
@@ -50,9 +55,9 @@ def test_a_sentence_about_another_peer_is_another_one() -> None:
 
 def test_after_a_quiet_minute_all_is_said_again() -> None:
     log = Log()
-    for number in range(2 * SAID_AT_FIRST):
+    for number in range(2 * UNTHROTTLED_REPEATS):
         log.say(1_000, "lost %d", number)
-    assert len(log.messages) == SAID_AT_FIRST
+    assert len(log.messages) == UNTHROTTLED_REPEATS
     log.say(1_000 + REPEAT_S, "lost %d", 99)
     assert log.messages[-1].startswith("lost 99")
     assert figures_in(log.messages[-1]) == [99, 10]

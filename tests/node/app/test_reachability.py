@@ -13,7 +13,7 @@ from chandlery.node.app.reachability import (
     hindrance,
     is_own,
     reaches_itself,
-    until_there,
+    wait_for_addresses,
 )
 from chandlery.node.config import AUTO, P2pConfig
 from tests.common.wording import mentions
@@ -79,7 +79,7 @@ def test_addresses_of_this_machine_are_there(host: str) -> None:
 async def test_an_address_that_never_comes_is_named() -> None:
     assert not is_own(ELSEWHERE)
     with pytest.raises(AddressMissing, match=ELSEWHERE):
-        await until_there(["127.0.0.1", ELSEWHERE], longest_s=0)
+        await wait_for_addresses(["127.0.0.1", ELSEWHERE], longest_s=0)
 
 
 async def test_the_node_goes_on_once_the_address_is_there(
@@ -88,5 +88,5 @@ async def test_the_node_goes_on_once_the_address_is_there(
     looks = iter([False, False, True])
     monkeypatch.setattr(own_addresses, "is_own", lambda _: next(looks))
     monkeypatch.setattr(own_addresses, "LOOK_S", 0)
-    await asyncio.wait_for(until_there([ELSEWHERE]), 10)
+    await asyncio.wait_for(wait_for_addresses([ELSEWHERE]), 10)
     assert next(looks, None) is None

@@ -11,8 +11,8 @@ from chandlery.common.ports import free_ports
 from chandlery.node.app import restarts
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
-    LOOKS_BEFORE_COUNTING,
-    Returning,
+    SETTLING_POLLS,
+    LostLogRecovery,
     certificate_days_left,
     certificate_hindrance,
     until_certificate_usable,
@@ -46,10 +46,10 @@ def status(height: int, *others: int, is_syncing: bool = False) -> Seen:
     return Seen(height, is_syncing, peers)
 
 
-def settled(*others: int) -> Returning:
+def settled(*others: int) -> LostLogRecovery:
     """One that has looked often enough at the others."""
-    returning = Returning(OWN)
-    for _ in range(LOOKS_BEFORE_COUNTING):
+    returning = LostLogRecovery(OWN)
+    for _ in range(SETTLING_POLLS):
         assert returning.safe_height(status(0, *others, is_syncing=True)) is None
     return returning
 
@@ -67,7 +67,7 @@ def test_it_does_not_sign_while_it_catches_up() -> None:
 
 
 def test_too_few_others_tell_nothing() -> None:
-    returning = Returning(OWN)
+    returning = LostLogRecovery(OWN)
     for height in range(100):
         assert returning.safe_height(status(height, height)) is None
 

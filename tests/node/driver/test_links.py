@@ -24,8 +24,8 @@ from chandlery.node.driver.ports import Lanes, PeerInfo, WireMessage
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
+    FORWARD_DELAY_MS,
     RENEW_MS,
-    TELL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
@@ -129,7 +129,7 @@ def says(key: PrivateKey, location: str, at_s: int = WALL_S) -> NodeRecord:
 
 async def test_who_connects_gets_all_that_is_known_and_others_get_news() -> None:
     node = Node("own.example:1", "https://own.example")
-    node.pass_ms(TELL_MS)
+    node.pass_ms(FORWARD_DELAY_MS)
     node.connect(ANNA, "10.0.0.2")
     node.connect(BEN, "10.0.0.3")
     [(_, first), _] = node.network.sent
@@ -141,7 +141,7 @@ async def test_who_connects_gets_all_that_is_known_and_others_get_news() -> None
     node.network.sent.clear()
     moved = says(CARLA, "carla.example:2")
     node.hear(BEN, moved)
-    node.pass_ms(TELL_MS)
+    node.pass_ms(FORWARD_DELAY_MS)
     assert node.network.sent == [(ANNA.address, NodeRecords("", (moved,)))]
     await asyncio.sleep(0)
     assert moved in node.saved[-1]
@@ -158,7 +158,7 @@ async def test_a_network_that_sets_nothing_is_told_nothing() -> None:
 async def test_an_earlier_release_is_told_nothing() -> None:
     node = Node("own.example:1")
     node.connect(ANNA, "10.0.0.2", wire=3)
-    node.pass_ms(TELL_MS)
+    node.pass_ms(FORWARD_DELAY_MS)
     assert node.network.sent == []
 
 

@@ -17,7 +17,7 @@ from chandlery.node.driver.context import (
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.peers import (
     BYTES_PER_S,
-    Serving,
+    BlockServer,
     _size,
 )
 from chandlery.node.driver.ports import Lanes, StoredBlock, WireMessage
@@ -56,7 +56,7 @@ def test_small_blocks_count_for_the_reading() -> None:
 
 
 class Served:
-    """What `Serving` reads and answers when all these questions come at once; it is
+    """What `BlockServer` reads and answers when all these questions come at once; it is
     the store and the network."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Served:
         failures: list[BaseException] = []
         pool, tasks = TxPool(), DriverTasks(failures.append)
         context = Context(genesis_of(1), ports, DriverSettings(), pool, tasks, head)
-        serving = Serving(context, Gossip(pool), ObservedSignatures())
+        serving = BlockServer(context, Gossip(pool), ObservedSignatures())
         for peer, request in asked:
             serving.on_get_blocks(peer, request)
         await asyncio.sleep(60)

@@ -87,7 +87,9 @@ async def test_what_a_block_meanwhile_used_up_leaves_no_gap(tmp_path: Path) -> N
 
         lanes = node.driver._context.ports.lanes
         object.__setattr__(lanes, "admission", late)
-        later = [transfer(0, nonce) for nonce in range(1, admission.FEW + 2)]
+        later = [
+            transfer(0, nonce) for nonce in range(1, admission.INLINE_TRANSACTIONS + 2)
+        ]
         answers = await node.driver.submit(later)
         assert set(map(kind_of, answers)) == {None}
         assert node.pool.counts == (len(later), 0)
@@ -155,7 +157,7 @@ async def test_beyond_the_limit_clients_are_told_that_the_node_is_busy(
 async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "LOOKED_AT_WHEN_FULL", 2)
+    monkeypatch.setattr(admission, "MAX_CHECKED_WHEN_FULL", 2)
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
@@ -195,7 +197,9 @@ async def test_who_waits_when_the_node_stops_is_told(tmp_path: Path) -> None:
 
         lanes = node.driver._context.ports.lanes
         object.__setattr__(lanes, "admission", stuck)
-        raws = [transfer(0, nonce) for nonce in range(admission.FEW + 1)]
+        raws = [
+            transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+        ]
         waiting = asyncio.ensure_future(node.driver.submit(raws))
         await asyncio.sleep(0)
         node.driver.stop()
@@ -218,10 +222,12 @@ async def test_few_transactions_wake_no_other_thread(tmp_path: Path) -> None:
             return await admit(work)
 
         object.__setattr__(lanes, "admission", counted)
-        few = [transfer(0, nonce) for nonce in range(admission.FEW)]
+        few = [transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS)]
         assert set(map(kind_of, await node.driver.submit(few))) == {None}
         journal = len(woken)
-        more = [transfer(1, nonce) for nonce in range(admission.FEW + 1)]
+        more = [
+            transfer(1, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+        ]
         assert set(map(kind_of, await node.driver.submit(more))) == {None}
         assert len(woken) == 2 * journal + 1
 
@@ -293,6 +299,8 @@ async def test_senders_are_read_again_where_blocks_came_until_the_state_was_gone
             return work()
 
         object.__setattr__(node.driver._context.ports.lanes, "admission", overtaken)
-        raws = [transfer(0, nonce) for nonce in range(admission.FEW + 1)]
+        raws = [
+            transfer(0, nonce) for nonce in range(admission.INLINE_TRANSACTIONS + 1)
+        ]
         assert {*map(kind_of, await node.driver.submit(raws))} == {None}
         assert gone

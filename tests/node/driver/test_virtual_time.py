@@ -18,7 +18,7 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.commits import WRITE_AFTER_S, WRITTEN_TOGETHER
+from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, WRITE_AFTER_S
 from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
@@ -26,7 +26,7 @@ from chandlery.node.driver.ports import Lanes, WireMessage
 from chandlery.node.driver.proposals import ADMISSION_S
 from chandlery.node.driver.transactions import (
     AFTER_COMMIT_MS,
-    NEWS_EVERY_MS,
+    STATUS_MIN_INTERVAL_MS,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import Gossip
@@ -223,14 +223,14 @@ def test_the_index_is_written_for_many_blocks_or_after_a_while(
         monkeypatch.setattr(drivers[0].store, "stage", staged.append)
         monkeypatch.setattr(drivers[0].store, "staged_blocks", staged.__len__)
         monkeypatch.setattr(drivers[0].store, "flush", flush)
-        for nonce in range(WRITTEN_TOGETHER + 1):
+        for nonce in range(INDEX_BATCH_BLOCKS + 1):
             await drivers[0].submit([transfer(0, nonce)])
             await asyncio.sleep(0.1)
         await asyncio.sleep(WRITE_AFTER_S + 1)
 
     runs(tmp_path, scenario, size=1)
     (first_s, first), (second_s, second) = written
-    assert first == WRITTEN_TOGETHER > second
+    assert first == INDEX_BATCH_BLOCKS > second
     assert second_s - first_s == pytest.approx(0.1 + WRITE_AFTER_S, abs=0.01)
 
 
@@ -288,7 +288,12 @@ def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
     assert len(told) == 4
     for news in told.values():
         gaps_ms = [round(b[0] - a[0]) for a, b in pairwise(news[:-1])]
-        assert NEWS_EVERY_MS <= min(gaps_ms) <= max(gaps_ms) <= NEWS_EVERY_MS + 60
+        assert (
+            STATUS_MIN_INTERVAL_MS
+            <= min(gaps_ms)
+            <= max(gaps_ms)
+            <= STATUS_MIN_INTERVAL_MS + 60
+        )
         assert news[-1][1] == 20
 
 

@@ -6,12 +6,12 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.gossip.records import (
     AGAIN_MS,
+    FORWARD_DELAY_MS,
     KEPT_MS,
     MAX_AHEAD_MS,
     MAX_ENDPOINTS,
     MAX_OTHERS,
     MAX_RECORD_BYTES,
-    TELL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
@@ -239,9 +239,9 @@ def test_who_makes_many_keys_displaces_nobody() -> None:
 def test_news_are_passed_on_once_to_all_but_their_source() -> None:
     book = book_of()
     book.note(address_book_record(A), C, 1_000)
-    assert book.deadline_ms() == 1_000 + TELL_MS
-    assert book.due(1_000 + TELL_MS - 1) == []
-    assert book.due(1_000 + TELL_MS) == [(address_book_record(A), C)]
+    assert book.deadline_ms() == 1_000 + FORWARD_DELAY_MS
+    assert book.due(1_000 + FORWARD_DELAY_MS - 1) == []
+    assert book.due(1_000 + FORWARD_DELAY_MS) == [(address_book_record(A), C)]
     assert book.due(10**9) == []
     assert book.deadline_ms() is None
 
