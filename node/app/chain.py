@@ -50,17 +50,16 @@ MAX_OLD_BYTES = 16 << 20
 """Blocks read from disk have their own cache, so that scans do not evict new ones."""
 MAX_RECENT_BLOCKS = 1_024
 BLOCK_BYTES = 2_400
-"""What a block without transactions takes: each field of its header is an object."""
+"""Memory that an empty block takes, mostly for the objects of its header fields."""
 ITEM_BYTES = 48
-"""What a transaction or receipt takes besides its own bytes."""
+"""Memory overhead of each transaction or receipt, in addition to its bytes."""
 
 
 class RecentBlocks:
-    """A cache of recently committed or read blocks, with their receipts.
+    """A thread-safe cache of recently committed or read blocks, with their receipts.
 
-    Clients mostly request new blocks. The cache is limited by bytes, because a block
-    may contain one order or a thousand, and by number, because empty ones are read
-    again in no time. It may be used from any thread.
+    It is limited by bytes, because a block may contain one order or a thousand, and by
+    count, because empty blocks are cheap to read again.
     """
 
     def __init__(self, max_bytes: int = MAX_RECENT_BYTES) -> None:
@@ -70,18 +69,18 @@ class RecentBlocks:
         self._heads: dict[int, tuple[BlockAndReceipts, int]] = {}
 
     def get(self, number: int) -> BlockAndReceipts | None:
-        """The block and its receipts, if cached."""
+        """Return a cached block with its receipts, or None."""
         found = self._heads.get(number)
         return found[0] if found else None
 
     def put(self, head: BlockAndReceipts) -> None:
-        """Cache a block; one that exceeds the limit is kept alone."""
+        """Cache a block. A block above the byte limit evicts all others."""
         number = head.block.header.number
         size = _size(head)
         with self._lock:
             if number in self._heads:
                 return
-            # A FinalBlock has more, which the store has, too.
+            # The other fields of a FinalBlock are dropped, since the store has them.
             self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
             self._bytes += size
             while len(self._heads) > 1 and (
@@ -92,7 +91,7 @@ class RecentBlocks:
 
 
 def _size(head: BlockAndReceipts) -> int:
-    """The memory that it takes, about."""
+    """Estimate the memory that a block and its receipts take."""
     raws, receipts = head.block.transactions, head.receipts
     items = ITEM_BYTES * (len(raws) + len(receipts))
     return BLOCK_BYTES + items + sum(map(len, raws)) + sum(map(len, receipts))
@@ -116,7 +115,7 @@ MAX_SCAN_WAIT_S = 20.0
 
 
 class NodeChain(Chain):
-    """Blocks come from the driver's store; `stop` ends its reads."""
+    """A node's chain, which reads blocks from the driver's store."""
 
     def __init__(
         self,
@@ -141,8 +140,7 @@ class NodeChain(Chain):
         self._peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
         self.why_silent = ""
-        """The reason why this validator does not sign, if the driver does not know it.
-        """
+        """Why this validator does not sign, if the driver does not know the reason."""
         self.why_not_public = ""
         """The reason why the configured public port is closed."""
         self._store: BlockStore = driver.store
@@ -163,7 +161,7 @@ class NodeChain(Chain):
         """
 
     def stop(self) -> None:
-        """Finish the reads under way."""
+        """Cancel queued reads, and wait for the running ones."""
         for threads in (self._readers, self._scanners):
             threads.shutdown(wait=True, cancel_futures=True)
 
@@ -224,7 +222,7 @@ class NodeChain(Chain):
         return self._recent.get(number) or self._old.get(number)
 
     async def _load(self, number: int) -> BlockAndReceipts | None:
-        """A block from the cache, or from the disk on a thread."""
+        """Return a block from the cache, or read it from disk on a thread."""
         return self._cached(number) or await self.blocking(lambda: self.made(number))
 
     async def head_at(self, block_id: BlockId) -> BlockAndReceipts | None:
@@ -256,7 +254,7 @@ class NodeChain(Chain):
         return await super().read_state(block_id, work)
 
     def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
-        """Reads only the header of a block that is not cached."""
+        """Return a block's header and state, without loading its body."""
         number = self.height_of(block_id)
         header = None if number is None else self.stored_header(number)
         if header is None:
@@ -270,7 +268,7 @@ class NodeChain(Chain):
     def heights_with_logs(
         self, criteria: Criteria, first: int, last: int
     ) -> Iterator[int]:
-        """The blocks in a range that may have a matching log, ascending."""
+        """Yield the heights in a range that may have a matching log, in order."""
         if self._log_index is None:
             return iter(range(first, last + 1))
         return self._log_index.heights(criteria.addresses, criteria.topics, first, last)
@@ -380,7 +378,7 @@ class NodeChain(Chain):
             return ()
         header = self.stored_header(number)
         if header is None and isinstance(self._store, SqliteBlockStore):
-            # Pruning keeps every block that changed the set.
+            # Pruning keeps every block that changed the validator set.
             header = self._store.header_up_to(number)
         if header is None:
             return ()

@@ -454,7 +454,7 @@ async def _log_warnings(chain: NodeChain, disk: DiskSpace, folder: Path) -> None
 
 
 def state_settings(config: NodeConfig) -> StateSettings:
-    """The executor's settings from node.toml."""
+    """Return the executor's settings from node.toml."""
     return StateSettings(
         archive=config.storage.archive,
         window_blocks=config.storage.state_window,

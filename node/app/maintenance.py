@@ -25,16 +25,20 @@ from chandlery.node.storage.system import ThreadOffload
 log = logging.getLogger("chandlery")
 
 INTERVAL_S = 5.0
-"""Each write touches pages all over the index, so new blocks are indexed in batches."""
+"""Interval between index updates. They are batched because each write touches pages all
+over the index.
+"""
 PROGRESS_S = 10.0
 PRUNE_STEP_BLOCKS = 256
 PRUNE_STEP_TRANSACTIONS = 2_000
-"""One step deletes at most about this much, because commits wait for it."""
+"""Approximate limits of one pruning step, which is kept short because commits wait for
+it.
+"""
 
 
 @dataclass(slots=True)
 class _Expired:
-    """What one step of pruning deletes; `end` is the height after its last block."""
+    """The data that one pruning step deletes, up to but excluding the height `end`."""
 
     end: int
     heights: list[int] = field(default_factory=list)
@@ -44,7 +48,9 @@ class _Expired:
 
 @dataclass(frozen=True, slots=True)
 class Maintenance:
-    """`keep_blocks` is `[storage] keep_blocks`; 0 disables pruning."""
+    """The task that indexes logs and prunes blocks. A `keep_blocks` of 0 disables
+    pruning.
+    """
 
     genesis: Genesis
     store: SqliteBlockStore
@@ -105,8 +111,10 @@ class Maintenance:
             await lanes.disk(partial(store.delete, expired.heights, expired.end))
 
     def _expired(self) -> _Expired:
-        """The next blocks to delete. Block 1 stays because headers are compressed
-        against it, and changes of the validator set stay because proofs need them."""
+        """Return the next blocks to delete. Block 1 is kept because headers are
+        compressed against it, and validator set changes are kept because proofs need
+        them.
+        """
         store = self.store
         expired = _Expired(store.deleted_below)
         needed = {1, *(record.height for record in self.genesis.continued)}

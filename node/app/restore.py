@@ -54,7 +54,7 @@ MAX_HEIGHT = 2**63 - 1
 
 
 class ChainVerifier:
-    """Follows ascending blocks from the genesis on; there may be gaps between them."""
+    """A verifier of blocks in ascending order from the genesis. Gaps are allowed."""
 
     def __init__(self, genesis: Genesis) -> None:
         self._genesis = genesis
@@ -158,7 +158,8 @@ class StagedSnapshot:
                     export_blocks(self.directory / "blocks", self.genesis)
                 )
             except StorageFailed:
-                return  # lost or damaged, which is the usual reason for a restore
+                # The log is lost or damaged, which is the usual reason for a restore.
+                return
             batches = (
                 old.between(first, MAX_HEIGHT) if old.oldest <= first else iter(())
             )
@@ -169,7 +170,7 @@ class StagedSnapshot:
 def _readable(
     batches: Iterator[list[BlockRecord]], verifier: ChainVerifier
 ) -> Iterator[list[FinalBlock]]:
-    """The verified blocks up to the first one that is damaged."""
+    """Yield the verified blocks up to the first damaged one."""
     try:
         for batch in batches:
             yield [verifier.verify(record) for record in batch]
@@ -178,7 +179,7 @@ def _readable(
 
 
 def has_blocks(directory: Path, genesis: Genesis) -> bool:
-    """Whether a folder has a block log that is not empty. Raises StorageFailed."""
+    """Return whether a folder has a non-empty block log. Raises StorageFailed."""
     if not (directory / "blocks").exists():
         return False
     with export_blocks(directory / "blocks", genesis) as blocks:

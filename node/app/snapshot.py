@@ -41,7 +41,7 @@ from chandlery.node.storage.snapshot_file import (
 TIMEOUT_S = 60.0
 ATTEMPTS = 30
 RETRY_S = 1.0
-"""An overloaded node refuses reads, so a request is repeated."""
+"""Delay before a request is retried, because an overloaded node refuses reads."""
 
 Progress: TypeAlias = Callable[[str], None]
 ReadChunk: TypeAlias = Callable[[bytes], Chunk]

@@ -51,15 +51,15 @@ class FinalBlock(BlockAndReceipts):
 
 
 class Topic(Generic[T]):
-    """News of one kind, for any number of subscribers; they run on the event loop and
-    must not block it."""
+    """A stream of events of one kind. Its subscribers run on the event loop and must
+    not block it.
+    """
 
     def __init__(self) -> None:
         self._calls: dict[object, Callable[[T], None]] = {}
 
     def subscribe(self, call: Callable[[T], None]) -> Callable[[], None]:
-        """Call it with everything from now on; returns how to stop that, which may be
-        done twice."""
+        """Subscribe a callback, and return an idempotent function to unsubscribe."""
         key = object()
         self._calls[key] = call
 
@@ -83,7 +83,6 @@ class Topic(Generic[T]):
             raise errors[0]
 
     def publish_soon(self, news: T) -> None:
-        """Publish in the loop's next turn: what answers clients lets consensus go
-        first."""
+        """Publish in the next loop iteration, so that consensus runs first."""
         if self._calls:
             asyncio.get_running_loop().call_soon(self.publish, news)

@@ -1,5 +1,6 @@
-"""Brings the executor's state and the transaction index up to the block log when a node
-starts."""
+"""Brings the executor's state and the transaction index up to date with the block log
+at startup.
+"""
 
 import logging
 from collections.abc import Iterator

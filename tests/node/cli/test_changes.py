@@ -178,7 +178,7 @@ def test_the_list_tells_what_can_still_be_decided(
     assert mentions(told, "for block 60", "1 of 3 votes")
     assert "for block 5," not in told
     assert "for block 50," not in told
-    assert mentions(told, "4 validators", "1 would stop", "others go on")
+    assert mentions(told, "4 validators", "1 would stop", "would continue")
 
 
 def test_a_machine_that_is_too_slow_for_the_gas_is_told(
@@ -233,4 +233,4 @@ def test_the_list_tells_whom_a_proposed_fork_would_leave_behind(
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list", "none"]) == 0
     told = capsys.readouterr().out
-    assert mentions(told, "would stop: 0xdd", "others go on")
+    assert mentions(told, "would stop: 0xdd", "would continue")
