@@ -14,6 +14,7 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import Continuation, quorum
 from chandlery.node.consensus.engine import EngineStatus
 from chandlery.node.driver.driver import DriverStatus
+from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.primitives.types import Address, hex_data
 from chandlery.node.transport.handshake import NEWEST_WIRE
 from chandlery.node.transport.mesh import PeerDetails
@@ -72,16 +73,7 @@ def status_json(
         "consensus": _consensus(engine, status, now_ms),
         "quorum": engine.quorum if engine else quorum(len(status.validators)),
         "validators": _validators(engine, status, own, peers),
-        "peers": [
-            {
-                "address": hex_data(peer.address),
-                "endpoint": peer.endpoint,
-                "inbound": peer.inbound,
-                "height": peer.height,
-                "version": peers.get(peer.address, NOBODY).version,
-            }
-            for peer in status.peers
-        ],
+        "peers": [_peer(peer, peers) for peer in status.peers],
         "unreachable": {
             hex_data(address): known.unreachable
             for address, known in peers.items()
@@ -94,6 +86,16 @@ def status_json(
         "dropped_events": status.dropped_events,
         "evidence": status.evidence,
         "foreign_signature_age_s": _seconds(status.foreign_signature_age_ms),
+    }
+
+
+def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> dict[str, Any]:
+    return {
+        "address": hex_data(peer.address),
+        "endpoint": peer.endpoint,
+        "inbound": peer.inbound,
+        "height": peer.height,
+        "version": details.get(peer.address, NOBODY).version,
     }
 
 

@@ -22,7 +22,6 @@ from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockVali
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_HALVINGS
 from chandlery.node.driver.context import Body, Context, Requests, reference_of
-from chandlery.node.driver.transactions import drop_refused
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -39,7 +38,8 @@ from chandlery.node.gossip.gossip import Fetcher, Outgoing
 from chandlery.node.gossip.messages import BlockByDigest, GetBlockByDigest, Transactions
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import MINIMUM_GAS, Selection
+from chandlery.node.txpool.pool import TxPool
+from chandlery.node.txpool.queues import MINIMUM_GAS, Dropped, DropReason, Selection
 
 ADMISSION_S, ADMITTED_PER_WAIT = 0.005, 16
 """Even a busy machine admits ADMITTED_PER_WAIT transactions in ADMISSION_S. A missing
@@ -236,7 +236,22 @@ class BodyFetcher:
         return [p for p in peers if p == first] + [p for p in peers if p != first]
 
 
+MAX_DETAIL_CHARACTERS = 300
+"""Maximum remembered length of an error, which may quote the whole transaction."""
+
 log = logging.getLogger(__name__)
+
+
+def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
+    """Remove a transaction that the block builder refused."""
+    detail = error.message[:MAX_DETAIL_CHARACTERS]
+    if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
+        return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
+    if error.kind is ErrorKind.NONCE_TOO_LOW:
+        return pool.drop(error.hash, DropReason.NONCE_USED, detail)
+    if error.kind is ErrorKind.GAS_LIMIT:
+        return pool.drop(error.hash, DropReason.INVALID, detail)
+    return pool.quarantine(error.hash, detail)
 
 
 def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:

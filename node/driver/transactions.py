@@ -21,7 +21,6 @@ from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 
 if TYPE_CHECKING:  # The dev chain imports this module but runs no consensus.
@@ -169,8 +168,6 @@ MAX_JUNK = 16
 """Number of malformed transactions in one batch above which the peer is reported. A few
 are tolerated, in case the two executors decode them differently.
 """
-MAX_DETAIL_CHARACTERS = 300
-"""Maximum remembered length of an error, which may quote the whole transaction."""
 JUNK = (ErrorKind.MALFORMED, ErrorKind.BAD_SIGNATURE, ErrorKind.WRONG_CHAIN)
 
 log = logging.getLogger(__name__)
@@ -437,18 +434,6 @@ def answers_of(
         else:
             answers.append(info.hash)
     return answers
-
-
-def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
-    """Remove a transaction that the block builder refused."""
-    detail = error.message[:MAX_DETAIL_CHARACTERS]
-    if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
-        return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
-    if error.kind is ErrorKind.NONCE_TOO_LOW:
-        return pool.drop(error.hash, DropReason.NONCE_USED, detail)
-    if error.kind is ErrorKind.GAS_LIMIT:
-        return pool.drop(error.hash, DropReason.INVALID, detail)
-    return pool.quarantine(error.hash, detail)
 
 
 def _refuse_all(raws: Sequence[bytes], message: str) -> list[Answer]:

@@ -56,7 +56,7 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     ),
     "new settings that one does not know": (
         well(next_settings=LATER, rows={"0xbb": {"wire_version": 3}}),
-        ("block 50", "0xbb would stop", "others go on", "upgrade"),
+        ("block 50", "0xbb would stop", "would continue", "upgrade"),
     ),
     "new settings that too few know": (
         well(
@@ -82,7 +82,7 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     ),
     "one missing, and the others do not hear each other": (
         standing(rows={"0xbb": GONE}),
-        ("1 of 4", "0xbb", "are a quorum", "`chandlery doctor`"),
+        ("1 of 4", "0xbb", "form a quorum", "`chandlery doctor`"),
     ),
     "one that runs something else": (
         well(

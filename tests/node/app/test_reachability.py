@@ -30,7 +30,7 @@ def status(endpoint: str, *peers: dict[str, object]) -> dict[str, object]:
 
 def test_who_tells_no_address_is_told_what_it_means_and_what_to_set() -> None:
     (said,) = diagnose(status("", FAR))
-    assert mentions(said, "chain stops")
+    assert mentions(said, "chain can stop")
     assert "chandlery join --address HOST:PORT" in said
 
 

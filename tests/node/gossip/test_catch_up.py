@@ -278,7 +278,7 @@ def test_claims_without_blocks_count_for_nothing(
     world.wait(LIMITS.grace_ms)
     [(peer, reason)] = world.blamed
     assert peer == PEERS[0]
-    assert mentions(reason, "no blocks", "claim")
+    assert mentions(reason, "none of the blocks", "claim")
     assert world.machine.target == 0
     world.announce(PEERS[1], links)
     world.wait(world.now_ms + LIMITS.grace_ms)
