@@ -154,7 +154,7 @@ NETWORKS: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = pytest.StashKe
 SETTINGS = {
     "executor": ("The EVM implementation: auto (default), native or pyevm"),
     "hardfork": (
-        "The hard fork, such as cancun (default: osaka, or a fork's own rules)"
+        "The hard fork, such as cancun (default: osaka, or the forked chain's)"
     ),
     "code_size_limit": (
         "The maximum size of a contract's code in bytes (default: 24576)"
@@ -162,8 +162,8 @@ SETTINGS = {
     "enable_tx_gas_limit": (
         "Whether to cap a transaction's gas as in EIP-7825: true or false (default)"
     ),
-    "chain_id": ("The chain id (default: 31337, or a fork's own)"),
-    "gas_limit": ("The block gas limit (default: 30000000, or a fork's own)"),
+    "chain_id": ("The chain id (default: 31337, or the forked chain's)"),
+    "gas_limit": ("The block gas limit (default: 30000000, or the forked chain's)"),
     "timestamps": (
         "rising (default), or shared to let a block have its parent's timestamp"
     ),
