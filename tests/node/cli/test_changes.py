@@ -95,7 +95,7 @@ def test_a_vote_that_would_cost_the_quorum_needs_a_word_more(
     assert run("vote", "--anyway") == 0
     show(monkeypatch, well(rows={"0xbb": OLD}), wishes)
     assert run("vote") == 0
-    assert "others go on" in capsys.readouterr().err
+    assert "would continue" in capsys.readouterr().err
     assert len(sent) == 2
 
 
