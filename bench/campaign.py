@@ -1,10 +1,10 @@
 """Runs all trials of a run, in order and within its time budget.
 
-First the knee of every target is searched, then the trials run interleaved, each on a
-freshly started target. An INVALID trial is repeated as often as the scenario and the
-time allow; rejected trials are kept. A target that cannot be started is recorded as
-missing, with its output, and the run continues. Targets run one at a time, so that they
-do not compete for the machine.
+The trials run interleaved, each on a freshly started target, and then each target gets
+its load sweep. The sweeps come first if a load is a share of their result. An INVALID
+trial is repeated as often as the scenario and the time allow; rejected trials are kept.
+A target that cannot be started is recorded as missing, with its output, and the run
+continues. Targets run one at a time, so that they do not compete for the machine.
 
 A run that was interrupted (Ctrl-C, a reboot, a full disk) leaves complete trials and
 perhaps a torn one. Complete trials count; a torn one is run again under the next
@@ -27,9 +27,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from chandlery.bench.analysis.run import (
-    REFUSALS,
     ProbeResult,
-    TargetResult,
     analyse_target,
     judge_probe,
     knee_of,
@@ -39,8 +37,8 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError, StorageError
-from chandlery.bench.report.answer import target_figures
-from chandlery.bench.results.descriptor import parse_descriptor
+from chandlery.bench.report.headline import trial_line
+from chandlery.bench.results.descriptor import DETECTION
 from chandlery.bench.results.folder import (
     MANIFEST,
     PROBE,
@@ -53,7 +51,13 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.targets.launch import Running
 from chandlery.bench.targets.remote import make_launcher
-from chandlery.bench.targets.spec import TargetSpec
+from chandlery.bench.targets.spec import (
+    TargetSpec,
+    components_of,
+    parse_target,
+    roles_of,
+    with_detection,
+)
 from chandlery.bench.trial import TrialPlan, give_past, run_trial
 from chandlery.bench.workload.scenario import (
     LINK_FAULTS,
@@ -61,6 +65,7 @@ from chandlery.bench.workload.scenario import (
     Fault,
     Load,
     Scenario,
+    faults_for,
     loads_of,
     probe_scenario,
     rate_of,
@@ -76,8 +81,8 @@ FAILURES_MAX = 2  # starts or trials that broke, before a target is left alone
 SEEDS_A_LOAD = 10_000
 KNEE_SEED = 1_000_000
 OVERHEAD_S = 16.0  # to start, provision, audit and stop a target, before any is known
-DRAIN_S = 4.0  # until the last shoppers of a probe have left
-PROBES_EXPECTED = 6
+DRAIN_S = 2.0  # to provision a probe and to await its last responses
+PROBES_EXPECTED = 5  # rates in a sweep
 INSTALL_POLL_S = 0.5
 INSTALL_WAIT_S = 150.0
 Key = tuple[str, int]  # load and repetition
@@ -101,6 +106,10 @@ class Cell:
         """Its identity on its target."""
         return self.load.name, self.repetition
 
+    def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
+        """Return the scenario of this trial."""
+        return trial_scenario(whole, self.target, rate, self.with_fault, self.load.name)
+
 
 def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell]:
     """All planned trials, in the order in which they run.
@@ -110,17 +119,40 @@ def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell
     repetition of a load has its own seed, shared by all targets: six repetitions are
     six different schedules, and every target gets the same six.
     """
-    cells = []
-    for repetition in range(1, scenario.trials.count + 1):
-        for number, load in enumerate(loads_of(scenario)):
+    cells, loads, trials = [], loads_of(scenario), scenario.trials
+    counts = [load.trials or trials.count for load in loads]
+    are_all_separate = scenario.faults and all(f.trial for f in scenario.faults)
+    for repetition in range(1, max(counts) + 1):
+        for number, load in enumerate(loads):
+            if repetition > counts[number]:
+                continue
+            with_fault = load.with_fault and repetition <= trials.with_fault
+            with_fault = with_fault and not are_all_separate
+            cell_seed = seed + number * SEEDS_A_LOAD + repetition - 1
             shift = (repetition - 1) % len(targets)
             for target in [*targets[shift:], *targets[:shift]]:
-                with_fault = load.with_fault and (
-                    repetition <= scenario.trials.with_fault
-                )
-                cell_seed = seed + number * SEEDS_A_LOAD + repetition - 1
                 cells.append(Cell(target, load, repetition, with_fault, cell_seed))
     return cells
+
+
+def fault_cells(
+    scenario: Scenario, specs: Sequence[TargetSpec], seed: int
+) -> list[Cell]:
+    """Return the faults' separate trials, on each target to which they apply."""
+    cells = []
+    for number, name in enumerate(scenario.fault_trials, len(loads_of(scenario))):
+        load, cell_seed = Load(name, None, None, True), seed + number * SEEDS_A_LOAD
+        for spec in specs:
+            faults = faults_for(scenario, spec.name, name)
+            roles = set(roles_of([components_of(spec)]))
+            is_hit = any(fault.site or roles & set(fault.roles) for fault in faults)
+            if is_hit and _spec_for(spec, faults) is not None:
+                cells.append(Cell(spec.name, load, 1, True, cell_seed))
+    return cells
+
+
+def _spec_for(spec: TargetSpec, faults: Sequence[Fault]) -> TargetSpec | None:
+    return with_detection(spec, max((f.detection_s for f in faults), default=0))
 
 
 def both_worlds_first(cells: list[Cell], is_chain: Mapping[str, bool]) -> list[Cell]:
@@ -142,7 +174,11 @@ def probe_seed(seed: int, number: int) -> int:
 def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
     """The rate of the next probe; None when the knee is found."""
     assert scenario.knee is not None, "the scenario was checked when it was read"
-    return next_rate(scenario.knee, settled_rates(probes, REFUSALS))
+    # One short stall near the end of a probe also grows the backlog, so confirm it.
+    rates = [probe.sessions_per_s for probe in probes]
+    if probes and probes[-1].missed_only_by_backlog and rates.count(rates[-1]) == 1:
+        return rates[-1]
+    return next_rate(scenario.knee, settled_rates(probes, scenario.knee.repeats))
 
 
 async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
@@ -173,21 +209,26 @@ class TimeEstimate:
         known = self.overheads_s.get(target)
         return load_s + (mean(known) if known else OVERHEAD_S)
 
-    def search_s(self, probe_load_s: float) -> float:
-        """The expected duration of a whole knee search."""
-        return OVERHEAD_S + PROBES_EXPECTED * (probe_load_s + DRAIN_S)
+    def sweep_s(self, scenario: Scenario) -> float:
+        """The expected duration of one target's load sweep; 0 if there is none."""
+        if (knee := scenario.knee) is None:
+            return 0.0
+        rates = {
+            min(knee.start_sessions_per_s * knee.factor**step, knee.sessions_per_s_max)
+            for step in range(min(PROBES_EXPECTED, knee.probes_max))
+        }
+        once_s = sum(probe_scenario(scenario, r).phases.load_s + DRAIN_S for r in rates)
+        return OVERHEAD_S / 2 + once_s * (knee.repeats // 2 + 1)
 
 
 def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     """The expected duration of a new run, at least one minute."""
-    pace = TimeEstimate()
-    seconds = 0.0
-    for cell in cells_of(scenario, targets, 0):
-        own = trial_scenario(scenario, cell.target, None, cell.with_fault)
-        seconds += pace.trial_s(cell.target, own.phases.load_s)
-    if scenario.knee is not None:
-        probe = probe_scenario(scenario, scenario.knee.start_sessions_per_s)
-        seconds += len(targets) * pace.search_s(probe.phases.load_s)
+    pace, specs = TimeEstimate(), [parse_target(text) for text in targets]
+    cells = cells_of(scenario, targets, 0) + fault_cells(scenario, specs, 0)
+    seconds = len(targets) * pace.sweep_s(scenario) + sum(
+        pace.trial_s(cell.target, cell.scenario(scenario).phases.load_s)
+        for cell in cells
+    )
     return max(1, round(seconds / 60))
 
 
@@ -312,7 +353,7 @@ def save_target(folder: RunFolder, state: TargetState) -> None:
 
 def how_to_go_on(run: Path) -> str:
     """The command that completes a run."""
-    return f"Go on with: chandlery compare --resume {quote(str(run))}"
+    return f"Resume with: chandlery compare --resume {quote(str(run))}"
 
 
 class Campaign:
@@ -336,8 +377,10 @@ class Campaign:
         self._began_s = time.monotonic()
         self._spent_before_s = float(manifest["spent_s"])
         self._pace = TimeEstimate()
+        self._swept: set[str] = set()
         self._targets = {s.name: read_target(folder, s, scenario) for s in specs}
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
+        self._cells += fault_cells(scenario, specs, int(manifest["seed"]))
         if all(self._targets[cell.target].tries.get(cell.key) for cell in self._cells):
             self._spent_before_s = 0.0  # it goes on for its invalid trials alone
 
@@ -349,16 +392,15 @@ class Campaign:
             self._cells = both_worlds_first(self._cells, kinds)
         try:
             if any(load.of_knee is not None for load in loads_of(self._scenario)):
-                for state in self._targets.values():
-                    await self._let_install()  # a knee search cannot pause it
-                    await self._search_knee(state)
+                await self._sweep_all()
             for number, cell in enumerate(self._cells, 1):
                 await self._do(cell, number)
                 self.save()
+            await self._sweep_all()
         except asyncio.CancelledError:
             self._terminal.prefix = ""
             how = how_to_go_on(self._folder.path)
-            self._terminal.say(f"interrupted; what is measured stays. {how}")
+            self._terminal.say(f"interrupted; the results so far are kept. {how}")
             raise
         finally:
             self._terminal.prefix = ""
@@ -374,14 +416,24 @@ class Campaign:
     def _spent_s(self) -> float:
         return self._spent_before_s + time.monotonic() - self._began_s
 
-    # The knee
+    # The load sweep
+
+    async def _sweep_all(self) -> None:
+        for state in self._targets.values() if self._scenario.knee else ():
+            if not state.given_up and state.spec.name not in self._swept:
+                await self._search_knee(state)
+                self._swept.add(state.spec.name)
 
     async def _search_knee(self, state: TargetState) -> None:
         """Probe one target, without restarting it, until its knee is found."""
+        shares = {load.name for load in self._scenario.loads if load.of_knee}
+        if any(name in shares for name, _ in state.tries):
+            return  # a resumed run keeps the knee from which its loads were derived
         if rate_after(self._scenario, state.probes) is None:
             state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
             return
-        self._say_pace(f"{state.spec.name}, knee", self._left_s())
+        await self._let_install()  # a sweep does not pause it
+        self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
             async with self._up(state) as running:
                 while (rate := rate_after(self._scenario, state.probes)) is not None:
@@ -393,8 +445,6 @@ class Campaign:
         knee = knee_of(settled_rates(state.probes))
         state.facts["knee_sessions_per_s"] = knee
         save_target(self._folder, state)
-        found = "none was sustained" if knee is None else f"{knee:g} sessions/s"
-        self._terminal.say(f"highest sustained rate: {found}")
 
     async def _probe(self, state: TargetState, running: Running, rate: float) -> None:
         state.last_probe += 1
@@ -435,7 +485,7 @@ class Campaign:
 
     async def _trial(self, cell: Cell, state: TargetState) -> None:
         rate = rate_of(cell.load, state.facts.get("knee_sessions_per_s"))
-        scenario = trial_scenario(self._scenario, cell.target, rate, cell.with_fault)
+        scenario = cell.scenario(self._scenario, rate)
         if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
             await self._let_install()
         began_s = time.monotonic()
@@ -449,6 +499,7 @@ class Campaign:
                 "repetition": cell.repetition,
                 "sessions_per_s": rate,
                 "with_fault": cell.with_fault,
+                "detection": running.descriptor.software.get(DETECTION),
             }
             plan = TrialPlan(
                 scenario,
@@ -466,7 +517,7 @@ class Campaign:
         result = analyse_trial(read_trial(folder), scenario, state.last_trial)
         state.note(result)
         if result.is_valid:
-            self._say_figures(state, result)
+            self._terminal.say(trial_line(result))
             return
         why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
         self._terminal.say(f"INVALID: {why}")
@@ -481,21 +532,9 @@ class Campaign:
         )
         if not await self.beside.ended():
             self._terminal.say(
-                "the native executor still builds: this run goes on with py-evm"
+                "the native executor is still building; continuing with py-evm"
             )
         self._manifest["packages"] = package_versions()
-
-    def _say_figures(self, state: TargetState, trial: TrialResult) -> None:
-        """Print a target's figures as soon as it has them; with several trials,
-        later."""
-        if len(self._cells) > len(self._targets):
-            self._terminal.say("measured and audited")
-            return
-        described = parse_descriptor(state.facts["descriptor"], state.spec.name)
-        start_s = state.facts["start_s"]
-        target = TargetResult(state.spec.name, described, None, start_s, [trial])
-        self._terminal.prefix = ""
-        self._terminal.say(target_figures(target))
 
     @asynccontextmanager
     async def _up(
@@ -508,16 +547,21 @@ class Campaign:
         # All trials alike, also those without a fault.
         cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
         sites = self._scenario.sites
-        launcher = make_launcher(state.spec, log_folder, kinds, cuts_links, sites)
+        spec = _spec_for(state.spec, faults) or state.spec
+        launcher = make_launcher(spec, log_folder, kinds, cuts_links, sites)
         self._terminal("starting")
         began_s = time.monotonic()
         try:
             running = await launcher.start()
             start_s = time.monotonic() - began_s
-            state.facts["descriptor"] = running.descriptor.as_json()
+            described = running.descriptor.as_json()
+            if spec is not state.spec and state.facts["descriptor"]:
+                # The changed timeouts are stored with the trial, not with the target.
+                described["software"] = state.facts["descriptor"]["software"]
+            state.facts["descriptor"] = described
             state.facts.setdefault("start_s", start_s)
             save_target(self._folder, state)
-            self._terminal.say(f"serves after {start_s:.1f} s")
+            self._terminal.say(f"ready after {start_s:.1f} s")
             yield running
         except asyncio.CancelledError:
             self._terminal.say("interrupted; the target is being stopped and removed")
@@ -545,7 +589,7 @@ class Campaign:
         A load given as a share of an unknown knee cannot run."""
         state = self._targets[cell.target]
         if cell.load.of_knee and not state.facts.get("knee_sessions_per_s"):
-            self._leave_out(cell, "no rate was sustained that it could be a share of")
+            self._leave_out(cell, "the sweep found no sustained rate")
             return False
         if tries == 0 and cell.repetition == 1:
             return True
@@ -556,7 +600,7 @@ class Campaign:
         if self._spent_s() + needed_s <= self._scenario.time_budget_s:
             return True
         if tries == 0:
-            self._leave_out(cell, "the run's time was over")
+            self._leave_out(cell, "the time budget was used up")
         return False
 
     def _leave_out(self, cell: Cell, reason: str) -> None:
@@ -576,19 +620,15 @@ class Campaign:
             if not self._targets[cell.target].tries.get(cell.key)
             and not self._targets[cell.target].given_up
         )
-        search = self._scenario.knee
-        if search is not None:
-            probe = probe_scenario(self._scenario, search.start_sessions_per_s)
-            left_s += sum(
-                self._pace.search_s(probe.phases.load_s)
-                for state in self._targets.values()
-                if "knee_sessions_per_s" not in state.facts and not state.given_up
-            )
-        return left_s
+        unswept = sum(
+            name not in self._swept and not state.given_up
+            for name, state in self._targets.items()
+        )
+        return left_s + unswept * self._pace.sweep_s(self._scenario)
 
     def _cell_s(self, cell: Cell) -> float:
-        scenario = trial_scenario(self._scenario, cell.target, None, cell.with_fault)
-        return self._pace.trial_s(cell.target, scenario.phases.load_s)
+        load_s = cell.scenario(self._scenario).phases.load_s
+        return self._pace.trial_s(cell.target, load_s)
 
     def _say_pace(self, where: str, left_s: float) -> None:
         self._terminal.done_s = time.monotonic() + left_s

@@ -36,7 +36,8 @@ def _by(module: str, function: str = "run") -> Callable[[argparse.Namespace], in
 def configure_compare(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery compare`."""
     parser.description = (
-        "Run the same shop in both worlds, kill a component of each, write the report."
+        "Compare throughput, latency and failure tolerance of the same shop on "
+        "PostgreSQL and on a chain, and write a report."
     )
     parser.add_argument(
         "--scenario", help=f"name or TOML file ({DEFAULT_SCENARIO})", metavar="SCENARIO"

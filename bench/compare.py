@@ -20,6 +20,7 @@ from chandlery.bench.campaign import (
     BackgroundInstall,
     Campaign,
     expected_minutes,
+    fault_cells,
     how_to_go_on,
 )
 from chandlery.bench.cli import DEFAULT_SCENARIO, Terminal
@@ -40,7 +41,7 @@ from chandlery.bench.load.workers import (
     restored_settings,
     worker_settings,
 )
-from chandlery.bench.results.descriptor import ROLES, ComponentRoles
+from chandlery.bench.results.descriptor import ROLES, STANDBY, ComponentRoles
 from chandlery.bench.results.folder import (
     MANIFEST,
     RunFolder,
@@ -68,6 +69,7 @@ from chandlery.bench.targets.spec import (
     parse_targets,
     roles_of,
     standing,
+    with_detection,
 )
 from chandlery.bench.workload.scenario import (
     FAULTS_OF_VALIDATORS,
@@ -79,6 +81,7 @@ from chandlery.bench.workload.scenario import (
     load_scenario,
     parse_scenario,
 )
+from chandlery.bench.workload.settings import Problems
 from chandlery.common.documents import read_text
 from chandlery.common.showing import HIDDEN
 
@@ -97,11 +100,16 @@ def run(arguments: argparse.Namespace) -> int:
         return measure_and_report(going_on, arguments.resume, arguments.json)
     path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
     sites = getattr(arguments, "sites", "")
-    scenario = load_scenario(path, sites)
-    usual = across_sites(scenario.targets) if sites else scenario.targets
-    targets = tuple(arguments.target or usual)
+
+    def chosen(scenario: Scenario) -> tuple[str, ...]:
+        usual = across_sites(scenario.targets) if sites else scenario.targets
+        return tuple(arguments.target or usual)
+
+    scenario = load_scenario(
+        path, sites, lambda read: target_errors(read, chosen(read), path.name)
+    )
+    targets = chosen(scenario)
     specs = parse_targets(targets)
-    check_faults(scenario, specs, path.name)
     if scenario.sites:
         _check_generators(crew, len(scenario.sites))
         for line in standing(scenario.sites, specs):
@@ -412,27 +420,55 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     return folder, parse_scenario(text, SCENARIO), manifest
 
 
-# Faults that would break nothing
+# Targets that do not exist, and faults that would break nothing
+
+
+def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
+    """Return all errors in a run's targets, and in the faults for them."""
+    problems, specs = Problems(), []
+    for text in texts:
+        with problems.collected("targets"):
+            specs.append(parse_target(text))
+    is_whole = not problems.lines
+    return problems.lines + _fault_problems(scenario, specs, where, is_whole).lines
 
 
 def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) -> None:
-    """Raise BenchError for a fault that applies to none of the targets; `where` names
-    the scenario's file."""
+    """Raise BenchError for faults that apply to none of the targets; `where` names the
+    scenario's file."""
+    _fault_problems(scenario, specs, where, is_whole=True).raise_all()
+
+
+def _fault_problems(
+    scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
+) -> Problems:
+    """Unless `specs` is the whole list of targets, only names can be checked."""
+    problems = Problems()
     if not scenario.faults:
-        return
+        return problems
     parts = {spec.name: components_of(spec) for spec in specs}
     for number, fault in enumerate(scenario.faults):
-        if fault.site:
-            continue  # something stands in every place, or customers are cut off
         place = f"{where}.fault[{number}]"
-        _check_names(fault, parts, place)
-        _check_reach(scenario, fault, parts, place)
-    if any(parts.values()) and not any(faults_for(scenario, name) for name in parts):
-        named = dict.fromkeys(name for f in scenario.faults for name in f.targets)
-        raise BenchError(
+        with problems.collected("fault"):
+            for spec in specs:
+                if fault in faults_for(scenario, spec.name, fault.trial):
+                    with_detection(spec, fault.detection_s)
+            # Every site has components or clients. A separate trial is skipped where
+            # it does not apply, so that --target works with any shipped scenario.
+            if not fault.site:
+                _check_names(fault, parts, place)
+            if is_whole and not fault.site and not fault.trial:
+                _check_reach(scenario, fault, parts, place)
+    is_hit = fault_cells(scenario, specs, 0) if not problems.lines else True
+    is_hit = is_hit or any(faults_for(scenario, name) for name in parts)
+    if is_whole and any(parts.values()) and not is_hit:
+        named = dict.fromkeys(n for f in scenario.faults for n in f.targets or f.roles)
+        problems.add(
+            "fault",
             f"{where}: nothing would be broken: its faults are for {', '.join(named)}, "
-            f"and this run has {', '.join(parts)}"
+            f"and this run has {', '.join(parts)}",
         )
+    return problems
 
 
 def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) -> None:
@@ -443,7 +479,7 @@ def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) 
                 f"{place}.targets: there is no target '{name}'; this run has "
                 f"{', '.join(parts)}{nearest(name, known)}"
             )
-    roles = ROLES.union(roles_of(parts.values()))
+    roles = ROLES.union([STANDBY], roles_of(parts.values()))
     for role in fault.roles:
         if role not in roles:
             raise BenchError(

@@ -10,6 +10,7 @@ Whoever reports something lists its blocks once. Values that come from a run are
 here and nowhere else.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from html import escape
@@ -29,6 +30,15 @@ class Cell:
 
 
 Row: TypeAlias = Sequence[Cell | str]
+
+
+class Group(tuple[str]):
+    """A row that is the heading of the rows below it."""
+
+    __slots__ = ()
+
+    def __new__(cls, title: str) -> "Group":
+        return super().__new__(cls, (title,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,23 +65,27 @@ class Bullets:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table; nothing without rows. A labelled one is a list on narrow screens, where
-    each cell names its column."""
+    """A table; nothing without rows. In a numeric one, every column but the first is
+    right-aligned. `labelled` is accepted for earlier releases and has no effect."""
 
     header: Sequence[str]
     rows: Sequence[Row]
     sortable: bool = True
     labelled: bool = False
+    is_numeric: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A drawing in HTML, with its figures as a table."""
+    """A drawing in HTML, with its figures as a table. Markdown shows it only if it
+    has a `file` name, under which `svg` is published."""
 
     title: str
     caption: str
     drawing: str
     figures: Table
+    file: str = ""
+    svg: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +137,7 @@ def _html(block: Block) -> str:
             head = f"<details><summary>{escape(summary)}</summary>"
             return f"{head}{inner}</details>" if inner else ""
         case Chart(title, caption, drawing, figures):
-            folded = Folded("The figures of this chart", [figures])
+            folded = Folded("Chart data", [figures])
             return (
                 f"<figure><h3>{escape(title)}</h3>{drawing}"
                 f"<figcaption>{escape(caption)}</figcaption>{_html(folded)}</figure>"
@@ -134,29 +148,35 @@ def _html(block: Block) -> str:
 
 def _html_table(table: Table) -> str:
     """Columns whose first cell is a number are right-aligned."""
-    numeric = [isinstance(c, Cell) and c.sort is not None for c in table.rows[0]]
+    first = next(row for row in table.rows if not isinstance(row, Group))
+    numeric = [isinstance(c, Cell) and c.sort is not None for c in first]
+    if table.is_numeric:
+        numeric = [column > 0 for column in range(len(table.header))]
     head = "".join(
         f'<th scope="col"{_class("number" * is_number)}>{escape(name)}</th>'
         for name, is_number in zip(table.header, numeric, strict=True)
     )
-    labels = table.header if table.labelled else [""] * len(table.header)
     body = ""
     for row in table.rows:
-        cells = zip(row, numeric, labels, strict=True)
-        body += f"<tr>{''.join(_html_cell(*cell) for cell in cells)}</tr>"
-    kind = " ".join(["sortable"] * table.sortable + ["labelled"] * table.labelled)
+        if isinstance(row, Group):
+            cells = f'<th colspan="{len(numeric)}">{escape(row[0])}</th>'
+        else:
+            cells = "".join(_html_cell(*c) for c in zip(row, numeric, strict=True))
+        body += f"<tr>{cells}</tr>"
+    kind = " ".join(["sortable"] * table.sortable + ["numeric"] * table.is_numeric)
     return (
         f'<div class="wide"><table{_class(kind)}><thead><tr>{head}</tr></thead>'
         f"<tbody>{body}</tbody></table></div>"
     )
 
 
-def _html_cell(cell: Cell | str, is_number: bool, label: str) -> str:
+def _html_cell(cell: Cell | str, is_number: bool) -> str:
     cell = Cell(cell) if isinstance(cell, str) else cell
-    named = f' data-label="{escape(label)}"' if label and cell.text else ""
     names = " ".join(name for name in ("number" * is_number, cell.tone) if name)
     sort = "" if cell.sort is None else f' data-sort="{cell.sort!r}"'
-    return f"<td{_class(names)}{sort}{named}>{escape(cell.text)}</td>"
+    # A confidence interval moves to the next line as a whole.
+    text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
+    return f"<td{_class(names)}{sort}>{text}</td>"
 
 
 def _class(names: str) -> str:
@@ -164,7 +184,7 @@ def _class(names: str) -> str:
 
 
 def as_markdown(sections: Iterable[Section]) -> str:
-    """As a page of documentation, without drawings and details."""
+    """As a page of documentation, without folded details."""
     parts = []
     for section in sections:
         told = [text for block in section.blocks if (text := _markdown(block))]
@@ -181,9 +201,20 @@ def _markdown(block: Block) -> str:
             return text
         case Bullets(lines):
             return "\n".join(f"- {line}" for line in lines)
+        case Chart(title, caption, file=file) if file:
+            return f"![{title}]({file})\n\n{caption}"
         case Table(header, rows) if rows:
-            told = [header, ["---"] * len(header), *map(_texts, rows)]
-            return "\n".join(f"| {' | '.join(line)} |" for line in told)
+            others = len(header) - 1
+            cells = [header, ["---", *["--:" if block.is_numeric else "---"] * others]]
+            cells += [
+                [f"**{row[0]}**", *[""] * others]
+                if isinstance(row, Group)
+                else [
+                    " ".join(text.replace("|", r"\|").split()) for text in _texts(row)
+                ]
+                for row in rows
+            ]
+            return "\n".join(f"| {' | '.join(line)} |" for line in cells)
     return ""
 
 
@@ -196,9 +227,22 @@ def as_lines(blocks: Iterable[Block]) -> list[str]:
                 lines.append(text)
             case Bullets(items):
                 lines += items
+            case Table(rows=rows, is_numeric=True) if rows:
+                lines += _numeric_lines(block)
             case Table(header, rows) if rows:
                 lines += table_lines([header, *map(_texts, rows)])
     return lines
+
+
+def _numeric_lines(table: Table) -> list[str]:
+    rows = [table.header, *table.rows]
+    cells = [_texts(row) for row in rows if not isinstance(row, Group)]
+    first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
+
+    def line(label: str, *figures: str) -> str:
+        return "  ".join(["", label.ljust(first), *map(str.rjust, figures, widths)])
+
+    return [row[0] if isinstance(row, Group) else line(*_texts(row)) for row in rows]
 
 
 def _texts(row: Row) -> list[str]:
@@ -207,11 +251,11 @@ def _texts(row: Row) -> list[str]:
 
 NOT_AVAILABLE = "n/a"
 FIGURE_NAMES = {
-    "place_order_latency_ms": "the wait for an order",
-    "browse_latency_ms": "the wait for the catalogue",
-    "goodput_orders_per_s": "orders finished in a second",
-    "cpu_ms_per_order": "CPU for an order",
-    "availability_rto_s": "the time until available again",
+    "place_order_latency_ms": "order latency",
+    "browse_latency_ms": "catalogue read latency",
+    "goodput_orders_per_s": "throughput",
+    "cpu_ms_per_order": "CPU per order",
+    "availability_rto_s": "recovery time",
     "orders_lost": "orders lost",
 }
 

@@ -42,8 +42,10 @@ from chandlery.bench.analysis.statistics import (
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import milliseconds, number, percent, plural
 from chandlery.bench.errors import BenchError, Exit, StorageError
-from chandlery.bench.report.page import figures_of, summary_lines, write_page
+from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import publish as publish_page
+from chandlery.bench.report.page import summary_lines, write_page
+from chandlery.bench.report.ratios import FINDINGS
 from chandlery.bench.results.folder import RunFolder, write_json
 
 
@@ -180,16 +182,16 @@ class Difference:
         what = f"{self.target}, {self.load} load, {self.metric.name.replace('_', ' ')}"
         ratio, inside = number(self.verdict.point), self.verdict.interval
         if inside is None:
-            return f"{what}: {ratio} times, no interval, no claim"
+            return f"{what}: {ratio} times; too few trials for a confidence interval"
         where = f"[{number(inside.low)}, {number(inside.high)}]"
         if not self.verdict.is_claim:
-            return f"{what}: {self.verdict.finding.value}; ratio in {where}"
+            return f"{what}: {FINDINGS[self.verdict.finding]}; ratio in {where}"
         good = "worse" if self.is_worse else "better"
         return f"{what}: {ratio} times, {good}; ratio in {where}"
 
 
 def differences(a: RunResult, b: RunResult) -> list[Difference]:
-    """Every figure that both runs have, b relative to a."""
+    """Every figure that both runs have at the same load, b relative to a."""
     found = []
     margin = a.scenario.trials.equivalence_ratio
     ours = {target.name: target for target in b.targets}
@@ -198,6 +200,10 @@ def differences(a: RunResult, b: RunResult) -> list[Difference]:
         if other is None:
             continue
         for load in a.load_names:
+            # A share of the knee is another rate if the runs found different knees.
+            knees = target.knee_sessions_per_s, other.knee_sessions_per_s
+            if load not in a.shared_loads and knees[0] != knees[1]:
+                continue
             for metric in METRICS:
                 before = values_of(target.at(load), metric)
                 after = values_of(other.at(load), metric)
@@ -282,7 +288,8 @@ def exit_code_of(conditions: list[Condition]) -> Exit:
 
 
 def _measured(result: RunResult, target: TargetResult) -> Condition:
-    lacking = [name for name in result.load_names if not target.at(name)]
+    names = dict.fromkeys([*result.load_names, *(t.load_name for t in target.trials)])
+    lacking = [name for name in names if not target.at(name)]
     detail = "a valid trial at every load"
     if target.missing is not None:
         detail = target.missing
@@ -308,7 +315,7 @@ def _objective(result: RunResult, name: str, trial: TrialResult) -> Condition:
     quantile = f"p{asked.order_quantile * 100:g}"
     detail = (
         f"{_served(found.orders, 'order', quantile)}; "
-        f"{_served(found.visits, 'visit', quantile)}; asked: "
+        f"{_served(found.visits, 'session', quantile)}; SLO: "
         f"{percent(asked.success_share)}, {quantile} within "
         f"{milliseconds(asked.order_latency_ms)}"
     )

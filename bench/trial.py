@@ -37,11 +37,12 @@ from chandlery.bench.faults.injector import (
 )
 from chandlery.bench.load.generator import Generator, LoadReport
 from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
-from chandlery.bench.results.descriptor import PLACE
+from chandlery.bench.results.descriptor import PLACE, PRIMARY, STANDBY
 from chandlery.bench.results.folder import (
     AUDIT,
     COMPONENTS,
     HISTORY,
+    IDLE_CORES,
     LAG,
     NS_PER_S,
     OBSERVATIONS,
@@ -76,6 +77,8 @@ RECOVERY_WATCH_S = 120.0
 ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)  # which are then restarted
 LOOKERS = 4
 IDLE_S, LOOKING_S = 0.5, 1.0
+IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
+"""Idle CPU is measured for this share of the baseline, from IDLE_S to IDLE_S_MAX."""
 PAST_BUYERS = 50
 PAST_ATTEMPTS = 5
 PAST_ATTEMPT_TIMEOUT_S = 20.0
@@ -126,8 +129,12 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         provisioning["provisioning_s"] = monotonic() - began_s
         control = None if plan.is_probe else session.control()
         if control is not None:
-            shelf_ms = await shelf_cpu_ms(adapter, control, visits)
-            provisioning |= {} if shelf_ms is None else {SHELF_CPU_MS: shelf_ms}
+            plan.progress("measuring idle CPU")
+            idle_s = min(IDLE_SHARE * plan.scenario.phases.baseline_s, IDLE_S_MAX)
+            idle = await idle_cores(control, max(IDLE_S, idle_s))
+            shelf_ms = await shelf_cpu_ms(adapter, control, visits, idle)
+            found = {IDLE_CORES: idle, SHELF_CPU_MS: shelf_ms}
+            provisioning |= {k: v for k, v in found.items() if v is not None}
         known = {
             **plan.facts,
             "seed": plan.seed,
@@ -139,7 +146,7 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
             known["links"] = plan.running.distances.method
         write_json(folder / STARTED, known)
         if plan.running.distances is not None:
-            plan.progress("moving everything to its place")
+            plan.progress("applying the delays between sites")
             plan.running.distances.spread()
             await asyncio.sleep(SETTLE_S)
         report, given_up_s = await _under_load(plan, session, visits, load)
@@ -147,7 +154,7 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
     if not plan.is_probe:
-        plan.progress("auditing what is there")
+        plan.progress("reading the orders back")
         audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
     observations = LineWriter(folder / OBSERVATIONS)
@@ -311,17 +318,24 @@ async def _meter(session: Session, control: Control) -> None:
         session.writers[COMPONENTS].line({"label": marks.get(at_s, ""), **line})
 
 
-async def shelf_cpu_ms(
-    adapter: Adapter, control: Control, plan: Sequence[Visit]
-) -> float | None:
-    """What one look at the whole shelf costs, in milliseconds of CPU of all components,
-    before the load begins; None if nobody looks in this plan, or the target does not
-    answer.
+async def idle_cores(control: Control, seconds: float) -> float | None:
+    """Measure the cores that all components use without load; None if the supervisor
+    does not respond."""
+    try:
+        before, began = await _cpu_s(control), monotonic()
+        await asyncio.sleep(seconds)
+        return max(0.0, await _cpu_s(control) - before) / (monotonic() - began)
+    except ControlError:
+        return None
 
-    Both worlds show a shopper the same: every design with its price and stock, fetched
-    as their storefronts fetch it. The load's own figures do not tell pages from orders.
-    What the target spends without shoppers (a chain goes on making blocks) is not
-    counted.
+
+async def shelf_cpu_ms(
+    adapter: Adapter, control: Control, plan: Sequence[Visit], idle: float | None = None
+) -> float | None:
+    """Measure the CPU milliseconds of one catalogue read, above the `idle` cores.
+
+    Both backends return every design with its price and stock, fetched as their
+    storefronts fetch it. Returns None if the plan has no such read, or if one fails.
     """
     found = [
         Operation(session, position, step, None, attempt=1)
@@ -331,9 +345,9 @@ async def shelf_cpu_ms(
     ]
     if not found:
         return None
+    if idle is None:
+        idle = await idle_cores(control, IDLE_S) or 0.0
     try:
-        before, began = await _cpu_s(control), monotonic()
-        await asyncio.sleep(IDLE_S)
         between, middle = await _cpu_s(control), monotonic()
         until = middle + LOOKING_S
         looks = await asyncio.gather(
@@ -344,7 +358,7 @@ async def shelf_cpu_ms(
         return None
     if not all(looks):
         return None
-    idle_s = (between - before) / (middle - began) * (end - middle)
+    idle_s = idle * (end - middle)
     return max(0.0, after - between - idle_s) / sum(looks) * 1000
 
 
@@ -485,6 +499,9 @@ class FaultSchedule:
                     if component.name == name:
                         return name, role
             found = [component.name for component in alive if component.role == role]
+            if role == STANDBY and (primary := await self._session.holder(PRIMARY)):
+                databases = (c.name for c in alive if c.role == "database")
+                found = [name for name in databases if name != primary]
             if found:
                 return (found[0] if draw is None else draw.choice(found)), role
         return "", ""
@@ -535,7 +552,7 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
     years.
     """
     orders = scenario.past_orders
-    progress(f"placing {orders} orders of its past")
+    progress(f"preloading {orders} orders")
     scenario = replace(scenario, sites=())  # by nobody who is far
     session = Session(running, scenario, running.folder, progress)
     async with session.connected():
@@ -583,7 +600,7 @@ async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
                 break
             error = answer.error
         else:
-            raise BenchError(f"it took no orders before the measurement: {error}")
+            raise BenchError(f"it rejected the preloaded orders: {error}")
 
 
 async def _keep_house(folder: Path) -> None:
@@ -607,4 +624,4 @@ async def _keep_house(folder: Path) -> None:
         finally:
             await connection.close()
     except (OSError, asyncpg.PostgresError) as error:
-        raise BenchError(f"its database does not keep house: {error}") from None
+        raise BenchError(f"VACUUM or CHECKPOINT failed: {error}") from None

@@ -8,9 +8,9 @@ the golden test of the reports' wording. The measured data is never changed.
 
 from pathlib import Path
 
-from chandlery.bench.analysis.run import FIGURES, read_run
-from chandlery.bench.report.page import medians_of, page_of
-from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.analysis.run import read_run
+from chandlery.bench.report.page import publish
+from chandlery.bench.results.folder import MANIFEST, RunFolder
 
 RESULTS = Path(__file__).parents[1] / "docs" / "results"
 
@@ -23,11 +23,7 @@ def published_folders() -> list[Path]:
 def main() -> None:
     """Regenerate the pages and print their paths."""
     for folder in published_folders():
-        result = read_run(RunFolder.open(folder))
-        page = folder / "README.md"
-        page.write_text(page_of(result), encoding="utf-8")
-        write_json(folder / FIGURES, medians_of(result))
-        print(page)
+        print(publish(read_run(RunFolder.open(folder)), folder))
 
 
 if __name__ == "__main__":

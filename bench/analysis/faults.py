@@ -1,17 +1,19 @@
-"""What faults did: the course of each, and what it cost the people who came to buy.
+"""The course of each fault, and its effect on the clients who came to buy.
 
     for fault in fault_timelines(raw, scenario, baseline):
         fault.dead_s, fault.recovery, fault.impact.blocked, fault.impact.left
 
-A buyer is whoever comes for an order, also one who leaves at the catalogue and never
-places it. A buyer is blocked who leaves without the order, or waits for it longer than
-the scenario's objective allows. Each buyer counts once: for the last death before the
-wait was over or became too long.
+A fault is observed from its injection until the next fault or the end of the load.
+A buyer is a session that intends to order, even if it fails at the catalogue. A buyer
+is blocked if it gets no order, or if a step up to the order misses the SLO. Each buyer
+counts once, for the last fault before its wait ended or exceeded the SLO.
 """
 
 import dataclasses
-from bisect import bisect_right
-from collections.abc import Sequence
+import math
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
 from statistics import median
@@ -30,6 +32,8 @@ from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, RawTrial, Record
 from chandlery.bench.workload.scenario import Objective, Scenario
 
 ORDER = "place_order"
+RECOVERED_S = 5.0
+"""A disruption is over when no buyer has been blocked for this many seconds."""
 LAST_REQUESTS = 10  # for orders, by which a shop still sold at the end or did not
 
 
@@ -53,6 +57,8 @@ class CustomerImpact:
     median_wait_ms: float | None
     longest_wait_ms: float | None
     patience_of_who_left_ms: float | None
+    disruption_s: tuple[float, float] | None = None
+    """Start and end of the longest disruption; None in results of earlier releases."""
 
     @property
     def bought(self) -> int:
@@ -92,14 +98,22 @@ def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
     """The visits that were made for an order, each until it had one or was given up."""
     buying = {kind.name for kind in scenario.sessions if ORDER in kind.steps}
     found = []
+    delayed: dict[int, Record] = {}  # by session: a late step before the order
     for record in records:
         if record.is_cut_short:
             continue
-        is_order, is_ok = record.operation == ORDER, record.outcome == "ok"
-        # Who does not get as far as the order leaves without it, too.
-        gave_up = not is_ok and _comes_before_order(record, scenario, buying)
-        if is_order or gave_up:
-            found.append(_Buyer(record.intended_ns, record.final_ns, is_ok))
+        is_ok = record.outcome == "ok"
+        if record.operation == ORDER:
+            late = delayed.pop(record.session, record)
+            waited = late if is_ok and late.latency_ns > record.latency_ns else record
+            found.append(_Buyer(waited.intended_ns, waited.final_ns, is_ok))
+        elif scenario.objective.is_met(is_ok, record.latency_ns):
+            continue
+        elif _comes_before_order(record, scenario, buying):
+            if is_ok:
+                delayed[record.session] = record
+            else:
+                found.append(_Buyer(record.intended_ns, record.final_ns, False))
     return found
 
 
@@ -130,7 +144,22 @@ def _impact(
         median_wait_ms=median(bought_ns) / NS_PER_MS if bought_ns else None,
         longest_wait_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
         patience_of_who_left_ms=median(left_ns) / NS_PER_MS if left_ns else None,
+        disruption_s=_longest_disruption(at_ns, blocked),
     )
+
+
+def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, float]:
+    """Join waits less than RECOVERED_S apart, so that one slow order long after the
+    recovery does not extend the outage. The first span starts at the fault."""
+    spans = [(at_ns, at_ns)]
+    for buyer in sorted(blocked, key=lambda buyer: buyer.began_ns):
+        start_ns, end_ns = spans[-1]
+        if buyer.began_ns - end_ns < RECOVERED_S * NS_PER_S:
+            spans[-1] = start_ns, max(end_ns, buyer.ended_ns)
+        else:
+            spans.append((buyer.began_ns, buyer.ended_ns))
+    start_ns, end_ns = max(spans, key=lambda span: span[1] - span[0])
+    return start_ns / NS_PER_S, end_ns / NS_PER_S
 
 
 def _covered_ns(from_ns: int, waits: Sequence[_Buyer]) -> int:
@@ -171,12 +200,18 @@ class FaultTimeline:
     sells_again: bool | None = None
     """Whether one of the last requests for an order was served. Looks at the shelf do
     not tell: standbys and nodes without a quorum answer them."""
+    orders_lost: int | None = None
+    """Acknowledged orders that this fault lost; None if that is not known."""
 
 
 def fault_timelines(
-    raw: RawTrial, scenario: Scenario, baseline: Sequence[Record]
+    raw: RawTrial,
+    scenario: Scenario,
+    baseline: Sequence[Record],
+    lost: Collection[str] | None = None,
 ) -> list[FaultTimeline]:
-    """The faults of a trial in the order of injection."""
+    """Return the faults of a trial in the order of injection. `lost` holds the
+    references of lost orders, if the orders were read back."""
     courses: list[list[dict[str, Any]]] = []
     latest: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for event in raw.events:
@@ -185,15 +220,28 @@ def fault_timelines(
             latest[key] = []
             courses.append(latest[key])
         latest[key].append(event)
-    found = [_course(raw, scenario, baseline, events) for events in courses]
-    moments_s = sorted({c.asked_s for c in found if c.asked_s and c.not_run is None})
+    injected = [c for c in courses if all(e["event"] != "not_run" for e in c)]
+    moments_s = sorted(
+        {c[0]["at_ns"] / 1e9 for c in injected if c[0]["event"] == "asked"}
+    )
+    found = [_course(raw, scenario, baseline, c, moments_s) for c in courses]
     impacts = customer_impacts(raw.records, scenario, moments_s)
     by_moment = dict(zip(moments_s, impacts, strict=True))
+    # A lost order is charged to the first fault after it was sent, or else to the last.
+    losses = Counter(
+        moments_s[min(bisect_left(moments_s, r.sent_ns / 1e9), len(moments_s) - 1)]
+        for r in (raw.records if lost and moments_s else ())
+        if r.operation == ORDER and r.reference in (lost or ())
+    )
     return [
-        dataclasses.replace(
-            c, impact=None if c.not_run else by_moment.get(c.asked_s or 0)
+        course
+        if course.not_run or course.asked_s is None
+        else dataclasses.replace(
+            course,
+            impact=by_moment.get(course.asked_s),
+            orders_lost=None if lost is None else losses[course.asked_s],
         )
-        for c in found
+        for course in found
     ]
 
 
@@ -202,6 +250,7 @@ def _course(
     scenario: Scenario,
     baseline: Sequence[Record],
     events: list[dict[str, Any]],
+    moments_s: Sequence[float],
 ) -> FaultTimeline:
     first: dict[str, dict[str, Any]] = {}
     for event in events:
@@ -211,8 +260,17 @@ def _course(
         for name in ("asked", "dead", "running")
     )
     not_run = first["not_run"]["reason"] if "not_run" in first else None
-    after = [] if asked_s is None else _after(raw.records, asked_s)
-    requests = [s for s in samples_of(after) if s.at_ns >= (asked_s or 0) * 1e9]
+    start_s = math.inf if asked_s is None else asked_s
+    next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
+    end_s = min(next_s, scenario.phases.load_s)
+    touched = _after(raw.records, start_s)
+    # What was still in progress at the next fault is charged to that one.
+    after = [record for record in touched if record.final_ns < next_s * 1e9]
+    requests = [
+        sample
+        for sample in samples_of(touched)
+        if start_s * 1e9 <= sample.at_ns < next_s * 1e9 - sample.latency_ns
+    ]
     visits: dict[int, bool] = {}
     for record in after:
         served = record.outcome == "ok" and visits.get(record.session, True)
@@ -230,13 +288,13 @@ def _course(
         dead_s=dead_s,
         running_s=running_s,
         not_run=not_run,
-        recovery=_recovery(scenario, baseline, requests, asked_s),
+        recovery=_recovery(scenario, baseline, requests, asked_s, end_s),
         requests_failed=sum(not sample.ok for sample in requests),
         operations_unserved=sum(record.outcome != "ok" for record in after),
         last_failure_s=_last_failure(requests),
         worst_second_share=worst_share(requests, 1.0),
-        worst_10_s_share=_worst(scenario, requests, asked_s, 10.0),
-        worst_60_s_share=_worst(scenario, requests, asked_s, 60.0),
+        worst_10_s_share=worst_share(requests, 10.0) if end_s - start_s >= 10 else None,
+        worst_60_s_share=worst_share(requests, 60.0) if end_s - start_s >= 60 else None,
         shoppers=len(visits),
         shoppers_served=sum(visits.values()),
         slowest_order_ms=max(orders_ms, default=None),
@@ -248,17 +306,6 @@ def _sells_at_the_end(records: Sequence[Record]) -> bool | None:
     requests = samples_of([record for record in records if record.operation == ORDER])
     last = nlargest(LAST_REQUESTS, requests, key=lambda request: request.at_ns)
     return any(request.ok for request in last) if last else None
-
-
-def _worst(
-    scenario: Scenario,
-    requests: Sequence[Sample],
-    asked_s: float | None,
-    width_s: float,
-) -> float | None:
-    """The worst window of this width; None if the load did not last that long."""
-    held_s = 0.0 if asked_s is None else scenario.phases.load_s - asked_s
-    return worst_share(requests, width_s) if held_s >= width_s else None
 
 
 def _last_failure(requests: Sequence[Sample]) -> float | None:
@@ -277,12 +324,13 @@ def _recovery(
     baseline: Sequence[Record],
     requests: Sequence[Sample],
     asked_s: float | None,
+    end_s: float,
 ) -> Recovery | None:
     if asked_s is None:
         return None
     before = samples_of(baseline)
     width_s = window_width_s(len(before) / scenario.phases.baseline_s)
-    windows = cut_windows(requests, asked_s, scenario.phases.load_s, width_s)
+    windows = cut_windows(requests, asked_s, end_s, width_s)
     usual_p99_ms = rank_quantile_ms([sample.latency_ns for sample in before], 0.99)
     return recovery(windows, asked_s, usual_p99_ms)
 

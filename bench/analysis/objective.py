@@ -106,6 +106,11 @@ def is_own(record: Record) -> bool:
     return record.outcome != "ok" and _own_error(_last_error(record)) is not None
 
 
+def was_unsent(record: Record) -> bool:
+    """True if the generator could not send one of the operation's requests."""
+    return any(a.error and _own_error(a.error) for a in record.attempts)
+
+
 def _last_error(record: Record) -> str:
     return (record.attempts[-1].error or "") if record.attempts else ""
 
@@ -161,14 +166,14 @@ def judge(
     placed = (_wait_of(r) for r in clean if r.operation == "place_order")
     orders, whole = _served(placed, quantile), _served(visits.values(), quantile)
     if not records:
-        return Judgement(None, orders, whole, ("nobody came",))
+        return Judgement(None, orders, whole, ("no session arrived",))
     if len(clean) < JUDGED_SHARE_MIN * len(records):
-        why = "the load generator itself stood still or could not send"
+        why = "the load generator stalled or could not send"
         return Judgement(None, orders, whole, (why,))
     misses = []
     if any(r.operation == "place_order" for r in records) or not whole.ok:
         misses += _misses(objective, "order", orders)
-    misses += _misses(objective, "visit", whole)
+    misses += _misses(objective, "session", whole)
     return Judgement(not misses, orders, whole, tuple(misses))
 
 
@@ -238,7 +243,7 @@ def _misses(objective: Objective, noun: str, served: Served) -> list[str]:
     waited_ms = served.quantile_ms
     if waited_ms is not None and waited_ms > objective.order_latency_ms:
         found.append(
-            f"p{objective.order_quantile * 100:g} of the wait {waited_ms:,.0f} ms "
-            + ("for an order" if noun == "order" else "for a step of the visit")
+            f"p{objective.order_quantile * 100:g} latency {waited_ms:,.0f} ms "
+            + ("for orders" if noun == "order" else "for a session's slowest step")
         )
     return found

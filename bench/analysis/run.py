@@ -9,12 +9,11 @@ results.json, from which everything that it says follows. Runs that were publish
 before there was a results.json have figures.json alone: the medians of each trial, and
 the search for the highest rate; `is_abridged` says so.
 
-The highest rate that a target sustained is its knee. The rate is doubled until it is
-not sustained, then the gap between the highest sustained and the lowest failed rate is
-halved until it is small enough: a rate that was really sustained, never an
-interpolation. It is if the objective's share of the offered orders was acknowledged,
-their latency percentile meets the objective as whole visits do, and the backlog did not
-grow. An overloaded target can pass the first two for a while, but not the third.
+The load sweep finds the maximum sustained throughput (the "knee"). It is always a rate
+that was offered and sustained by a majority of its probes, never an interpolation. A
+probe is sustained if 99.9 % of its orders were acknowledged, orders and whole sessions
+met the latency SLO, and the backlog did not grow. An overloaded target can meet the
+first two conditions for a while, but not the third.
 """
 
 import dataclasses
@@ -28,16 +27,18 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.objective import Judgement, Served, judge
+from chandlery.bench.analysis.objective import PAUSE_SHARE, Judgement, Served, judge
 from chandlery.bench.analysis.statistics import (
     QUANTILES,
     Interval,
     LatencyHistogram,
     LatencySummary,
     median_interval,
+    rank_quantile_ms,
     summarize,
 )
 from chandlery.bench.analysis.trial import (
+    USUAL,
     Busy,
     ComponentCost,
     Cost,
@@ -50,6 +51,7 @@ from chandlery.bench.analysis.trial import (
 from chandlery.bench.errors import Exit, reading
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
 from chandlery.bench.results.folder import (
+    IDLE_CORES,
     MANIFEST,
     NS_PER_S,
     PROBE,
@@ -111,19 +113,19 @@ def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
         assert held is not None, "what was not refused was sustained"
         if held >= search.sessions_per_s_max:
             return None
-        return min(2 * held, search.sessions_per_s_max)
+        return min(search.factor * held, search.sessions_per_s_max)
     if held is None:
-        lower = refused / 2
+        lower = refused / search.factor
         floor = search.start_sessions_per_s / 2**HALVINGS_DOWN
-        return lower if lower >= floor else None
-    return None if refused / held <= search.resolution else (held + refused) / 2
+        return lower if lower >= (search.sessions_per_s_min or floor) else None
+    is_close = round(refused / held, 9) <= search.resolution
+    return None if is_close else (held + refused) / 2
 
 
 GOODPUT_SHARE = 0.999
-REFUSALS = 2
-"""So often is a rate refused before the search goes on below it: for some seconds the
-machine itself may have been slow."""
-TRIES_MAX = 3  # at one rate, if the generator may have caused the failure
+FAST_MS = 100.0
+"""Throughput is reported at this latency as well as at the SLO's."""
+GENERATOR_CPU = "generator CPU"
 # Random arrivals make the backlog vary: growth counts beyond three standard deviations.
 SPREADS = 3.0
 RISE_MIN = 3.0
@@ -151,11 +153,29 @@ class ProbeResult:
         """True if every rule held."""
         return not self.reasons
 
+    def meets(self, latency_ms: float) -> bool:
+        """True if the probe was sustained with its percentile within `latency_ms`."""
+        return self.sustained and (self.order_quantile_ms or 0.0) <= latency_ms
+
     @property
     def verdict(self) -> str:
-        """The rate, and how it went."""
-        how = "; ".join(self.reasons) or "sustained"
+        """The rate and its outcome, for progress output."""
+        how = "; ".join(self.reasons)
+        if self.sustained:
+            how = f"sustained {self.goodput_orders_per_s:.0f} orders/s"
+        elif not self.is_valid:
+            how += " (the load generator was at its limit)"
         return f"{self.sessions_per_s:g} sessions/s: {how}"
+
+    @property
+    def missed_only_by_backlog(self) -> bool:
+        """True if it met the SLO, but its backlog grew."""
+        return len(self.reasons) == 1 and self.reasons[0].startswith("backlog")
+
+    @property
+    def generator_cpu_share(self) -> float | None:
+        """The share of a core that the generator used in its busiest second."""
+        return next((g.found for g in self.gates if g.name == GENERATOR_CPU), None)
 
     @property
     def is_valid(self) -> bool:
@@ -164,26 +184,38 @@ class ProbeResult:
         return self.sustained or all(gate.holds for gate in self.gates)
 
 
-def settled_rates(probes: Sequence[ProbeResult], refusals: int = 1) -> list[Tried]:
-    """The rates with a final verdict, in the order in which they were tried.
-
-    A rate is sustained if one of its probes was; it is not after so many valid
-    refusals, or if it was tried often enough.
-    """
-    found = []
-    for rate in dict.fromkeys(probe.sessions_per_s for probe in probes):
-        those = [probe for probe in probes if probe.sessions_per_s == rate]
-        sustained = any(probe.sustained for probe in those)
-        refused = sum(probe.is_valid for probe in those) >= refusals
-        if sustained or refused or len(those) >= TRIES_MAX:
-            found.append(Tried(rate, sustained))
+def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
+    """Group probes by sessions per second, in the order in which they were tried."""
+    found: dict[float, list[ProbeResult]] = {}
+    for probe in probes:
+        found.setdefault(probe.sessions_per_s, []).append(probe)
     return found
+
+
+def _lead(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
+    """Return the probes that met the limit minus those that missed it."""
+    return sum(1 if probe.meets(latency_ms) else -1 for probe in probes)
+
+
+def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
+    """Return the rates that have a majority which further probes, up to `repeats`,
+    could not overturn at either latency limit. A tie decides nothing."""
+
+    def is_settled(those: Sequence[ProbeResult], latency_ms: float) -> bool:
+        return abs(_lead(those, latency_ms)) > repeats - len(those)
+
+    return [
+        Tried(rate, _lead(those) > 0)
+        for rate, those in by_rate(probes).items()
+        if _lead(those) and is_settled(those, math.inf) and is_settled(those, FAST_MS)
+    ]
 
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge one probe of the knee."""
     rate = float(raw.facts["sessions_per_s"])
     probe = probe_scenario(scenario, rate)
+    objective = probe.objective
     given_up_s = raw.facts.get("given_up_s")
     end_s = probe.phases.load_s if given_up_s is None else float(given_up_s)
     start_s = min(probe.phases.warmup_s, end_s)
@@ -192,13 +224,19 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     ]
     orders = [r for r in measured if r.operation == "place_order"]
     good = sum(record.outcome == "ok" for record in orders)
-    histogram = LatencyHistogram.of(
-        record.latency_ns for record in orders if record.outcome != "failed"
-    )
-    quantile_ms = histogram.quantile_ms(scenario.objective.order_quantile)
-    judged = judge(scenario.objective, measured, raw.lag)
+    latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
+    histogram = LatencyHistogram.of(latencies_ns)
+    quantile_ms = histogram.quantile_ms(objective.order_quantile)
+    planned = scenario.knee and scenario.knee.orders
+    if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
+        quantile_ms = rank_quantile_ms(latencies_ns, objective.order_quantile)
+    judged = judge(objective, measured, raw.lag)
     first, last = backlog_ends(raw.records, start_s, end_s)
     seconds = max(end_s - start_s, 1e-9)
+    # A lag far below the SLO cannot explain a miss, whatever the trials allow.
+    limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
+    checked = gates(raw, measured, probe.phases, limits)
+    unsent = [g.sentence for g in checked if g.unit == "of all" and not g.holds]
     return ProbeResult(
         number=number,
         sessions_per_s=rate,
@@ -209,12 +247,13 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         backlog_first=first,
         backlog_last=last,
         given_up_s=given_up_s,
-        gates=gates(raw, measured, probe.phases, scenario.validity),
+        gates=checked,
         reasons=(
-            _reasons(scenario, raw.facts, (len(orders), good), quantile_ms)
+            _reasons(probe, raw.facts, (len(orders), good), quantile_ms)
             or [*(judged.misses if judged.held is False else ())]
         )
-        + _growth(first, last),
+        + _growth(first, last)
+        + unsent,
     )
 
 
@@ -230,13 +269,13 @@ def _reasons(
     found = []
     if facts.get("given_up_s") is not None:
         found.append(
-            f"given up after {facts['given_up_s']:.0f} s: too many orders beyond "
-            f"{objective.order_latency_ms:g} ms for a {name} within it"
+            f"given up after {facts['given_up_s']:.0f} s: too many orders took over "
+            f"{objective.order_latency_ms:g} ms"
         )
     if offered == 0 or good < GOODPUT_SHARE * offered:
         found.append(f"{good} of {offered} offered orders were acknowledged")
     if quantile_ms is None and not found:
-        found.append(f"{offered} orders are too few to carry a {name}")
+        found.append(f"{offered} orders are too few for a {name}")
     if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
         found.append(
             f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"
@@ -248,7 +287,7 @@ def _growth(first: float, last: float) -> list[str]:
     allowed = max(RISE_MIN, SPREADS * math.sqrt(max(first, 0.0)))
     if last - first <= allowed:
         return []
-    return [f"backlog grew from {first:.1f} to {last:.1f} operations under way"]
+    return [f"backlog grew from {first:.1f} to {last:.1f} operations in progress"]
 
 
 def backlog_ends(
@@ -338,18 +377,25 @@ class RunResult:
         return [load.name for load in loads_of(self.scenario)]
 
     @property
+    def shared_loads(self) -> list[str]:
+        """The loads that offer every target the same rate."""
+        return [load.name for load in loads_of(self.scenario) if load.of_knee is None]
+
+    @property
     def ratios(self) -> int:
         """How many figures of two targets there are to compare."""
-        return comb(len(self.measured), 2) * len(self.load_names) * len(METRICS)
+        return comb(len(self.measured), 2) * len(self.shared_loads) * len(METRICS)
 
     @property
     def is_valid(self) -> bool:
-        """True if every target was measured to the end and has a valid trial at every
-        load."""
+        """True if every target was measured to the end: it has a valid trial at every
+        load and of every fault that it got, and its sweep."""
         return all(
-            target.missing is None and target.at(name)
+            target.missing is None
+            and all(target.at(name) for name in self.load_names)
+            and all(target.at(trial.load_name) for trial in target.trials)
+            and (self.scenario.knee is None or bool(target.probes))
             for target in self.targets
-            for name in self.load_names
         )
 
     @property
@@ -358,9 +404,9 @@ class RunResult:
         requires."""
         wanted = self.scenario.trials.count
         return all(
-            len(target.at(name)) >= wanted
+            len(target.at(load.name)) >= (load.trials or wanted)
             for target in self.targets
-            for name in self.load_names
+            for load in loads_of(self.scenario)
         )
 
     @property
@@ -388,7 +434,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     """One target's results, from its folder."""
     path = folder.path / "targets" / name
     if not (path / "target.json").exists():
-        return TargetResult(name, None, "the run ended before its turn", None, [])
+        return TargetResult(name, None, "the run ended before it was started", None, [])
     facts = read_json(path / "target.json")
     descriptor = facts.get("descriptor")
     trials, probes = read_trials(folder, name, scenario)
@@ -444,8 +490,7 @@ Figure = Callable[[TrialResult], float | None]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A named metric. `more_is_better` gives its direction; `words` is its name in a
-    sentence."""
+    """A named metric. `more_is_better` gives its direction; `words` is its label."""
 
     name: str
     words: str
@@ -469,42 +514,79 @@ def _cpu(trial: TrialResult) -> float | None:
 METRICS = (
     Metric(
         "order_latency_ms_p50",
-        "the median wait for an order",
+        "Order latency p50",
         "ms",
         False,
         _latency("place_order", 0.5),
     ),
     Metric(
         "order_latency_ms_p95",
-        "the p95 of the wait for an order",
+        "Order latency p95",
         "ms",
         False,
         _latency("place_order", 0.95),
     ),
     Metric(
         "order_latency_ms_p99",
-        "the p99 of the wait for an order",
+        "Order latency p99",
         "ms",
         False,
         _latency("place_order", 0.99),
     ),
     Metric(
         "browse_latency_ms_p50",
-        "the median wait for the catalogue",
+        "Catalogue read latency p50",
         "ms",
         False,
         _latency("browse", 0.5),
     ),
-    Metric("cpu_ms_per_order", "the CPU for an order", "ms", False, _cpu),
+    Metric("cpu_ms_per_order", "CPU per order", "ms", False, _cpu),
     Metric(
         "goodput_orders_per_s",
-        "orders finished a second",
+        "Throughput",
         "orders/s",
         True,
         lambda trial: trial.goodput_orders_per_s,
     ),
 )
-BY_NAME = {metric.name: metric for metric in METRICS}
+
+
+def _idle(trial: TrialResult) -> float | None:
+    cores: float | None = trial.facts.get("provisioning", {}).get(IDLE_CORES)
+    return cores
+
+
+def _idle_rounded(trial: TrialResult) -> float | None:
+    """A few seconds of clock ticks resolve no more than a hundredth of a core."""
+    cores = _idle(trial)
+    return None if cores is None else round(cores, 2)
+
+
+def _additional_cpu(trial: TrialResult) -> float | None:
+    cost, idle = trial.cost, _idle(trial)
+    if cost is None or idle is None or not cost.orders:
+        return None
+    return max(0.0, cost.cpu_s - idle * cost.seconds) * 1000 / cost.orders
+
+
+def _disk(trial: TrialResult) -> float | None:
+    written = None if trial.cost is None else trial.cost.written_bytes_per_order
+    return None if written is None else written / 1000
+
+
+RESOURCES = (
+    Metric("idle_cores", "Idle CPU", "cores", False, _idle_rounded),
+    Metric(
+        "cpu_ms_per_additional_order",
+        "CPU per additional order",
+        "ms",
+        False,
+        _additional_cpu,
+    ),
+    Metric("disk_kb_per_order", "Disk writes per order", "kB", False, _disk),
+)
+"""Metrics that are reported, but not compared by ratio."""
+BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
 
 
 def values_of(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
@@ -528,48 +610,45 @@ def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """`orders_per_s` was sustained. `refused_per_s` is the lowest higher rate that was
-    refused while the load came as planned; None: there was none, and the target may
-    carry more. `missed` of `trials` later ones at no more than that load missed the
-    objective; `invalid` more were made, and tell nothing."""
+    """The maximum sustained throughput at one latency limit.
+
+    The `refused` rates are the next higher rate, if the target itself missed the limit
+    there. Otherwise they are None and the throughput is a lower bound; if the load
+    generator was the limit, `generator_cpu_share` is its share of a core at that rate.
+    """
 
     sessions_per_s: float
     orders_per_s: float
     refused_sessions_per_s: float | None
     refused_per_s: float | None
-    missed: int
-    trials: int
-    invalid: int = 0
+    generator_cpu_share: float | None = None
 
 
-def capacity_of(result: RunResult, target: TargetResult) -> Capacity | None:
-    """None if no rate was searched for, or none sustained."""
-    found = target.knee_probe
-    if found is None:
+def capacity_of(
+    result: RunResult, target: TargetResult, latency_ms: float = math.inf
+) -> Capacity | None:
+    """Return the highest rate that met the SLO and `latency_ms`; None if none did."""
+    rates, knee = by_rate(target.probes), target.knee_sessions_per_s or 0.0
+    met = [r for r in rates if r <= knee and _lead(rates[r], latency_ms) > 0]
+    if not met:
         return None
-    refused = [
-        probe
-        for probe in target.probes
-        if not probe.sustained
-        and probe.is_valid
-        and probe.sessions_per_s > found.sessions_per_s
-    ]
-    lowest = min(refused, key=lambda probe: probe.sessions_per_s, default=None)
-    lower = [
-        load.name
-        for load in loads_of(result.scenario)
-        if load.of_knee is not None and load.of_knee <= 1
-    ]
-    later = [trial for name in lower for trial in target.at(name)]
-    return Capacity(
-        found.sessions_per_s,
-        found.goodput_orders_per_s,
-        None if lowest is None else lowest.sessions_per_s,
-        None if lowest is None else lowest.offered_orders_per_s,
-        sum(trial.objective.held is False for trial in later),
-        len(later),
-        sum(t.load_name in lower and not t.is_valid for t in target.trials),
+    rate = max(met)
+    done = median(p.goodput_orders_per_s for p in rates[rate] if p.meets(latency_ms))
+    above = min(
+        (r for r in rates if r > rate and _lead(rates[r], latency_ms) < 0), default=None
     )
+    if above is None:
+        return Capacity(rate, done, None, None)
+    if is_generator_limit(rates[above], latency_ms):
+        shares = [probe.generator_cpu_share or 0.0 for probe in rates[above]]
+        return Capacity(rate, done, None, None, max(shares))
+    return Capacity(rate, done, above, above * result.scenario.orders_per_session)
+
+
+def is_generator_limit(probes: Sequence[ProbeResult], latency_ms: float) -> bool:
+    """True if the generator may have caused most of the misses at one rate."""
+    missed = [probe for probe in probes if not probe.meets(latency_ms)]
+    return 2 * sum(not all(g.holds for g in p.gates) for p in missed) > len(missed)
 
 
 RESULTS = "results.json"
@@ -581,17 +660,23 @@ FACTS = (
     "generator_scheduling",
     "generators",
     "interrupted_s",
+    "sessions_per_s",
+    "detection",
 )
 """The facts of a trial that a published page keeps."""
 
 
 def save_results(result: RunResult, folder: Path) -> None:
-    """Write the results; what only charts need is left out."""
+    """Write the results; of the time series, only throughput during faults is kept."""
     targets = [
         replace(
             target,
             trials=[
-                replace(trial, order_points=[], goodput_per_second=[])
+                replace(
+                    trial,
+                    order_points=[],
+                    goodput_per_second=trial.goodput_per_second if trial.faults else [],
+                )
                 for trial in target.trials
             ],
         )
@@ -628,12 +713,17 @@ def read_run(folder: RunFolder) -> RunResult:
     manifest, scenario = _asked(path)
     if (path / RESULTS).is_file():
         targets = restored(list[TargetResult], read_json(path / RESULTS)["targets"])
-        return RunResult(path, manifest, scenario, targets)
+        return RunResult(path, manifest, scenario, [*map(_by_majority, targets)])
     targets = [
-        _abridged(target, scenario.objective)
+        _by_majority(_abridged(target, scenario.objective))
         for target in read_json(path / FIGURES)["targets"]
     ]
     return RunResult(path, manifest, scenario, targets, is_abridged=True)
+
+
+def _by_majority(target: TargetResult) -> TargetResult:
+    """Earlier releases stored a rate as the knee if any of its probes was sustained."""
+    return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
 
 
 def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:

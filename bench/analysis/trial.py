@@ -25,8 +25,8 @@ from chandlery.bench.analysis.objective import (
     Failure,
     Judgement,
     failures_of,
-    is_own,
     judge,
+    was_unsent,
 )
 from chandlery.bench.analysis.orders import Check, OrderVerdict, run_checks
 from chandlery.bench.analysis.statistics import (
@@ -43,6 +43,9 @@ from chandlery.bench.workload.scenario import (
     Validity,
     shard_of,
 )
+
+UNSENT_SHARE_MAX = 0.01
+"""A trial that could not send more of its load is invalid, whatever its scenario."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +104,13 @@ def gates(
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
     if (end_s := raw.facts.get("interrupted_s")) is not None:
-        words = f"interrupted after {end_s:.0f} s of load: this is a part of a trial"
+        words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         special.append(Gate("interruptions", 1, 0, "times", words))
-    if unsent := sum(is_own(record) for record in measured) / max(len(measured), 1):
-        name = "operations not sent"
-        special.append(Gate(name, unsent, limits.dropped_share, "of all"))
+    unsent_max = min(limits.dropped_share, UNSENT_SHARE_MAX)
+    after = chosen(raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S)
+    parts = (measured, after) if phases.after_fault_s else (measured,)
+    if unsent := max(sum(map(was_unsent, part)) / max(len(part), 1) for part in parts):
+        special.append(Gate("operations not sent", unsent, unsent_max, "of all"))
     return [
         *special,
         Gate(
@@ -123,7 +128,7 @@ def gates(
         Gate(
             "dropped arrivals",
             max(_dropped_share(load) for load in loads),
-            limits.dropped_share,
+            unsent_max,
             "of all",
         ),
     ]
@@ -403,7 +408,7 @@ def places_of(
     ]
 
 
-JOURNEY = "a buyer's whole visit"
+JOURNEY = "a buyer's whole session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -484,6 +489,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         checks = _no_audit(raw)
     else:
         verdict, checks = run_checks(raw.records, raw.audit)
+    lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
         seed=raw.facts["seed"],
@@ -500,7 +506,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         journey=_journey(raw.records, baseline),
         shopper_success_share=_share_ok(raw.records),
         cost=baseline_cost(raw),
-        faults=fault_timelines(raw, scenario, baseline),
+        faults=fault_timelines(raw, scenario, baseline, lost),
         orders=verdict,
         checks=checks,
         goodput_per_second=_per_second(raw.records, scenario),

@@ -176,7 +176,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._waiter: asyncio.Future[Response] | None = None
         self._begun = False
-        self._framed = False
+        self._ends_at_close = False
         self._headers: dict[str, str] = {}
         self._header_bytes = 0
         self._pieces: list[bytes] = []
@@ -231,7 +231,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.may_be_kept = False
         self._transport = None
-        if self._begun and not self._framed and self._headers:
+        if self._begun and self._ends_at_close:
             self._finish()  # a body without a length ends with the connection
         else:
             self._fail("the server closed the connection" if exc is None else str(exc))
@@ -239,7 +239,7 @@ class Connection(asyncio.Protocol):
     # Callbacks of the parser
 
     def on_message_begin(self) -> None:
-        self._headers, self._header_bytes, self._framed = {}, 0, False
+        self._headers, self._header_bytes, self._ends_at_close = {}, 0, False
         self._pieces, self._body_bytes = [], 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -250,9 +250,8 @@ class Connection(asyncio.Protocol):
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
-        self._framed = bool(
-            {"content-length", "transfer-encoding"} & self._headers.keys()
-        )
+        framing = {"content-length", "transfer-encoding"} & self._headers.keys()
+        self._ends_at_close = not framing and self._parser.get_status_code() >= 200
 
     def on_body(self, body: bytes) -> None:
         self._body_bytes += len(body)

@@ -359,6 +359,9 @@ class Generator:
         self._history: LineWriter
         self._under_way: set[asyncio.Task[None]] = set()
         self._closed = False
+        self._last_step_ns = self._last_answer_ns = sys.maxsize
+        if scenario.ends_with_load:
+            self._end_at(int(scenario.phases.load_s * NS_PER_S))
         self._deadlines = Deadlines()
         self._least_excess_s = math.inf
         self.counts = Counts()
@@ -373,6 +376,14 @@ class Generator:
     def stop_arrivals(self) -> None:
         """Stop new arrivals; visits in progress are completed."""
         self._closed = True
+        if self._scenario.ends_with_load:
+            self._end_at(min(self._last_step_ns, self._clock.now_ns()))
+
+    def _end_at(self, end_ns: int) -> None:
+        """Start no step after `end_ns`. Responses are awaited for twice the SLO, by
+        which time they are late in any case."""
+        slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
+        self._last_step_ns, self._last_answer_ns = end_ns, end_ns + 2 * slo_ns
 
     async def run(
         self, clock: Clock, history: LineWriter, lag: LineWriter
@@ -437,6 +448,8 @@ class Generator:
         for position, step in enumerate(session.steps):
             if position:
                 intended_ns = self._clock.now_ns() + int(step.think_ms * NS_PER_MS)
+                if intended_ns >= self._last_step_ns:
+                    return
                 await self._clock.sleep_until(intended_ns)
             operation = Operation(session, position, step, order)
             self.waiting[session.number] = operation, self._clock.now_ns()
@@ -463,6 +476,7 @@ class Generator:
     async def _operate(self, operation: Operation, intended_ns: int) -> Record:
         """All attempts at one operation, within the customer's patience."""
         patience_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
+        patience_ns = min(patience_ns, self._last_answer_ns)
         attempts: list[Attempt] = []
         sent_ns, answer = intended_ns, CUT_SHORT
         try:

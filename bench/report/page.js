@@ -1,4 +1,4 @@
-// Makes tables sortable. Without scripts everything is there as well.
+// Makes tables sortable, and unfolds the details for printing.
 "use strict";
 
 function value(cell) {
@@ -30,3 +30,10 @@ for (const table of document.querySelectorAll("table.sortable")) {
     });
   });
 }
+
+let unfolded = [];
+addEventListener("beforeprint", () => {
+  unfolded = [...document.querySelectorAll("details:not([open])")];
+  unfolded.forEach((part) => (part.open = true));
+});
+addEventListener("afterprint", () => unfolded.forEach((part) => (part.open = false)));

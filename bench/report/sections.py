@@ -1,30 +1,19 @@
-"""Everything that a report says of a run, as one list of sections in reading order.
-
-The first answers: which shop, why, and what each costs. The others are the evidence:
-what a reader asks first comes first.
-"""
+"""The details of a report below its first screen, as sections in reading order."""
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from html import escape
 from importlib.resources import files
 from statistics import median
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from chandlery.bench.analysis import cost, spof
-from chandlery.bench.analysis.advice import liars_survived, objective_held
+from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.objective import Failure, added_up
-from chandlery.bench.analysis.orders import WRONG
-from chandlery.bench.analysis.run import (
-    METRICS,
-    RunResult,
-    TargetResult,
-    capacity_of,
-    interval_of,
-    values_of,
-)
+from chandlery.bench.analysis.orders import WRONG, OrderVerdict
+from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.trial import OperationResult
 from chandlery.bench.document import (
@@ -36,12 +25,12 @@ from chandlery.bench.document import (
     Chart,
     Code,
     Folded,
+    Group,
     Heading,
     Row,
     Section,
     Table,
     Text,
-    listed,
     milliseconds,
     number,
     number_cell,
@@ -50,141 +39,63 @@ from chandlery.bench.document import (
     seconds,
 )
 from chandlery.bench.report import charts
-from chandlery.bench.report.answer import (
-    DEATHS_MEANING,
-    against_each,
-    answer,
-    answer_table,
-    at_load,
-    capacity_words,
-    comparisons,
-    contradicted,
-    count_cell,
-    deaths_table,
-    faults_of,
-    first_median,
-    interval_words,
-    knee_sentences,
-    pairs,
-    plain_name,
-    target_line,
-    trust_table,
-    verdict,
+from chandlery.bench.report.answer import plain_name
+from chandlery.bench.report.headline import (
+    component_name,
+    experiment_name,
+    lost_cell,
+    median_cell,
+    outage_cell,
 )
 from chandlery.bench.report.limits import (
     calibration_sentence,
-    conditions_of_table,
     limits_of,
+    main_limits,
     scheduling_sentence,
-    size_caveat,
 )
+from chandlery.bench.report.ratios import ratio_table
+from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.descriptor import Descriptor, drawn_places
 from chandlery.bench.results.folder import PACKETS, RELAY
+from chandlery.bench.workload.scenario import loads_of
 
 if TYPE_CHECKING:
     from chandlery.bench.sites import Placement
 
 QUESTION = (
-    "Do the parties distrust each other? If one operator can be trusted to keep the "
-    "books, you do not need a chain. If no single party may be able to change, forge "
-    "or drop an order, that is what a chain adds whose validators belong to different "
-    "people, and the rest of this page is what it costs."
+    "A chain is needed only if no single operator may be able to change, forge or drop "
+    "an order, and it gives that only if its validators have independent operators."
 )
-ABRIDGED = (
-    "Of this run only the medians of its trials were kept, and the search for the "
-    "highest rate. Who was not served, what the deaths of parts did and whether the "
-    "objective held is not known from them, so this page advises nothing."
-)
-GLANCE = ("the shop on", "an order waits", "computing an order", "orders carried")
-OWN = "the load generator itself: "
-BRIEF_S = 5.0
-CORES = "cores"  # in a descriptor's `software`, where a rung tells it
+OWN = "load generator: "
+CORES = "cores"  # in a descriptor's `software`, where a topology states it
 FEWER = {"single": "1", "database": "1 each for web and database"}
-"""The cores of small rungs in runs whose descriptors do not name them."""
-Rule: TypeAlias = Callable[[TargetResult], bool | None]
-
-
-def first_section(result: RunResult) -> Section:
-    """The answer, and what each target was like."""
-    if result.is_abridged:
-        table = Table(GLANCE, [_glance(result, target) for target in result.measured])
-        return Section(ABRIDGED, [table, Text(size_caveat(result), "soft")])
-    headline, reason = answer(result) if result.measured else (verdict(result), "")
-    drawn = charts.fault_chart(result)
-    return Section(
-        headline,
-        [
-            Text(reason),
-            answer_table(result),
-            Text(conditions_of_table(result), "soft"),
-            *([] if drawn is None else [drawn]),
-            Text(f"{verdict(result)} {size_caveat(result)}", "soft"),
-        ],
-    )
+"""The cores of small topologies in runs whose descriptors do not state them."""
 
 
 def sections_of(result: RunResult) -> list[Section]:
-    """The evidence."""
+    """Return the sections that follow the first screen."""
     if result.is_abridged:
-        return [_knees(result), _medians(result), _costs(result)]
+        return [_sweep(result), _medians(result), _costs(result)]
+    further = limits_of(result)[len(main_limits(result)) :]
     return [
         places_section(result),
-        _need(result),
-        _found(result),
-        _unserved(result),
-        Section(
-            "What this run may not claim",
-            [Bullets([*limits_of(result), calibration_sentence(result)])],
-            published=True,
-        ),
+        _sweep(result),
+        _medians(result),
         _faults(result),
         Section("Single points of failure", spof.blocks_of_run(result.folder)),
-        _knees(result),
-        _medians(result),
         _waits(result),
         _costs(result),
+        _unserved(result),
         _orders(result),
-        Section("Which one, then?", [guide_table(result)]),
+        Section("Trust", [Text(QUESTION), trust_table(result)], published=True),
+        Section("Further limits", [Bullets(further)], published=True),
+        Section("Rejected trials", [_rejected(result)], published=True),
         _method(result),
     ]
 
 
-def _glance(result: RunResult, target: TargetResult) -> Row:
-    found, carried = capacity_of(result, target), "not searched for"
-    if found is not None:
-        carried = f"{capacity_words(found)}{contradicted(found)}"
-    return [
-        plain_name(target),
-        milliseconds(first_median(result, target, "order_latency_ms_p50")),
-        milliseconds(first_median(result, target, "cpu_ms_per_order")),
-        carried,
-    ]
-
-
-def _need(result: RunResult) -> Section:
-    against = Bullets(against_each(result))
-    blocks: list[Block] = [Text(QUESTION, "lead"), against, trust_table(result)]
-    return Section("Do you need a chain?", blocks)
-
-
-def _found(result: RunResult) -> Section:
-    declared = ", ".join(FIGURE_NAMES[name] for name in result.scenario.primary)
-    return Section(
-        "What was found",
-        [
-            Bullets([target_line(result, target) for target in result.targets]),
-            Heading("What stood behind these figures"),
-            _setting(result),
-            Bullets(comparisons(result)),
-            Text(f"Declared before the run as the figures that matter: {declared}."),
-        ],
-        published=True,
-    )
-
-
 def _setting(result: RunResult) -> Table:
-    """What stood behind the figures: medians over the valid trials at the first
-    load."""
+    """Cores available and used: medians of the valid trials at the first load."""
     rows: list[Row] = []
     for target in result.measured:
         trials = target.at(result.load_names[0]) or [target.shown]
@@ -209,8 +120,8 @@ def _setting(result: RunResult) -> Table:
             ]
         )
     header = (
-        *("target", "cores it may use", "it took", "the load generator took"),
-        *("other programs took", "a block every", "a cache before it"),
+        *("target", "cores available", "used by it", "by the load generator"),
+        *("by other programs", "block interval", "cache"),
     )
     return Table(header, rows, sortable=False)
 
@@ -221,7 +132,7 @@ def _middle(values: Iterable[float | None]) -> str:
 
 
 def unserved_of(target: TargetResult) -> list[Failure]:
-    """The failures of all trials; apart are those of a trial whose load came wrong."""
+    """The failures of all trials; those of invalid trials are listed separately."""
     return added_up(
         failure
         if all(gate.holds for gate in trial.gates)
@@ -242,16 +153,16 @@ def _unserved(result: RunResult) -> Section:
         for failure in unserved_of(target)
     ]
     header = (
-        *("target", "unserved", "why"),
-        *("while nothing was broken", "from the first fault on"),
+        *("target", "operation", "reason"),
+        *("before any fault", "after a fault"),
     )
     meaning = Text(
-        "The reason is that of the last request, after all retries. What the load "
-        "generator could not send counts neither for nor against a shop.",
+        "The reason is that of the last attempt. Operations that the load generator "
+        "could not send are not counted against a target.",
         "soft",
     )
     blocks: list[Block] = [Table(header, rows), meaning] if rows else []
-    return Section("Who was not served, and why", blocks, published=True)
+    return Section("Failed operations", blocks, published=True)
 
 
 def _why(failure: Failure) -> str:
@@ -259,35 +170,66 @@ def _why(failure: Failure) -> str:
 
 
 def _faults(result: RunResult) -> Section:
-    deaths = deaths_table(result)
-    return Section(
-        "When a part dies",
-        [
-            deaths,
-            Text(DEATHS_MEANING if deaths.rows else "", "soft"),
-            Folded("How long requests failed", [_fault_table(result)]),
-            *[
-                charts.timeline_chart(result, target, trial)
-                for target in result.measured
-                for trial in target.with_faults or [target.shown]
-            ],
-            Folded("Blocks", [_block_table(result)]),
-        ],
-        published=bool(deaths.rows),
+    experiments, rows = experiments_of(result), list[Row]()
+    for experiment in experiments:
+        rows.append(Group(experiment_name(result, experiment)))
+        rows += [
+            [
+                name if one.trial.is_valid else f"{name} (INVALID)",
+                *(component_name(one), f"{one.observed_s:.0f} s", outage_cell(one)),
+                *(one.detection or NOT_AVAILABLE, lost_cell(one)),
+                *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
+                f"{one.impact.blocked - one.impact.left:,}",
+                milliseconds(one.impact.longest_wait_ms),
+            ]
+            for name, outages in experiment.outages.items()
+            for one in outages
+        ]
+    header = (
+        *("target", "component", "observed for", "outage (RTO)", "detection timeout"),
+        *(
+            "orders lost (RPO)",
+            "buyers",
+            "without an order",
+            "delayed",
+            "slowest order",
+        ),
     )
+    slo = milliseconds(result.scenario.objective.order_latency_ms)
+    meaning = (
+        "A fault is observed until the next one or the end of the load. The outage "
+        f"is the longest period in which buyers got no order or waited over {slo}. A "
+        "killed node stays down unless the scenario restarts it; a crashed process is "
+        "restarted by its supervisor."
+    )
+    others = (charts.fault_chart(result, one) for one in experiments[1:])
+    timelines = [
+        charts.timeline_chart(result, target, trial)
+        for target in result.measured
+        for trial in target.with_faults or [target.shown]
+    ]
+    blocks: list[Block] = [
+        Table(header, rows, sortable=False),
+        Text(meaning if rows else "", "soft"),
+        *(replace(chart, file="") for chart in others if chart is not None),
+        Folded("Availability by request", [_fault_table(result)]),
+        Folded("Every order over time", timelines),
+        Folded("Blocks", [_block_table(result)]),
+    ]
+    return Section("Failures" if rows else "Timelines", blocks, published=True)
 
 
 def _fault_table(result: RunResult) -> Table:
-    """Which component each fault hit, and what became of requests and shoppers."""
+    """Which component each fault hit, and what became of requests and sessions."""
     rows: list[Row] = [
-        _fault_row(at_load(result, target, trial), fault)
+        _fault_row(f"{target.name}, trial {trial.number}", fault)
         for target in result.measured
         for trial in target.with_faults
         for fault in trial.faults
     ]
     header = (
         *("target", "fault", "role", "down for", "requests failed", "last failure"),
-        *("available again", "fast again", "slowest order", "shoppers served"),
+        *("99 % succeed", "p99 is normal", "slowest order", "sessions served"),
         *("worst second", "worst 10 s", "worst 60 s"),
     )
     return Table(header, rows)
@@ -316,15 +258,15 @@ def _fault_row(name: str, fault: FaultTimeline) -> Row:
 
 def _recovered(value: float | None) -> Cell:
     if value is None:
-        return Cell("not while loaded", float("1e9"), "bad")
-    return Cell("at once" if value == 0 else f"after {seconds(value)}", value)
+        return Cell("not observed", float("1e9"), "bad")
+    return Cell("immediately" if value == 0 else f"after {seconds(value)}", value)
 
 
 def _block_table(result: RunResult) -> Table:
     """The blocks of each chain."""
     known = [(target.name, target.shown.blocks) for target in result.measured]
     header = (
-        *("chain", "blocks", "median interval", "longest silence", "began"),
+        *("chain", "blocks", "median interval", "longest gap", "began"),
         *("transactions", "most in a block"),
     )
     rows: list[Row] = [
@@ -340,12 +282,8 @@ def _block_table(result: RunResult) -> Table:
     return Table(header, rows)
 
 
-def _knees(result: RunResult) -> Section:
-    """Nothing where no highest rate was searched for."""
-    drawn = charts.knee_chart(result)
-    if drawn is None:
-        return Section("How much each carries", [])
-    name = f"order p{result.scenario.objective.order_quantile * 100:g}"
+def _sweep(result: RunResult) -> Section:
+    name = quantile_name(result.scenario.sweep_objective.order_quantile)
     rows: list[Row] = []
     for target in result.targets:
         for probe in target.probes:
@@ -353,87 +291,56 @@ def _knees(result: RunResult) -> Section:
             if not probe.sustained:
                 found = Cell("; ".join(probe.reasons), None, "bad")
             if not probe.is_valid:
-                found = Cell("INVALID: " + "; ".join(probe.reasons), None, "note")
-            offered = probe.sessions_per_s, probe.offered_orders_per_s
-            rates = *offered, probe.goodput_orders_per_s
-            waits = probe.order_p50_ms, probe.order_quantile_ms
-            under_way = probe.backlog_first, probe.backlog_last
+                found = Cell(
+                    "generator at its limit; " + "; ".join(probe.reasons), None, "note"
+                )
+            rates = probe.sessions_per_s, probe.goodput_orders_per_s
+            latencies = probe.order_p50_ms, probe.order_quantile_ms
+            share = probe.generator_cpu_share
             rows.append(
                 [
                     target.name,
                     *map(number_cell, rates),
-                    *map(_time, waits),
-                    *map(number_cell, under_way),
+                    *map(_time, latencies),
+                    _share(share and round(share, 2)),
                     found,
                 ]
             )
     header = (
-        *("target", "sessions/s", "orders/s offered", "orders/s finished", "order p50"),
-        *(name, "under way, first third", "last third", "verdict"),
+        *("target", "sessions/s", "orders/s", "order p50", f"order {name}"),
+        *("generator CPU", "result"),
     )
     meaning = (
-        "Sustained: at least 99.9 % of the offered orders acknowledged, the "
-        "objective's percentile within it, and no growing number of operations under "
-        "way. Each search was made once."
+        "A probe is sustained if 99.9 % of its orders are acknowledged, orders and "
+        "reads meet the latency SLO, and the backlog does not grow. A rate is "
+        "sustained if most of its probes are."
     )
-    probes = Folded("Every probe of the search", [Table(header, rows)])
-    blocks: list[Block] = [
-        Bullets(knee_sentences(result)),
-        drawn,
-        probes,
-        Text(meaning, "soft"),
-    ]
-    return Section("How much each carries", blocks, published=True)
+    blocks: list[Block] = [Table(header, rows), Text(meaning, "soft")] if rows else []
+    return Section("Load sweep", blocks, published=True)
 
 
 def _medians(result: RunResult) -> Section:
-    """Every figure and every ratio of two targets, with the claims they support."""
-    drawn = (
-        charts.interval_chart(
-            result, "order_latency_ms_p50", "The median wait for an order, by load"
-        ),
-        charts.interval_chart(result, "cpu_ms_per_order", "CPU for an order, by load"),
-    )
-    ratios: list[Row] = [
-        [
-            *(pair.load, pair.metric.name.replace("_", " ")),
-            *(pair.left.name, pair.right.name),
-            Cell(number(pair.verdict.point), pair.verdict.point),
-            "none" if pair.verdict.interval is None else interval_words(pair.verdict),
-            pair.verdict.finding.value,
-        ]
-        for pair in pairs(result)
-    ]
-    header = ("load", "figure", "of", "to", "ratio", "interval", "what may be said")
-    told: list[Block] = [Heading("Ratios"), Table(header, ratios)] if ratios else []
-    charted: list[Block] = [chart for chart in drawn if chart is not None]
-    return Section(
-        "Medians of trials",
-        [*charted, _median_table(result), *told],
-        published=True,
-    )
-
-
-def _median_table(result: RunResult) -> Table:
+    """Every metric at every load, and the ratios between targets."""
     rows: list[Row] = []
-    for load in result.load_names:
-        for target in result.measured:
-            for metric in METRICS:
-                values = values_of(target.at(load), metric)
-                if not values:
-                    continue
-                found, inside = interval_of(target.at(load), metric), "none"
-                if found is not None:
-                    inside = f"[{number(found.low)}, {number(found.high)}]"
-                middle = median(values)
-                rows.append(
-                    [
-                        *(load, target.name, metric.name.replace("_", " ")),
-                        Cell(f"{number(middle)} {metric.unit}", middle),
-                        *(inside, str(len(values))),
-                    ]
-                )
-    return Table(("load", "target", "figure", "median", "interval", "trials"), rows)
+    for load in loads_of(result.scenario):
+        trials = [target.at(load.name) for target in result.measured]
+        rate = f"{number(load.sessions_per_s)} sessions/s"
+        if load.of_knee is not None:
+            rate = f"{percent(load.of_knee)} of each target's own maximum"
+        title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
+        rows += [Group(title), ["Valid trials", *(str(len(some)) for some in trials)]]
+        for name, metric in BY_NAME.items():
+            if any(cells := [median_cell(some, name) for some in trials]):
+                label = f"{metric.words}, {metric.unit}"
+                rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
+        if "place_order" not in (load.steps or result.scenario.operations):
+            cores = (_middle(t.busy.target_cores for t in some) for some in trials)
+            rows.append(["CPU, cores", *cores])
+    header = ["", *(target.name for target in result.measured)]
+    blocks: list[Block] = [Table(header, rows, sortable=False, is_numeric=True)]
+    if (ratios := ratio_table(result)).rows:
+        blocks += [Heading("Ratios at equal offered load"), ratios]
+    return Section("Medians by load", blocks if result.measured else [], published=True)
 
 
 def _waits(result: RunResult) -> Section:
@@ -447,15 +354,14 @@ def _waits(result: RunResult) -> Section:
         *(*map(quantile_name, QUANTILES), "max", "service p50", "accepted p50"),
     )
     meaning = Text(
-        "Latency counts from the moment the operation should have begun until it "
-        "was acknowledged (an order on a chain: in a final block). n/a: the sample "
-        "is too small to carry the percentile. Service counts from the first "
-        "request; accepted is when a node first said that it had an order, final "
-        "or not. A visit is all its waits added up, without the time to think.",
+        "Latency runs from the intended start to the acknowledgement; on a chain, to "
+        "the final block. n/a means too few samples. Service time runs from the first "
+        "request, and 'accepted' until a node admitted the order. A session's latency "
+        "is the sum of its steps, without think time.",
         "soft",
     )
     return Section(
-        "How long a shopper waits",
+        "Latency",
         [Table(header, rows), meaning, *_percentile_charts(result)],
     )
 
@@ -474,23 +380,31 @@ def _latency_row(name: str, operation: OperationResult) -> Row:
 
 
 def _percentile_charts(result: RunResult) -> list[Chart]:
-    if not result.measured:
-        return []
-    loads = result.load_names
-    wanted = [("place_order", load, "How long an order takes") for load in loads]
-    if all("browse" in target.shown.operations for target in result.measured):
-        wanted.append(("browse", loads[0], "How long looking at the catalogue takes"))
+    titles = {"place_order": "Order latency", "browse": "Catalogue read latency"}
+    several = len(result.load_names) > 1
     return [
-        charts.percentile_chart(result, operation, load, f"{title}, {load} load")
-        for operation, load, title in wanted
+        charts.percentile_chart(
+            result, name, load.name, title + f", {load.name}" * several
+        )
+        for load in (loads_of(result.scenario) if result.measured else ())
+        for name, title in titles.items()
+        if name in (load.steps or result.scenario.operations)
     ]
 
 
 def _costs(result: RunResult) -> Section:
     priced = cost.price_blocks(result.folder)
     drawn = [charts.cost_chart(result)] if result.measured else []
-    blocks: list[Block] = [*drawn, *priced, *cost.blocks_of_run(result.folder)]
-    return Section("What an order costs", blocks, published=bool(priced))
+    blocks: list[Block] = [_setting(result), *drawn, *priced]
+    blocks += cost.blocks_of_run(result.folder)
+    return Section("Resources", blocks, published=True)
+
+
+def count_cell(verdicts: Sequence[OrderVerdict | None], kind: str) -> Cell:
+    """Return the number of orders with one kind of error in all trials."""
+    if None in verdicts:
+        return Cell("not read back", None, "bad")
+    return _count(sum(len(getattr(verdict, kind)) for verdict in verdicts))
 
 
 def _orders(result: RunResult) -> Section:
@@ -509,16 +423,17 @@ def _orders(result: RunResult) -> Section:
             ]
         )
     header = (
-        *("target", "acknowledged", "there", "lost", "twice", "unexpected", "altered"),
-        *("recovered", "unknown, not there"),
+        *("target", "acknowledged", "stored", "lost", "duplicated", "unexpected"),
+        *("altered", "recovered", "unknown"),
     )
     meaning = Text(
-        "Lost: acknowledged and not there. Recovered: the shopper never got an "
-        "answer, and the order is there. Unknown: no answer, and it is not there.",
+        "Lost: acknowledged but not stored. Recovered: stored although the client got "
+        "no response. Unknown: no response, and not stored.",
         "soft",
     )
-    blocks: list[Block] = [Table(header, rows), meaning, _check_table(result)]
-    return Section("Are all orders there?", blocks)
+    blocks: list[Block] = [Table(header, rows), meaning]
+    blocks.append(Folded("Every check", [_check_table(result)]))
+    return Section("Order audit", blocks)
 
 
 def _check_table(result: RunResult) -> Table:
@@ -540,93 +455,33 @@ def _check_table(result: RunResult) -> Table:
     return Table(("target", "check", "result", "figures"), rows)
 
 
-NEEDS = {
-    "tamper-proof": "No operator may be able to change or forge an order",
-    "durable": "No acknowledged order may be lost when a part dies",
-    "available": "Every shopper is served through it, if clients retry",
-    "recovers": f"Service is back within {BRIEF_S:g} s of it",
-    "objective": "The objective holds at the lowest load",
-}
-"""The requirements that a shop may have, as the decision guide words them."""
-
-
-def guide_table(result: RunResult) -> Table:
-    """Which targets met each requirement in this run. A target that was not tested for
-    a requirement appears in neither column."""
-    load = result.load_names[0]
-    rules: dict[str, Rule] = {
-        "tamper-proof": _survives_a_liar,
-        "durable": _loses_nothing,
-        "available": _serves_all,
-        "recovers": _is_back_soon,
-        "objective": lambda target: objective_held(target.at(load)),
-    }
-    rows: list[Row] = []
-    for key, need in NEEDS.items():
-        answers = [(target.name, rules[key](target)) for target in result.measured]
-        yes = [name for name, found in answers if found is True]
-        no = [name for name, found in answers if found is False]
-        rows.append(
-            [
-                need,
-                Cell(listed(yes) or NOT_AVAILABLE, None, "good" if yes else ""),
-                Cell(listed(no) or NOT_AVAILABLE, None, "bad" if no else ""),
-            ]
-        )
-    header = ("if this is needed", "shown in this run by", "not by")
-    return Table(header, rows if result.measured else [], sortable=False)
-
-
-def _survives_a_liar(target: TargetResult) -> bool | None:
-    descriptor = target.descriptor
-    is_known = descriptor is not None and (
-        descriptor.world != "chain" or bool(descriptor.components)
-    )
-    return liars_survived(descriptor) > 0 if descriptor and is_known else None
-
-
-def _loses_nothing(target: TargetResult) -> bool | None:
-    if not faults_of(target):
-        return None
-    read = [trial.orders for trial in target.trials]
-    return all(orders is not None and not orders.lost for orders in read)
-
-
-def _serves_all(target: TargetResult) -> bool | None:
-    faults = faults_of(target)
-    return all(f.operations_unserved == 0 for f in faults) if faults else None
-
-
-def _is_back_soon(target: TargetResult) -> bool | None:
-    """False if a fault still had effects when the load ended."""
-    found = [fault.recovery for fault in faults_of(target)]
-    back = [one.availability_rto_s for one in found if one is not None]
-    if not back:
-        return None
-    return all(after_s is not None and after_s <= BRIEF_S for after_s in back)
+def _rejected(result: RunResult) -> Table:
+    rows: list[Row] = [
+        [
+            *(target.name, str(trial.number), trial.load_name),
+            "; ".join(gate.sentence for gate in trial.gates if not gate.holds),
+        ]
+        for target in result.measured
+        for trial in target.trials
+        if not trial.is_valid
+    ]
+    return Table(("target", "trial", "load", "reason"), rows)
 
 
 def _method(result: RunResult) -> Section:
-    manifest = result.manifest
+    primary = ", ".join(FIGURE_NAMES[name] for name in result.scenario.primary)
     return Section(
-        "How this was measured",
+        "Method",
         [
-            _trial_table(result),
-            Folded("Every gate of every trial", [_gate_table(result)]),
-            Text(scheduling_sentence(result), "soft"),
+            Text(f"Primary metrics, declared before the run: {primary}."),
+            Text(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
+            Folded("Trials", [_trial_table(result)]),
+            Folded("Validity gates", [_gate_table(result)]),
             Folded("Machine and versions", [_machine_table(result)]),
-            Folded(
-                "Before the load (not part of any latency)", [_provisioning(result)]
-            ),
-            Folded("The scenario, as it was read", [Code(result.scenario.source)]),
-            Text(
-                f"Run {manifest['run']}. Raw samples lie beside this file in "
-                "targets/NAME/trial-1/: every operation in history.jsonl, what was "
-                "read back in audit.json. `chandlery bench report FOLDER` computes "
-                "this page from them again.",
-                "soft",
-            ),
+            Folded("Provisioning", [_provisioning(result)]),
+            Folded("Scenario", [Code(result.scenario.source)]),
         ],
+        published=True,
     )
 
 
@@ -712,22 +567,15 @@ def _count(value: int) -> Cell:
     return Cell(f"{value:,}", float(value), "bad" if value else "")
 
 
-PLACES = "Where people are, and what they wait"
-PLACES_MEANING = (
-    "Medians in the undisturbed part, from the click to the answer; an order is "
-    "answered once it is as safe as its shop makes it. "
-)
+PLACES = "Latency by region"
+PLACES_MEANING = "Median latency in the baseline, by the region of the client. "
 LINKS = {
-    PACKETS: "Every link between two places, also those within a shop, carried real "
-    "packets through a network namespace, each held for half the round trip: "
-    "handshakes, slow start and the recovery of losses are the kernel's own. Not shown "
-    "are a limit of bandwidth, the programs' own keepalives, and the time that names "
-    "take to resolve.",
-    RELAY: "Every link between two places, also those within a shop, led through a "
-    "relay that holds bytes back for half the round trip in each direction. It does "
-    "not show slow start or the recovery of losses, as links of real packets do where "
-    "a network namespace can be made; nor a limit of bandwidth, or the time that names "
-    "take to resolve.",
+    PACKETS: "Every link between two regions, including those within a target, carried "
+    "real packets through a network namespace, each delayed by half the round-trip "
+    "time. Bandwidth limits, application keepalives and DNS latency are not modelled.",
+    RELAY: "Every link between two regions, including those within a target, went "
+    "through a relay that delays bytes by half the round-trip time. Slow start, loss "
+    "recovery, bandwidth limits and DNS latency are not modelled.",
 }
 DRAW_MAPS = """
 for (const place of document.querySelectorAll("[data-map]"))
@@ -750,7 +598,7 @@ def places_section(result: RunResult) -> Section:
 
 def standing_lines(result: RunResult) -> list[str]:
     """What stands where in each target, and why."""
-    return [f"{plain_name(target)}: {plan.why}" for target, _, plan in _placed(result)]
+    return [f"{target.name}: {plan.why}" for target, _, plan in _placed(result)]
 
 
 def _placed(
@@ -767,11 +615,10 @@ def _placed(
 
 def places_table(result: RunResult) -> Table:
     """People's places against architectures."""
-    header = ["people in"]
+    header = ["region"]
     for target in result.measured:
-        name = plain_name(target)
-        header += [f"{name}: a look", "an order"]
-        header += ["served after the first fault"] * _has_faults(target)
+        header += [f"{target.name}: read", "order"]
+        header += ["sessions served after the fault"] * _has_faults(target)
     rows: list[Row] = []
     for at, site in enumerate(result.scenario.sites):
         row: list[Cell | str] = [site.name]
@@ -790,10 +637,10 @@ def place_lines(result: RunResult) -> list[str]:
     lines = []
     for at, site in enumerate(result.scenario.sites):
         waits = (
-            f"{milliseconds(_wait_ms(result, target, at))} ({plain_name(target)})"
+            f"{target.name} {milliseconds(_wait_ms(result, target, at))}"
             for target in result.measured
         )
-        lines.append(f"an order from {site.name} waits {', '.join(waits)}")
+        lines.append(f"Order latency p50 from {site.name}: {', '.join(waits)}")
     return lines
 
 
@@ -832,8 +679,8 @@ def _map(result: RunResult, table: Table) -> Chart:
         name = escape(plain_name(target))
         maps += f'<div><h4>{name}</h4><div data-map="{drawn}"></div></div>'
     return Chart(
-        "What an order waits, where people are",
-        "The median wait, and what stands in each place.",
+        "Order latency by region",
+        "Median order latency, and the components in each region.",
         f'<div class="pictures">{maps}</div>'
         f'<script type="module">{script}{DRAW_MAPS}</script>',
         table,

@@ -251,6 +251,7 @@ def _validate_names(descriptor: Descriptor, where: str) -> None:
 # The components of each rung, by role. The bench imports neither world, so they are
 # repeated here; a test compares them with the rungs themselves.
 PRIMARY = "primary"  # a role that moves: whichever database it is at the moment
+STANDBY = "standby"  # any database of a cluster that is not the primary
 PLACE = "place"  # the role of what a fault hits, if that is a whole site
 ComponentRoles = Mapping[str, str]  # role by component; "primary" is its own
 

@@ -68,6 +68,7 @@ AUDIT = "audit.json"
 STARTED = "started.json"  # what is known before the load: a torn trial has no more
 WHOLE = "trial.json"  # written last, so its presence marks a complete trial
 ELSEWHERE = "workers of a scheduler"  # in the manifest: where generators were
+IDLE_CORES = "idle_cores"
 SHELF_CPU_MS = "shelf_cpu_ms"  # in it: the CPU for one look at the whole shelf
 TRIAL = "trial"
 PROBE = "knee"

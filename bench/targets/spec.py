@@ -28,6 +28,7 @@ from chandlery.bench.errors import BenchError, nearest, shown
 from chandlery.bench.results.descriptor import (
     PRIMARY,
     RUNG_COMPONENTS,
+    STANDBY,
     ComponentRoles,
     load_descriptor,
     node_url,
@@ -256,4 +257,18 @@ def _described(path: Path) -> ComponentRoles:
 
 def roles_of(all_parts: Iterable[ComponentRoles]) -> list[str]:
     """The roles in several targets, each once."""
-    return sorted({role for parts in all_parts for role in parts.values()})
+    roles = {role for parts in all_parts for role in parts.values()}
+    return sorted(roles | {STANDBY} if PRIMARY in roles else roles)
+
+
+def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
+    """Return the target with this failure detection timeout (0: its own); None if it
+    has no timeout that can be set. Raises BenchError if the value is out of range."""
+    if not seconds:
+        return spec
+    if spec.is_remote:
+        return None
+    plain = parse_target(spec.rung)
+    if plain.kind != "validators" and plain.text not in SHORTEST_DETECTION_S:
+        return None
+    return parse_target(f"{plain.text}-detect-{seconds}s")

@@ -46,12 +46,14 @@ VANISHED = 37  # the connection drops and nothing is stored, at every attempt
 @dataclass(frozen=True, slots=True)
 class Truth:
     """`latency_median_ms` and `latency_sigma` of a log-normal distribution; `plants`
-    enables the errors."""
+    enables the errors. `orders_per_s_max` is its capacity (0: unlimited); orders beyond
+    it queue."""
 
     latency_median_ms: float = 0.0
     latency_sigma: float = 0.5
     plants: bool = False
     seed: int = 1
+    orders_per_s_max: float = 0.0
 
     def plant(self, arrival: int) -> str:
         """The error for the new reference number `arrival` (from 0); "" for none."""
@@ -94,6 +96,7 @@ class Shop:
         self._answers = {o["reference"]: o for o in self.orders}
         self._plants: dict[str, str] = {}
         self._arrivals = 0
+        self._free_at_s = 0.0
         self._file: IO[str] = self._orders_path.open("a")
         self._log: IO[str] = (folder / "truth.jsonl").open("a")
 
@@ -101,6 +104,10 @@ class Shop:
         """Wait for the next configured latency, and log it with the actual duration;
         the reference is that of an order."""
         began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
+        if reference and self._truth.orders_per_s_max:
+            start_s = max(self._free_at_s, began_ns / 1e9)
+            self._free_at_s = start_s + 1 / self._truth.orders_per_s_max
+            ms += start_s * 1000 - began_ns / 1e6
         if ms:
             await asyncio.sleep(ms / 1000)
         waited_ms = (time.monotonic_ns() - began_ns) / 1e6

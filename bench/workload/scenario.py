@@ -6,10 +6,10 @@ schedule of visits that follows from it.
 
 A scenario holds everything that could bias a comparison, and is published with the
 result: arrival rates, kinds of sessions, customers' patience and retries, faults and
-their times, and the figures that were declared primary before the measurement. Unknown
-fields are errors. A trial is one target at one load, with or without a fault; runner
-and analysis both derive its scenario here, so that figures are computed over exactly
-the seconds that were run.
+their times, and the figures that were declared primary before the measurement. Settings
+that are left out have defaults (see `settings`); unknown ones are errors. A trial is
+one target at one load, with or without a fault. The runner and the analysis both derive
+its scenario here, so that figures are computed over exactly the seconds that were run.
 
 The workload is partly open, as in real shops: sessions arrive by a Poisson process,
 whatever the target does, and the steps within a session are closed (the next begins a
@@ -23,15 +23,17 @@ NSDI 2006 (partly open systems); thinning after Lewis and Shedler, 1979.
 import hashlib
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from hashlib import shake_128
 from itertools import accumulate, combinations, islice, pairwise
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Annotated, Any, overload
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, overload
 
 from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.workload.settings import SHIPPED as SHIPPED
+from chandlery.bench.workload.settings import LenientFields, Problems, Tables, completed
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import OneOf, Within
 
@@ -57,11 +59,14 @@ RATE_MAX = 100_000.0
 DEATHS_MAX = 100
 NS_PER_MS = 1_000_000
 LOAD_NAME_OF_KNEE = "knee"
+MAIN_ROLES = ("primary", "validator", "server", "database")
+"""The default roles of a fault: the component that matters most on each target."""
+FAULT_BASELINE_S = 10.0
+"""Maximum baseline of a fault's separate trial, from which no latency is reported."""
 
 Seconds = Annotated[float, Within(0, LOAD_S_MAX)]
 SomeSeconds = Annotated[float, Within(0.1, LOAD_S_MAX)]
 Rate = Annotated[float, Within(0.001, RATE_MAX)]
-SHIPPED = Path(__file__).parent / "scenarios"
 PRIMARY = (
     "place_order_latency_ms",
     "browse_latency_ms",
@@ -206,6 +211,10 @@ class Fault:
     seconds that begin with `at_s`. With `site`, everything that stands there is hit,
     whatever its role; links are those to other places. In a run with sites it comes,
     and load is held, `later_with_sites_s` longer: there a fault before it heals slowly.
+
+    A fault with a `trial` name gets a separate trial at the rate of [arrivals], on each
+    target that has one of its roles. `detection_s` sets the target's failure detection
+    timeout for that trial.
     """
 
     kind: Annotated[str, OneOf(*FAULT_KINDS)]
@@ -218,6 +227,8 @@ class Fault:
     within_s: Seconds = 0.0
     site: str = ""
     later_with_sites_s: Seconds = 0.0
+    trial: str = ""
+    detection_s: Annotated[int, Within(0, 600)] = 0
 
     @property
     def last_s(self) -> float:
@@ -254,12 +265,15 @@ class Validity:
 class Load:
     """One fixed load of the trials: a rate that is the same for every target, or a
     share of the target's own knee. `with_fault` loads include the scenario's faults in
-    as many trials as `Trials.with_fault` says."""
+    as many trials as `Trials.with_fault` says. `steps` replaces the scenario's sessions
+    with a single kind, and `trials` replaces `Trials.count`."""
 
     name: str
     sessions_per_s: Rate | None
     of_knee: Annotated[float, Within(0.01, 1)] | None
     with_fault: bool
+    steps: tuple[str, ...] = ()
+    trials: Annotated[int, Within(1, 100)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,16 +289,27 @@ class Trials:
 
 @dataclass(frozen=True, slots=True)
 class KneeSearch:
-    """Doubling from a start, then halving the gap until the sustained and the refused
-    rate are within `resolution` of each other. Each rate is held for `measured_s`, or
-    for as long as the objective's percentile needs orders."""
+    """The load sweep. The rate rises by `factor` until the target misses the SLO; the
+    gap is then halved until its ends are within `resolution` of each other. If the
+    first rate fails, it falls by `factor` to `sessions_per_s_min` (default: 1/16).
 
-    start_sessions_per_s: Annotated[float, Within(0.1, RATE_MAX)]
-    sessions_per_s_max: Annotated[float, Within(0.1, RATE_MAX)]
-    resolution: Annotated[float, Within(1.01, 2)]
-    warmup_s: Seconds
-    measured_s: SomeSeconds
-    probes_max: Annotated[int, Within(1, 40)]
+    A probe holds a rate for `measured_s`, or until the percentile has enough orders;
+    `orders` sets a lower number for a smoke run. The majority of `repeats` probes
+    decides a rate, and at most `probes_max` rates are tried. `order_quantile` replaces
+    the SLO's percentile during the sweep.
+    """
+
+    start_sessions_per_s: Annotated[float, Within(0.1, RATE_MAX)] = 100.0
+    sessions_per_s_max: Annotated[float, Within(0.1, RATE_MAX)] = 3200.0
+    resolution: Annotated[float, Within(1.01, 2)] = 1.25
+    warmup_s: Seconds = 3.0
+    measured_s: SomeSeconds = 30.0
+    probes_max: Annotated[int, Within(1, 40)] = 12
+    factor: Annotated[float, Within(1.01, 10)] = 2.0
+    repeats: Annotated[int, Within(1, 9)] = 1
+    sessions_per_s_min: Rate | None = None
+    order_quantile: Annotated[float, Within(0.5, 0.99999)] | None = None
+    orders: Annotated[int, Within(20, 1_000_000)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,6 +345,20 @@ class Scenario:
     sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[RatePoint, ...], ...] = ()
     """Each site's rates by its own clock; empty unless arrivals follow a day."""
+    ends_with_load: bool = False
+    """True if sessions take no further step after the load, as in a probe."""
+
+    @property
+    def sweep_objective(self) -> Objective:
+        """The SLO by which the load sweep is judged."""
+        if self.knee is None or self.knee.order_quantile is None:
+            return self.objective
+        return replace(self.objective, order_quantile=self.knee.order_quantile)
+
+    @property
+    def fault_trials(self) -> list[str]:
+        """The names of the faults' separate trials."""
+        return list(dict.fromkeys(f.trial for f in self.faults if f.trial))
 
     @property
     def requests_per_session(self) -> float:
@@ -349,46 +388,54 @@ def loads_of(scenario: Scenario) -> tuple[Load, ...]:
     return scenario.loads or (DECLARED,)
 
 
-def faults_for(scenario: Scenario, target: str) -> tuple[Fault, ...]:
-    """The faults for a target: those that name it, else those that name none."""
-    named = tuple(fault for fault in scenario.faults if target in fault.targets)
-    return named or tuple(fault for fault in scenario.faults if not fault.targets)
+def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault, ...]:
+    """Return the faults that name the target, or else those that name none. `trial`
+    selects the faults of a separate trial."""
+    faults = [fault for fault in scenario.faults if fault.trial == trial]
+    named = tuple(fault for fault in faults if target in fault.targets)
+    return named or tuple(fault for fault in faults if not fault.targets)
 
 
 def trial_scenario(
-    scenario: Scenario, target: str, sessions_per_s: float | None, with_fault: bool
+    scenario: Scenario,
+    target: str,
+    sessions_per_s: float | None,
+    with_fault: bool,
+    load_name: str = "",
 ) -> Scenario:
-    """The scenario of one trial. `sessions_per_s` None: arrivals as declared."""
-    faults = faults_for(scenario, target) if with_fault else ()
+    """Return the scenario of one trial. `sessions_per_s` None keeps the declared
+    arrivals. `load_name` is the name of a load or of a fault's separate trial."""
+    separate = load_name if load_name in scenario.fault_trials else ""
+    faults = faults_for(scenario, target, separate) if with_fault else ()
     phases = scenario.phases
+    if separate:
+        phases = replace(phases, baseline_s=min(phases.baseline_s, FAULT_BASELINE_S))
     if not with_fault:
         phases = Phases(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
     elif holds := [fault.hold_s for fault in faults if fault.hold_s is not None]:
         phases = phases.holding(max(holds))
-    arrivals = scenario.arrivals
-    by_site = scenario.site_arrivals
-    if sessions_per_s is not None:
-        arrivals, by_site = (RatePoint(0.0, sessions_per_s),), ()
-    return replace(
-        scenario,
-        phases=phases,
-        faults=faults,
-        arrivals=arrivals,
-        site_arrivals=by_site,
-    )
+    own = replace(scenario, phases=phases, faults=faults)
+    for load in scenario.loads:
+        if load.name == load_name and load.steps:
+            own = replace(own, sessions=(SessionKind(load.name, 1.0, load.steps),))
+    if sessions_per_s is None:
+        return own
+    return replace(own, arrivals=(RatePoint(0.0, sessions_per_s),), site_arrivals=())
 
 
 def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
-    """The scenario of one probe of the knee: long enough for its percentile."""
-    assert scenario.knee is not None, "a scenario without a knee has no probes"
-    needed = 10 / (1 - scenario.objective.order_quantile)
+    """Return the scenario of one probe of the sweep, long enough for its percentile."""
+    assert scenario.knee is not None, "a scenario without a sweep has no probes"
+    # A tenth more than the percentile needs, because the number of orders is random.
+    needed = 1.1 * (10 / (1 - scenario.sweep_objective.order_quantile))
     orders_per_s = sessions_per_s * scenario.orders_per_session
-    # A tenth more than needed, because the number of orders is random.
-    measured_s = max(scenario.knee.measured_s, 1.1 * needed / orders_per_s)
-    phases = Phases(scenario.knee.warmup_s, measured_s, 0.0, 0.0)
-    arrivals = (RatePoint(0.0, sessions_per_s),)
+    needed = scenario.knee.orders or needed
+    measured_s = max(scenario.knee.measured_s, needed / orders_per_s)
     return replace(
-        scenario, phases=phases, faults=(), arrivals=arrivals, site_arrivals=()
+        trial_scenario(scenario, "", sessions_per_s, with_fault=False),
+        phases=Phases(scenario.knee.warmup_s, measured_s, 0.0, 0.0),
+        objective=scenario.sweep_objective,
+        ends_with_load=True,
     )
 
 
@@ -396,8 +443,8 @@ def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> S
     """The scenario of a past trial, from the facts stored with it."""
     if "load_name" not in facts:
         return scenario
-    rate = facts["sessions_per_s"]
-    return trial_scenario(scenario, target, rate, bool(facts["with_fault"]))
+    rate, with_fault = facts["sessions_per_s"], bool(facts["with_fault"])
+    return trial_scenario(scenario, target, rate, with_fault, facts["load_name"])
 
 
 def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
@@ -424,72 +471,115 @@ def find_scenario(name: str) -> Path:
     )
 
 
-def load_scenario(path: Path, cities: str = "") -> Scenario:
-    """Read and validate the scenario file of a new run, where every field must have an
-    effect. `cities`, with commas between, become its sites."""
+Check: TypeAlias = Callable[[Scenario], Iterable[str]]
+
+
+def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> Scenario:
+    """Read the scenario file of a new run, in which every setting must have an effect.
+
+    `cities`, separated by commas, become its sites. `check` returns further errors in
+    its targets and faults. Raises one BenchError that lists all errors.
+    """
     with reading():
         text = read_text(path, TEXT_BYTES_MAX)
+        own = parse_toml(text, path.name)
     if cities:
         from chandlery.bench.sites import city_tables
 
-        if "site" in parse_toml(text, path.name):
+        if "site" in own:
             raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
         text = f"{text.rstrip()}\n{city_tables(cities)}"
-    scenario = parse_scenario(text, path.name)
-    _validate_use(scenario, path.name)
+    scenario, problems = _read(text, path.name)
+    _check(scenario, path.name, problems, EFFECTS)
+    problems.lines += _overridden(own, scenario, problems.broken, path.name)
+    if check is not None and problems.broken.isdisjoint(("targets", "fault", "site")):
+        problems.lines += check(scenario)
+    problems.raise_all()
     return scenario
 
 
 def parse_scenario(text: str, where: str) -> Scenario:
-    """Validate a scenario's text, also that of a stored run; the error names the first
-    wrong field."""
-    with reading():
-        fields = Fields(parse_toml(text, where), where)
-    fields.expect(TABLES)
-    designs = fields.inner("designs")
-    designs.expect(("zipf_exponent", "quantity_max"))
-    sessions = tuple(_read_session(item) for item in fields.list_of("session"))
-    if not sessions:
-        raise BenchError(f"{where}: at least one [[session]] is needed")
-    weight = sum(kind.weight for kind in sessions)
-    steps = sum(kind.weight * len(kind.steps) for kind in sessions) / weight
-    sites = _read_sites(fields)
-    arrivals, by_site = _read_arrivals(fields.inner("arrivals"), steps, sites)
-    scenario = Scenario(
-        name=fields.text("name"),
-        size=fields.choice("size", SIZES),
-        summary=fields.text("summary"),
-        seed=fields.integer("seed", low=0, high=SEED_MAX),
-        phases=fields.inner("phases").record(Phases),
-        arrivals=arrivals,
-        time_budget_s=fields.number("time_budget_s", low=1.0),
-        customers=fields.integer("customers", low=1, high=1_000_000),
-        zipf_exponent=designs.number("zipf_exponent", low=0.0, high=5.0),
-        quantity_max=designs.integer("quantity_max", low=1, high=1000),
-        patience_ms=fields.number("patience_ms", low=1.0, high=600_000.0),
-        think=fields.inner("think").record(ThinkTime),
-        retry=fields.inner("retry").record(RetryRule),
-        sessions=sessions,
-        faults=tuple(
-            _read_fault(item, bool(sites)) for item in fields.list_of("fault", [])
-        ),
-        objective=fields.inner("objective").record(Objective),
-        validity=fields.inner("validity").record(Validity),
-        primary=fields.texts("primary"),
-        targets=fields.texts("targets"),
-        trials=_read_trials(fields),
-        loads=tuple(_read_load(item) for item in fields.list_of("load", [])),
-        knee=_read_knee(fields),
-        client=fields.choice("client", CLIENTS, CLIENTS[0]),
-        source=text,
-        past_orders=fields.integer("past_orders", 0, high=PAST_ORDERS_MAX),
-        sites=sites,
-        site_arrivals=by_site,
-    )
-    designs.finish()
-    fields.finish()
-    _validate(scenario, where)
+    """Read a scenario's text, such as that of a stored run, in which settings without
+    effect are allowed. Raises one BenchError that lists all errors."""
+    scenario, problems = _read(text, where)
+    problems.raise_all()
     return scenario
+
+
+@dataclass(frozen=True, slots=True)
+class _General:
+    """The settings outside any table."""
+
+    name: str
+    size: Annotated[str, OneOf(*SIZES)]
+    summary: str
+    seed: Annotated[int, Within(0, SEED_MAX)]
+    time_budget_s: Annotated[float, Within(1)]
+    customers: Annotated[int, Within(1, 1_000_000)]
+    patience_ms: Annotated[float, Within(1, 600_000)]
+    primary: tuple[str, ...]
+    targets: tuple[str, ...]
+    client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
+    past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Designs:
+    zipf_exponent: Annotated[float, Within(0, 5)]
+    quantity_max: Annotated[int, Within(1, 1000)]
+
+
+def _read(text: str, where: str) -> tuple[Scenario, Problems]:
+    """Return a scenario and its errors. Settings with errors are None in it."""
+    with reading():
+        own = parse_toml(text, where)
+    tables, problems = completed(own, where), Problems()
+    if tables != own:
+        import tomlkit
+
+        text = tomlkit.dumps(tables)
+    fields = LenientFields.of(tables, where, problems, "")
+    fields.expect((*TABLES, "extends"))
+    general = fields.record(_General)
+
+    def table(name: str, kind: type, **defaults: object) -> Any:
+        return fields.read(name, lambda: fields.inner(name).record(kind, **defaults))
+
+    def each(name: str, read: Callable[[LenientFields], object]) -> Any:
+        return fields.read(name, lambda: tuple(map(read, fields.list_of(name, []))))
+
+    sessions = each("session", lambda item: item.record(SessionKind))
+    if sessions == ():
+        problems.add("session", f"{where}: at least one [[session]] is needed")
+    steps = 1.0
+    if "session" not in problems.broken:
+        weight = sum(kind.weight for kind in sessions)
+        steps = sum(kind.weight * len(kind.steps) for kind in sessions) / weight
+    sites = fields.read("site", lambda: _read_sites(Fields(tables, where))) or ()
+    arrivals = fields.read(
+        "arrivals", lambda: _read_arrivals(fields.inner("arrivals"), steps, sites)
+    ) or ((), ())
+    repeats = 1 if general.size == "quick" else 3
+    scenario = Scenario(
+        **asdict(general),
+        **asdict(table("designs", _Designs) or _Designs(0, 1)),
+        phases=table("phases", Phases),
+        arrivals=arrivals[0],
+        think=table("think", ThinkTime),
+        retry=table("retry", RetryRule),
+        sessions=sessions,
+        faults=each("fault", lambda item: _read_fault(item, bool(sites))),
+        objective=table("objective", Objective),
+        validity=table("validity", Validity),
+        trials=table("trials", Trials) if fields.has("trials") else Trials(),
+        loads=each("load", _read_load),
+        knee=table("knee", KneeSearch, repeats=repeats) if fields.has("knee") else None,
+        source=text,
+        sites=sites,
+        site_arrivals=arrivals[1],
+    )
+    _check(scenario, where, problems, CONSTRAINTS)
+    return scenario, problems
 
 
 def _read_sites(fields: Fields) -> "tuple[Site, ...]":
@@ -505,6 +595,15 @@ def _read_arrivals(
 ) -> tuple[tuple[RatePoint, ...], tuple[tuple[RatePoint, ...], ...]]:
     """A constant rate, points of a piecewise linear curve, or a daily curve; and those
     of each site, where each has its own time of day."""
+    forms = [name for name in ("sessions_per_s", "curve", "points") if fields.has(name)]
+    if len(forms) > 1:
+        raise BenchError(f"{fields.where}: {' and '.join(forms)} exclude each other")
+    if not forms:
+        fields.expect(
+            ("sessions_per_s", "curve", "points", "requests_per_day", "day_s")
+        )
+        fields.finish()
+        raise BenchError(f"{fields.where}: set sessions_per_s, curve or points")
     if fields.has("sessions_per_s"):
         rate = fields.number("sessions_per_s", low=0.001, high=RATE_MAX)
         fields.finish()
@@ -525,7 +624,8 @@ def _read_arrivals(
             for site in sites
         )
         return _added_up(by_site), by_site
-    points = tuple(item.record(RatePoint) for item in fields.list_of("points"))
+    strict = Fields({"points": fields.take("points")}, fields.where)
+    points = tuple(item.record(RatePoint) for item in strict.list_of("points"))
     fields.finish()
     moments = [point.at_s for point in points]
     if not points or moments != sorted(set(moments)):
@@ -545,55 +645,24 @@ def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
     )
 
 
-def _read_session(fields: Fields) -> SessionKind:
-    kind = fields.record(SessionKind)
-    for step in kind.steps:
-        if step not in OPERATIONS:
-            allowed = ", ".join(OPERATIONS)
-            raise BenchError(
-                f"{fields.where}.steps: '{step}' is none of {allowed}"
-                f"{nearest(step, OPERATIONS)}"
-            )
-    tracked = kind.steps.index("track") if "track" in kind.steps else len(kind.steps)
-    if "track" in kind.steps and "place_order" not in kind.steps[:tracked]:
-        raise BenchError(
-            f"{fields.where}.steps: 'track' follows the session's own order; "
-            "put 'place_order' before it"
-        )
-    return kind
-
-
-def _read_fault(fields: Fields, has_sites: bool) -> Fault:
-    roles = () if fields.has("site") else ...
+def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
+    roles = () if fields.has("site") else MAIN_ROLES
     fault = fields.record(Fault, at_s=0.0, roles=roles)
-    if fault.times > 1 and not fault.within_s:
-        raise BenchError(
-            f"{fields.where}.times: {fault.times} deaths need time: say in 'within_s' "
-            "from how many seconds their moments are drawn"
-        )
-    later_s = fault.later_with_sites_s if has_sites else 0.0
-    hold_s = fault.hold_s and fault.hold_s + later_s
-    return replace(fault, at_s=fault.at_s + later_s, hold_s=hold_s)
+    if not has_sites or "fault" in fields.problems.broken:
+        return fault
+    hold_s = fault.hold_s and fault.hold_s + fault.later_with_sites_s
+    return replace(fault, at_s=fault.at_s + fault.later_with_sites_s, hold_s=hold_s)
 
 
 def _read_load(fields: Fields) -> Load:
-    """A rate, or a share of the knee, which goes first."""
+    """In a stored run that has both, `of_knee` took precedence over the rate."""
     if fields.has("of_knee"):
         load = fields.record(Load, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
+    if not fields.has("sessions_per_s"):
+        fields.record(Load, sessions_per_s=None, of_knee=None, with_fault=False)
+        raise BenchError(f"{fields.where}: set sessions_per_s or of_knee")
     return fields.record(Load, of_knee=None, with_fault=False)
-
-
-def _read_trials(fields: Fields) -> Trials:
-    if not fields.has("trials"):
-        return Trials()
-    return fields.inner("trials").record(Trials, count=...)
-
-
-def _read_knee(fields: Fields) -> KneeSearch | None:
-    if not fields.has("knee"):
-        return None
-    return fields.inner("knee").record(KneeSearch, measured_s=30.0)
 
 
 def arrivals_of(
@@ -633,50 +702,106 @@ def area(points: list[tuple[float, float]]) -> float:
     )
 
 
-def _validate(scenario: Scenario, where: str) -> None:
-    """Check constraints between fields."""
-    for name in scenario.primary:
-        if name not in PRIMARY:
-            raise BenchError(
-                f"{where}.primary: '{name}' is none of {', '.join(PRIMARY)}"
-                f"{nearest(name, PRIMARY)}"
-            )
+# Checks between settings. Each yields the ends of messages that begin with the file's
+# name, and runs only if the settings listed with it were read without errors.
+
+
+def _check(
+    scenario: Scenario, where: str, problems: Problems, checks: Mapping[Check, str]
+) -> None:
+    for check, needs in checks.items():
+        if problems.broken.isdisjoint(needs.split()):
+            problems.lines += [f"{where}{line}" for line in check(scenario)]
+
+
+def _unknown(names: Iterable[str], known: Sequence[str], place: str) -> Iterator[str]:
+    for name in names:
+        if name not in known:
+            allowed = ", ".join(known)
+            yield f".{place}: {shown(name)} is none of {allowed}{nearest(name, known)}"
+
+
+def _check_primary(scenario: Scenario) -> Iterator[str]:
+    return _unknown(scenario.primary, PRIMARY, "primary")
+
+
+def _check_steps(steps: Sequence[str], place: str) -> Iterator[str]:
+    yield from _unknown(steps, OPERATIONS, f"{place}.steps")
+    if "track" in steps and "place_order" not in steps[: steps.index("track")]:
+        yield f".{place}.steps: 'track' needs an order; put 'place_order' before it"
+
+
+def _check_sessions(scenario: Scenario) -> Iterator[str]:
+    for number, kind in enumerate(scenario.sessions):
+        yield from _check_steps(kind.steps, f"session[{number}]")
+
+
+def _check_customers(scenario: Scenario) -> Iterator[str]:
     if scenario.customers < len(scenario.sites):
-        raise BenchError(f"{where}.customers: at least one for each [[site]] is needed")
-    _validate_loads(scenario, where)
-    _validate_overlaps(scenario, where)
-    names = [site.name for site in scenario.sites]
-    for fault in scenario.faults:
-        if fault.site and (fault.site not in names or fault.kind not in OF_SITES):
-            raise BenchError(
-                f"{where}: a '{fault.kind}' of the site {shown(fault.site)}: there are "
-                f"the sites {', '.join(names) or '(none)'}"
-                f"{nearest(fault.site, names)}, and what can happen to them is "
-                f"{', '.join(OF_SITES)}"
+        yield ".customers: at least one for each [[site]] is needed"
+
+
+def _check_loads(scenario: Scenario) -> Iterator[str]:
+    if len({load.name for load in scenario.loads}) < len(scenario.loads):
+        yield ": two [[load]] have the same name"
+    if scenario.knee is None and any(load.of_knee for load in scenario.loads):
+        yield ": a load has of_knee; add [knee] to say how to search it"
+    for number, load in enumerate(scenario.loads):
+        yield from _check_steps(load.steps, f"load[{number}]")
+
+
+def _check_sweep(scenario: Scenario) -> Iterator[str]:
+    if (knee := scenario.knee) is None:
+        return
+    if knee.start_sessions_per_s > knee.sessions_per_s_max:
+        yield ".knee: the sweep starts above its own maximum"
+    if knee.start_sessions_per_s < (knee.sessions_per_s_min or 0):
+        yield ".knee: the sweep starts below its own minimum"
+    if knee.repeats % 2 == 0:
+        yield ".knee.repeats: a majority needs an odd number"
+    if scenario.orders_per_session <= 0:
+        yield ".knee: no session places an order to judge by"
+
+
+def _check_faults(scenario: Scenario) -> Iterator[str]:
+    sites = [site.name for site in scenario.sites]
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if fault.times > 1 and not fault.within_s:
+            yield f"{place}.times: say in 'within_s' over how many seconds they occur"
+        if fault.site and (fault.site not in sites or fault.kind not in OF_SITES):
+            yield (
+                f"{place}: a '{fault.kind}' of the site {shown(fault.site)}: there are "
+                f"the sites {', '.join(sites) or '(none)'}{nearest(fault.site, sites)}"
+                f", and their faults are {', '.join(OF_SITES)}"
             )
         target = fault.targets[0] if fault.targets else ""
-        phases = trial_scenario(scenario, target, None, True).phases
-        if fault.last_s >= phases.after_fault_s:
-            raise BenchError(
-                f"{where}: a '{fault.kind}' may begin {fault.last_s:g} s after the "
-                f"baseline, when the load of {phases.after_fault_s:g} s is over: raise "
+        own = trial_scenario(
+            replace(scenario, loads=()), target, None, True, fault.trial
+        )
+        held_s = own.phases.after_fault_s
+        needed_s = fault.last_s + 4 * (fault.duration_s or 0.0)
+        if fault.last_s >= held_s:
+            yield (
+                f"{place}: a '{fault.kind}' may begin {fault.last_s:g} s after the "
+                f"baseline, when the load of {held_s:g} s is over: raise "
                 "phases.after_fault_s, or the fault's hold_s"
             )
-        needed_s = fault.last_s + 4 * (fault.duration_s or 0.0)
-        if phases.after_fault_s < needed_s:
-            raise BenchError(
-                f"{where}: load must be held through a fault of {fault.duration_s:g} s "
+        elif held_s < needed_s:
+            yield (
+                f"{place}: load must be held through a fault of {fault.duration_s:g} s "
                 f"and three times its length after; raise phases.after_fault_s (or "
                 f"the fault's hold_s) to {needed_s:g} at least"
             )
 
 
-def _validate_overlaps(scenario: Scenario, where: str) -> None:
+def _check_overlaps(scenario: Scenario) -> Iterator[str]:
     """Relay and clock faults of a target are all undone together, so they must not
     overlap."""
     by_time = sorted(scenario.faults, key=lambda fault: fault.at_s)
     for fault, later in combinations(by_time, 2):
-        if fault.kind != later.kind or fault.kind not in ENDED_TOGETHER:
+        is_alike = (fault.kind, fault.trial) == (later.kind, later.trial)
+        if not is_alike or fault.kind not in ENDED_TOGETHER:
             continue
         are_apart = fault.targets and {*fault.targets}.isdisjoint(later.targets)
         if fault.duration_s is None:
@@ -684,51 +809,96 @@ def _validate_overlaps(scenario: Scenario, where: str) -> None:
         else:
             end_s = fault.last_s + fault.duration_s
         if later.at_s < end_s and not (are_apart and later.targets):
-            raise BenchError(
-                f"{where}: a '{fault.kind}' begins at {later.at_s:g} s, before that of "
+            yield (
+                f": a '{fault.kind}' begins at {later.at_s:g} s, before that of "
                 f"{fault.at_s:g} s has ended: begin it at {end_s:g} s or later"
             )
 
 
-def _validate_use(scenario: Scenario, where: str) -> None:
-    """Reject settings without effect, and names that cannot be folder names."""
+def _check_names(scenario: Scenario) -> Iterator[str]:
     if "/" in scenario.name or len(scenario.name) > NAME_MAX:
-        raise BenchError(
-            f"{where}.name: the run's folder is called by it: no slash, and at most "
-            f"{NAME_MAX} characters"
-        )
-    names = [kind.name for kind in scenario.sessions]
-    if len(set(names)) != len(names):
-        raise BenchError(f"{where}: two [[session]] have the same name")
-    loads = loads_of(scenario)
-    if scenario.faults and not any(load.with_fault for load in loads):
-        raise BenchError(
-            f"{where}: nothing would be broken: no [[load]] has with_fault = true"
-        )
-    if scenario.knee is not None and all(load.of_knee is None for load in loads):
-        raise BenchError(
-            f"{where}: no knee would be searched: no [[load]] is a share of it"
-        )
-    trials = scenario.trials
-    if scenario.faults and trials.with_fault > trials.count:
-        raise BenchError(
-            f"{where}.trials: {trials.with_fault} with a fault of {trials.count} in all"
+        yield f".name: it names a folder: no slash, and at most {NAME_MAX} characters"
+    if len({kind.name for kind in scenario.sessions}) < len(scenario.sessions):
+        yield ": two [[session]] have the same name"
+
+
+def _check_faults_run(scenario: Scenario) -> Iterator[str]:
+    loads, trials = loads_of(scenario), scenario.trials
+    if any(not fault.trial for fault in scenario.faults):
+        if not any(load.with_fault for load in loads):
+            yield ": no fault would be injected: no [[load]] has with_fault = true"
+        if not 0 < trials.with_fault <= trials.count:
+            yield f".trials: {trials.with_fault} with a fault of {trials.count} in all"
+    elif any(load.with_fault for load in scenario.loads):
+        yield ": a [[load]] has with_fault = true, but there is no [[fault]] for it"
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if fault.site and fault.roles:
+            yield f"{place}.roles: no effect, because the whole site is hit"
+        if fault.kind == "crash" and fault.duration_s is not None:
+            yield f"{place}.duration_s: no effect, as a crashed process is restarted"
+        if fault.detection_s and not fault.trial:
+            yield f"{place}.detection_s: it needs a separate trial; set 'trial'"
+        if fault.trial in (load.name for load in loads):
+            yield f"{place}.trial: a load has the same name"
+
+
+def _check_arrivals(scenario: Scenario) -> Iterator[str]:
+    if len(scenario.arrivals) < 2:
+        return
+    if scenario.loads:
+        yield ".arrivals: the curve has no effect, because each [[load]] sets a rate"
+    phases = scenario.phases
+    held_s = max([phases.after_fault_s, *(f.hold_s or 0 for f in scenario.faults)])
+    if scenario.arrivals[-2].at_s >= (load_s := phases.fault_at_s + held_s):
+        yield (
+            f".arrivals: the curve lasts {scenario.arrivals[-1].at_s:g} s, but the "
+            f"load ends after {load_s:g} s; raise phases.baseline_s"
         )
 
 
-def _validate_loads(scenario: Scenario, where: str) -> None:
-    names = [load.name for load in scenario.loads]
-    if len(set(names)) != len(names):
-        raise BenchError(f"{where}: two [[load]] have the same name")
-    if scenario.knee is None and any(load.of_knee for load in scenario.loads):
-        raise BenchError(
-            f"{where}: a load is a share of the knee; say in [knee] how to search it"
-        )
-    knee = scenario.knee
-    if knee is not None and knee.start_sessions_per_s > knee.sessions_per_s_max:
-        raise BenchError(f"{where}.knee: the search starts above its own maximum")
-    if knee is not None and scenario.orders_per_session <= 0:
-        raise BenchError(f"{where}.knee: no session places an order to judge by")
+CONSTRAINTS: dict[Check, str] = {
+    _check_primary: "primary",
+    _check_sessions: "session",
+    _check_customers: "customers",
+    _check_loads: "load knee",
+    _check_sweep: "knee session",
+    _check_faults: "fault phases site",
+    _check_overlaps: "fault phases",
+}
+EFFECTS: dict[Check, str] = {
+    _check_names: "name session",
+    _check_faults_run: "fault load trials",
+    _check_arrivals: "arrivals load phases fault",
+}
+"""Checks for new runs only: stored runs that fail them stay readable."""
+
+
+def _overridden(
+    own: Tables, scenario: Scenario, broken: set[str], where: str
+) -> Iterator[str]:
+    """Yield the settings in the file itself that another setting overrides."""
+
+    def written(name: str, empty: Any) -> Any:
+        return empty if name in broken else own.get(name) or empty
+
+    for number, load in enumerate(written("load", [])):
+        if "of_knee" in load and "sessions_per_s" in load:
+            yield f"{where}.load[{number}]: set sessions_per_s or of_knee, not both"
+    timeout_ms = written("retry", {}).get("attempt_timeout_ms", 0)
+    if "patience_ms" not in broken and timeout_ms > scenario.patience_ms:
+        yield f"{where}.retry.attempt_timeout_ms: no effect above patience_ms"
+    mean_ms = written("think", {}).get("mean_ms", 0)
+    if mean_ms and mean_ms > scenario.think.max_ms:
+        yield f"{where}.think.mean_ms: it is above max_ms"
+    trips: dict[frozenset[str], float] = {}
+    for site in written("site", []):
+        for other, ms in site.get("round_trips_ms", {}).items():
+            if trips.setdefault(frozenset((site["name"], other)), ms) != ms:
+                yield (
+                    f"{where}: two different round trips between {shown(site['name'])} "
+                    f"and {shown(other)}"
+                )
 
 
 KEPT_SESSIONS_MAX = 100_000  # 800 bytes each; from there on they are made when due

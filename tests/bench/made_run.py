@@ -16,10 +16,10 @@ from chandlery.bench.results.folder import (
     audit_json,
     write_json,
 )
-from chandlery.bench.workload.scenario import SHIPPED, Scenario, parse_scenario
+from chandlery.bench.workload.scenario import Scenario, parse_scenario
 
 MS = 1_000_000
-QUICK = (SHIPPED / "quick.toml").read_text()
+QUICK = Path(__file__).with_name("complete.toml").read_text()
 
 
 # The gates of a measurement; the quick size has none that a busy machine could miss.

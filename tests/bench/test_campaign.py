@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.run import RunResult, Tried, analyse_run, next_rate
 from chandlery.bench.campaign import (
     BackgroundInstall,
     TimeEstimate,
     both_worlds_first,
     cells_of,
     expected_minutes,
+    fault_cells,
     probe_seed,
 )
 from chandlery.bench.cli import Terminal
@@ -33,14 +34,15 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.session import run_loop
+from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.scenario import (
-    SHIPPED,
     Scenario,
     find_scenario,
     load_scenario,
     parse_scenario,
-    trial_scenario,
+    probe_scenario,
 )
+from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
 from tests.common.wording import mentions
 
@@ -73,7 +75,7 @@ ORDER_FIRST = '["place_order", "browse"]'
 def tiny(extra: str = "", **changes: str) -> Scenario:
     """The quick scenario in a second or two, without think time and faults; gates wide
     open, for this is about what a campaign does, not about this machine."""
-    text = (SHIPPED / "quick.toml").read_text()
+    text = made_run.QUICK
     text = text[: text.index("[[fault]]")] + text[text.index("[objective]") :] + extra
     settings = {
         "warmup_s": "0.2",
@@ -117,7 +119,7 @@ def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
     assert result.is_valid
     assert result.passes
     page = write_page(result, tmp_path / "report.html").read_text()
-    assert "How much each carries" in page
+    assert "Maximum sustained throughput" in page
 
 
 def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
@@ -206,7 +208,7 @@ def test_a_run_of_other_versions_is_not_gone_on_with(tmp_path: Path) -> None:
 
 def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
-    assert "begun with chandlery" not in " ".join(limits_of(result))
+    assert "began with chandlery" not in " ".join(limits_of(result))
     path = result.folder / "manifest.json"
     manifest = read_json(path)
     manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
@@ -254,7 +256,7 @@ def test_no_more_trials_than_the_time_allows_and_the_rest_is_named(
     left_out = result.manifest["left_out"]
     assert [cell["repetition"] for cell in left_out] == [2, 3]
     page = write_page(result, tmp_path / "report.html").read_text()
-    assert mentions(page, "2 trials not made", "time was over")
+    assert mentions(page, "2 trials not run", "time budget")
 
 
 def test_a_target_that_cannot_be_reached_is_missing_and_the_others_go_on(
@@ -308,7 +310,7 @@ TARGETS = ("single", "replicated", "validators-4")
 
 def test_every_load_is_measured_as_often_as_the_scenario_says_on_every_target() -> None:
     cells = cells_of(STANDARD, TARGETS, 7)
-    assert len(cells) == 6 * 3 * 3
+    assert len(cells) == (6 + 2 + 2) * 3
     seen = {(c.target, c.load.name, c.repetition) for c in cells}
     assert len(seen) == len(cells)
 
@@ -319,8 +321,8 @@ def test_targets_are_interleaved_and_each_goes_first_equally_often() -> None:
     for members in rounds:
         assert {c.target for c in members} == set(TARGETS)
         assert len({(c.load.name, c.repetition) for c in members}) == 1
-    firsts = [members[0].target for members in rounds]
-    assert {firsts.count(target) for target in TARGETS} == {6}
+    firsts = [first.target for first, *_ in rounds if first.load.name == "mixed"]
+    assert {firsts.count(target) for target in TARGETS} == {2}
     assert [c.repetition for c in cells] == sorted(c.repetition for c in cells)
 
 
@@ -335,9 +337,45 @@ def test_all_targets_face_the_same_crowds_and_no_two_trials_of_one_the_same() ->
 
 
 def test_faults_come_at_the_loads_that_ask_for_them_and_so_often() -> None:
-    cells = cells_of(STANDARD, TARGETS, 7)
-    hit = {(c.load.name, c.repetition) for c in cells if c.with_fault}
-    assert hit == {("half", 1), ("high", 1)}
+    loads = LOW + HALF.replace("0.5", "0.5\nwith_fault = true")
+    scenario = parse_scenario(made_run.QUICK + "[trials]\ncount = 3\n" + loads, "x")
+    hit = {c.key for c in cells_of(scenario, TARGETS, 7) if c.with_fault}
+    assert hit == {("half", 1)}
+
+
+def test_standard_kills_each_kind_of_component_alone_and_for_equally_long() -> None:
+    cells = fault_cells(STANDARD, parse_targets(STANDARD.targets), 7)
+    trials = [(cell.target, cell.scenario(STANDARD)) for cell in cells]
+    assert {len(trial.faults) for _, trial in trials} == {1}
+    assert len({trial.phases for _, trial in trials}) == 1
+    roles = {t.faults[0].roles[0] for name, t in trials if name == "redundant"}
+    assert roles == {"primary", "standby", "web", "balancer"}
+    matched = [name for name, trial in trials if trial.faults[0].detection_s == 20]
+    assert matched == ["redundant", "validators-4"]
+    assert not any(cell.with_fault for cell in cells_of(STANDARD, TARGETS, 7))
+
+
+def test_standard_also_runs_orders_only_and_reads_only() -> None:
+    mixes = {c.scenario(STANDARD).operations for c in cells_of(STANDARD, TARGETS, 7)}
+    assert mixes == {STANDARD.operations, ("place_order",), ("browse",)}
+
+
+@pytest.mark.slow
+def test_separate_fault_trials_and_loads_without_orders_are_reported(tmp_path) -> None:
+    reads = '[[load]]\nname = "reads"\nsessions_per_s = 30\nsteps = ["browse"]\n'
+    faults = "".join(
+        f'[[fault]]\nkind = "crash"\ntrial = "{name}"\nroles = ["{name}"]\n'
+        for name in ("server", "balancer")
+    )
+    changes = {"after_fault_s": "1", "attempts_max": "1000"}
+    result = campaign(tiny(LOW + reads + faults, **changes), tmp_path)
+    low, only_reads, crashed = result.targets[0].trials
+    assert [*only_reads.operations] == ["browse"]
+    assert (low.faults, crashed.load_name) == ([], "server")
+    assert [fault.not_run for fault in crashed.faults] == [None]
+    assert result.is_valid
+    page = write_page(result, tmp_path / "report.html").read_text()
+    assert mentions(page, "reads: 30 sessions/s", "Outage (RTO)")
 
 
 def test_after_two_trials_of_a_quick_run_there_is_something_to_compare() -> None:
@@ -360,7 +398,7 @@ def test_a_quick_run_is_one_trial_a_target_with_the_seed_that_was_asked() -> Non
 
 def test_the_standard_size_is_expected_to_end_within_an_hour() -> None:
     assert expected_minutes(STANDARD, STANDARD.targets) <= 60
-    assert STANDARD.time_budget_s <= 3600
+    assert STANDARD.time_budget_s <= 4200
 
 
 def test_expectations_follow_what_trials_have_taken() -> None:
@@ -373,18 +411,21 @@ def test_expectations_follow_what_trials_have_taken() -> None:
         assert pace.trial_s("other", shorter) < pace.trial_s("other", longer)
 
 
-def test_quick_has_room_for_one_trial_to_be_made_again_and_for_no_second() -> None:
-    # What each target takes beyond its load on two cores, in seconds.
-    pace = TimeEstimate({"single": [9], "replicated": [16], "validators-4": [15]})
-    firsts = [
-        pace.trial_s(
-            c.target, trial_scenario(QUICK, c.target, None, True).phases.load_s
-        )
-        for c in cells_of(QUICK, QUICK.targets, 1)
-    ]
-    assert sum(firsts) + max(firsts) <= QUICK.time_budget_s
-    assert sum(firsts) + 2 * min(firsts) > QUICK.time_budget_s
-    assert sum(firsts) <= 220, "beside installing, within eight minutes"
+@pytest.mark.parametrize("capacity", [0, 120, 250, 700, 1400, 10**6])
+def test_the_default_sweep_is_short_whatever_the_capacity(capacity: float) -> None:
+    tried: list[Tried] = []
+    while rate := next_rate(QUICK.knee, tried):
+        tried.append(Tried(rate, rate <= capacity))
+    probes = (probe_scenario(QUICK, one.sessions_per_s) for one in tried)
+    assert sum(probe.phases.load_s for probe in probes) < 55
+
+
+def test_the_default_observes_one_kill_for_equally_long_on_every_target() -> None:
+    trials = [cell.scenario(QUICK) for cell in cells_of(QUICK, QUICK.targets, 1)]
+    assert [[fault.kind for fault in trial.faults] for trial in trials] == [
+        ["kill"]
+    ] * 3
+    assert len({trial.phases for trial in trials}) == 1
 
 
 # An installation beside a run stands still while something is measured.

@@ -20,8 +20,7 @@ from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json, write_json
 from chandlery.bench.targets.launch import console_command
-from chandlery.bench.workload.scenario import SHIPPED
-from tests.bench.made_run import make_run
+from tests.bench.made_run import QUICK, make_run
 from tests.bench.test_campaign import tiny
 from tests.common.wording import mentions
 
@@ -43,7 +42,7 @@ def bench(*words: str) -> subprocess.CompletedProcess[str]:
 
 def short_scenario(folder: Path, load_s: int) -> Path:
     """The quick scenario for a few seconds, without a fault."""
-    text = (SHIPPED / "quick.toml").read_text()
+    text = QUICK
     fault = text[text.index("[[fault]]") : text.index("[objective]")]
     text = text.replace(fault, "")
     for old, new in (
@@ -113,7 +112,7 @@ def test_a_run_that_goes_on_is_not_told_of_another(
 ) -> None:
     kept = {"target_texts": ["single"], "seed": 7, "accounts": ""}
     write_json(tmp_path / "manifest.json", kept)
-    (tmp_path / "scenario.toml").write_text((SHIPPED / "quick.toml").read_text())
+    (tmp_path / "scenario.toml").write_text(QUICK)
     parser = argparse.ArgumentParser()
     configure_compare(parser)
     arguments = parser.parse_args(["--resume", str(tmp_path), *words])

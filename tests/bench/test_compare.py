@@ -13,6 +13,7 @@ from chandlery.bench.compare import (
     new_manifest,
     open_again,
     specs_of,
+    target_errors,
     targets_of,
     without_secrets,
 )
@@ -25,6 +26,7 @@ from chandlery.bench.workload.scenario import (
     load_scenario,
     parse_scenario,
 )
+from tests.bench.made_run import QUICK
 
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")
 
@@ -83,7 +85,6 @@ def test_a_run_goes_on_in_the_folders_that_it_has(tmp_path: Path) -> None:
 
 # Faults that would break nothing are refused before the run.
 
-QUICK = (SHIPPED / "quick.toml").read_text()
 FIRST = QUICK[QUICK.index("[[fault]]") : QUICK.index("[objective]")]
 FAULT = "[[fault]]\nkind = 'kill'\nduration_s = 3\n"
 
@@ -130,3 +131,24 @@ def test_a_fault_that_breaks_nothing_is_refused(
 )
 def test_one_target_that_it_can_hit_is_enough(fault: str, targets: str) -> None:
     check(f"{FAULT}{fault}\n", targets)
+
+
+def test_errors_in_targets_faults_and_fields_are_reported_together(tmp_path) -> None:
+    path = tmp_path / "mine.toml"
+    path.write_text(
+        'customers = 0\ntargets = ["singel", "validator-4"]\n'
+        '[[fault]]\nkind = "kill"\nroles = ["sever"]\n'
+    )
+    with pytest.raises(BenchError, match="4 errors") as raised:
+        load_scenario(path, check=lambda s: target_errors(s, s.targets, path.name))
+    for word in ("customers", "singel", "validator-4", "sever"):
+        assert word in str(raised.value)
+
+
+def test_a_detection_timeout_that_a_target_rejects_is_refused() -> None:
+    fault = "[[fault]]\nkind = 'kill'\ntrial = 'fast'\ndetection_s = 5\n"
+    check(fault, "validators-4")
+    with pytest.raises(BenchError, match="20 to 600"):
+        check(fault, "validators-4 redundant")
+    with pytest.raises(BenchError, match="nothing would be broken"):
+        check(fault, "single")

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench import campaign
 from chandlery.bench.analysis.objective import pauses_of
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import Descriptor
@@ -24,11 +25,12 @@ from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.targets.synthetic_target import Truth
 from chandlery.bench.trial import TrialPlan, run_trial
 from chandlery.bench.workload.scenario import (
-    SHIPPED,
     Scenario,
     parse_scenario,
     trial_scenario,
 )
+from tests.bench.made_run import QUICK
+from tests.bench.test_cli import bench
 
 SESSIONS = """
 [[session]]
@@ -58,7 +60,7 @@ PAUSE_MS = 10
 
 def scenario(changes: dict[str, str], faults: bool) -> Scenario:
     """The quick scenario with lines replaced: only purchases, no think time."""
-    text = (SHIPPED / "quick.toml").read_text()
+    text = QUICK
     head, rest = text.split("[[session]]", 1)
     tail = rest[rest.index("[objective]") :]
     lines = (head + SESSIONS + (FAULT if faults else "") + tail).splitlines()
@@ -301,3 +303,54 @@ def test_a_target_without_a_control_socket_is_measured_without_faults(
     assert course.recovery is None
     assert result.cost is None
     assert result.passes
+
+
+PLANTED = """
+targets = ["synthetic"]
+customers = 20
+patience_ms = 30000
+phases = { warmup_s = 0.5, baseline_s = 4, guard_s = 1, after_fault_s = 34 }
+arrivals = { sessions_per_s = 10 }
+session = [{ name = "buyer", weight = 1, steps = ["place_order"] }]
+retry = { attempts_max = 1000, attempt_timeout_ms = 30000 }
+objective = { order_quantile = 0.9 }
+validity = { lag_p99_ms = 10000, generator_cpu_share = 1 }
+fault = [{kind = "pause", duration_s = 3}, {kind = "kill", at_s = 20, duration_s = 2}]
+
+[knee]
+start_sessions_per_s = 25
+factor = 4
+resolution = 2
+warmup_s = 1
+measured_s = 4
+"""
+
+
+@pytest.mark.long
+def test_a_report_finds_a_planted_capacity_latency_and_two_outages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This measures real time, so it needs an idle machine."""
+    truth = Truth(latency_median_ms=200.0, latency_sigma=0.01, orders_per_s_max=50)
+    monkeypatch.setattr(
+        campaign,
+        "make_launcher",
+        lambda spec, folder, *_: Launcher(
+            spec.text, folder, json.dumps(vars_of(truth))
+        ),
+    )
+    (path := tmp_path / "planted.toml").write_text(PLANTED)
+    ran = bench("run", str(path), "--out", str(tmp_path), "--json")
+    assert ran.returncode == 0, ran.stderr
+    (target,) = json.loads(ran.stdout)["targets"]
+    fast, within_slo = target["throughput"]
+    assert fast["orders_per_s"] is None, "no order takes less than 100 ms"
+    assert 20 < within_slo["orders_per_s"] <= 50 < within_slo["missed_at_orders_per_s"]
+    p50 = target["medians"]["declared"]["order_latency_ms_p50"]["median"]
+    assert p50 == pytest.approx(200, rel=0.15)
+    pause, kill = target["outages"]
+    assert 3 <= pause["outage_s"] < 5
+    restarted = target["trials"][0]["faults"][1]
+    down_s = restarted["running_s"] - restarted["asked_s"]
+    assert kill["outage_s"] == pytest.approx(down_s + 1, abs=1.5)
+    assert (pause["orders_lost"], kill["orders_lost"]) == (0, 0)

@@ -54,8 +54,8 @@ def test_a_slower_run_is_called_worse_only_with_an_interval_that_says_so(
     metric = "order_latency_ms_p50"
     assert "2 times, worse; ratio in [" in found(before, slower, metric)
     assert "0.5 times, better" in found(slower, before, metric)
-    assert "not distinguished; ratio in [" in found(before, wild, metric)
-    assert "no interval, no claim" in found(before, few, metric)
+    assert "not significant; ratio in [" in found(before, wild, metric)
+    assert "too few trials" in found(before, few, metric)
     assert "equivalent" in found(before, slower, "goodput_orders_per_s")
 
 
@@ -222,12 +222,10 @@ def test_a_run_becomes_a_page_that_says_of_what_it_speaks(tmp_path: Path) -> Non
     assert ran.returncode == 0, ran.stderr
     page = (tmp_path / "docs/README.md").read_text()
     assert re.search(r"\| single \| [\d.]+ \| [\d.]+ \| [\d.]+ \|", page)
-    assert mentions(page, "2 cores", "abacus, Linux 6")
-    answer, table = "\n**", "| one server (single) |"
-    assert page.index(answer) < page.index(table) < page.index("abacus")
-    assert "How much each carried" not in page  # nothing was searched for
-    assert "| low | order latency ms p50 | validators-4 | single | 9 | [8." in page
-    assert re.search(r"\| 0 \| [^|]*operator[^|]*rewrite", page)
+    assert mentions(page, "2 cores", "abacus", "Linux 6", "chandlery 0.1.0")
+    assert page.index("\n**") < page.index("| Order latency p50") < page.index("Limits")
+    assert "Load sweep" not in page
+    assert "| low | Order latency p50 | validators-4 | single | 9 | [8." in page
     data = ("manifest.json", "scenario.toml", "figures.json", "results.json")
     for name in (*data, COST_FILE):
         assert f"({name})" in page

@@ -29,12 +29,13 @@ from chandlery.bench.workload.scenario import (
     parse_scenario,
     shard_of,
 )
+from tests.bench.made_run import QUICK
 
 WORLD = "frankfurt,virginia,tokyo,sydney"
 
 
 def scenario_with(tables: str, name: str = "quick") -> Scenario:
-    text = find_scenario(name).read_text()
+    text = QUICK if name == "quick" else find_scenario(name).read_text()
     return parse_scenario(f"{text}\n{tables}", name)
 
 
@@ -179,13 +180,13 @@ def test_what_cannot_be_in_several_places_is_refused_before_the_run(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("name", ["quick", "brief", "standard", "full"])
-def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary(
-    name: str,
-) -> None:
+def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary() -> None:
     """Else the second one meets an election, and two databases are gone at once."""
     near, far = (
-        faults_for(load_scenario(find_scenario(name), sites), "replicated")[-1]
+        faults_for(
+            load_scenario(Path(__file__).with_name("complete.toml"), sites),
+            "replicated",
+        )[-1]
         for sites in ("", "frankfurt,tokyo")
     )
     assert far.at_s > near.at_s

@@ -17,13 +17,13 @@ from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.trial import TrialPlan, run_trial, shelf_cpu_ms
 from chandlery.bench.workload.scenario import (
-    SHIPPED,
     Scenario,
     Session,
     Step,
     parse_scenario,
     trial_scenario,
 )
+from tests.bench.made_run import QUICK
 
 FAULT = """
 [[fault]]
@@ -52,7 +52,7 @@ PATIENT = {**HASTY, "patience_ms": 60_000, "backoff_ms": 1000, "attempts_max": 1
 
 def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
     """The quick size, short, with nothing but these faults of the server."""
-    text = (SHIPPED / "quick.toml").read_text()
+    text = QUICK
     head, rest = text.split("[[fault]]", 1)
     lines = (
         head + "".join(map(text_of.format, kinds)) + rest[rest.index("[objective]") :]

@@ -6,9 +6,10 @@ import pytest
 
 from chandlery.bench.analysis.faults import CustomerImpact, customer_impacts
 from chandlery.bench.results.folder import INTERRUPTED, Attempt, Record
-from chandlery.bench.workload.scenario import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import parse_scenario
+from tests.bench import made_run
 
-QUICK = load_scenario(find_scenario("quick"))  # an order may take 3 s
+QUICK = parse_scenario(made_run.QUICK, "complete.toml")  # an order may take 3 s
 S = 1_000_000_000
 DEATH_S = 10.0
 
@@ -110,3 +111,10 @@ def test_records_of_earlier_releases_count_by_their_orders() -> None:
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )
     assert (found.buyers, found.left) == (1, 1)
+
+
+def test_a_buyer_who_is_delayed_at_the_catalogue_is_blocked_once() -> None:
+    browse, order = step(11, 6, "ok", "browse"), step(18, 0.1)
+    found = after_one(browse, dataclasses.replace(order, session=browse.session))
+    assert (found.buyers, found.blocked, found.left) == (1, 1, 0)
+    assert found.blocked_to_s == 17

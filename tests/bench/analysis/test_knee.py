@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from chandlery.bench.analysis.run import (
-    REFUSALS,
     ProbeResult,
     Tried,
     backlog_ends,
@@ -16,6 +15,7 @@ from chandlery.bench.analysis.run import (
     next_rate,
     settled_rates,
 )
+from chandlery.bench.campaign import rate_after
 from chandlery.bench.results.folder import RawTrial
 from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
 from tests.bench.made_run import record
@@ -113,19 +113,32 @@ def test_a_refusal_counts_only_if_the_generator_is_not_to_blame() -> None:
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert settled_rates([late, fine]) == [Tried(RATE, True)]
-    # The third refusal of a rate stands: it is at least not carried with this client.
-    assert settled_rates([late, late, late])[0] == Tried(RATE, False)
+    assert settled_rates([late, late, fine]) == [Tried(RATE, False)]
 
 
-def test_a_search_goes_on_below_a_rate_only_after_a_second_refusal() -> None:
+def test_the_majority_of_its_probes_decides_a_rate() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
-    assert late.is_valid
-    assert settled_rates([late], REFUSALS) == []
-    assert settled_rates([late, late], REFUSALS) == [Tried(RATE, False)]
-    assert settled_rates([late, fine], REFUSALS) == [Tried(RATE, True)]
-    # What was stored is told as it was found.
-    assert settled_rates([late]) == [Tried(RATE, False)]
+    for unsettled in ([late], [fine], [late, fine]):
+        assert settled_rates(unsettled, 3) == []
+    assert settled_rates([late, fine]) == []
+    assert settled_rates([late, late], 3) == [Tried(RATE, False)]
+    assert settled_rates([fine, fine], 3) == [Tried(RATE, True)]
+    assert settled_rates([fine, late, late], 3) == [Tried(RATE, False)]
+    assert settled_rates([late, fine, fine], 3) == [Tried(RATE, True)]
+    fast = probe(lambda at_s: 20.0)
+    assert settled_rates([fine, fast], 3) == [], "it is still open at 100 ms"
+
+
+def test_a_miss_by_the_backlog_alone_is_confirmed_even_without_repeats() -> None:
+    once = dataclasses.replace(STANDARD, knee=KneeSearch(RATE, RATE, probes_max=1))
+    grown, late = probe(lambda at_s: 10.0 + 25.0 * at_s), probe(lambda at_s: 1200.0)
+    assert rate_after(once, [grown]) == RATE
+    assert rate_after(once, [grown, grown]) is rate_after(once, [late]) is None
+
+
+def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
+    found = probe(lambda at_s: 20.0, load={"sessions": 900, "dropped": 100})
+    assert (found.sustained, found.is_valid) == (False, False)
 
 
 def test_one_pause_is_no_overload_though_orders_pile_up_in_it() -> None:

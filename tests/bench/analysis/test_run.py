@@ -1,4 +1,4 @@
-"""The highest rate: what a refusal proves, and what later trials say of it."""
+"""Maximum sustained throughput, as the report's table shows it."""
 
 from dataclasses import replace
 
@@ -8,83 +8,63 @@ from chandlery.bench.analysis.run import (
     ProbeResult,
     RunResult,
     analyse_run,
-    capacity_of,
+    knee_of,
+    settled_rates,
 )
 from chandlery.bench.analysis.trial import Gate
-from chandlery.bench.report.answer import knee_sentences
-from chandlery.bench.workload.scenario import Load
 from tests.bench.made_run import make_series
-from tests.common.wording import mentions
+from tests.bench.report.test_headline import cell
 
-LATE = [Gate("generator lag p99", 90.0, 5.0, "ms")]
+FULL = [Gate("generator CPU", 0.93, 0.8, "of a core")]
 
 
-def probe(rate: float, gates: list[Gate] | None = None, why: str = "") -> ProbeResult:
+def probe(rate: float, p95_ms: float = 20, gates=(), why: str = "") -> ProbeResult:
     return ProbeResult(
         number=1,
         sessions_per_s=rate,
         offered_orders_per_s=rate / 2,
         goodput_orders_per_s=rate / 2,
         order_p50_ms=10.0,
-        order_quantile_ms=20.0,
+        order_quantile_ms=p95_ms,
         backlog_first=1.0,
         backlog_last=1.0,
         given_up_s=None,
-        gates=gates or [],
+        gates=[*gates],
         reasons=[why] if why else [],
     )
 
 
 @pytest.fixture(scope="module")
 def result(tmp_path_factory: pytest.TempPathFactory) -> RunResult:
-    root = tmp_path_factory.mktemp("knee")
-    return analyse_run(make_series(root, {"single": [10.0, 11.0, 12.0]}))
+    return analyse_run(make_series(tmp_path_factory.mktemp("knee"), {"single": [10.0]}))
 
 
-def searched(result: RunResult, *probes: ProbeResult, of_knee: float = 0.5) -> str:
-    """The sentence about a target whose rates were these; its trials ran at a share of
-    the highest."""
-    (target,) = result.targets
-    target = replace(target, probes=[*probes], knee_sessions_per_s=100.0)
-    load = Load("low", None, of_knee, with_fault=False)
-    run = replace(
-        result, targets=[target], scenario=replace(result.scenario, loads=(load,))
-    )
-    found = capacity_of(run, target)
-    assert found is not None
-    (line,) = knee_sentences(run)
-    assert "at most" not in line
-    return line
-
-
-def test_a_refusal_by_the_target_is_a_limit(result: RunResult) -> None:
-    line = searched(result, probe(100), probe(125, why="too slow"))
-    assert line.startswith("single sustained 100 sessions/s (50 orders/s) and not 125")
+MISSED = probe(400, why="slow")
 
 
 @pytest.mark.parametrize(
-    "more", [[], [probe(125, LATE, "too slow")]], ids=["none", "generator's"]
+    ("probes", "shown"),
+    [
+        ([probe(100), probe(200, 300), MISSED], ("50", "100", "200 missed")),
+        ([probe(200, 300), MISSED], ("below 100", "100", "200 missed")),
+        ([probe(100)], ("at least 50", "at least 50", "not tried")),
+        (
+            [probe(100), probe(200, gates=FULL, why="slow")],
+            ("at least 50", "at least 50", "generator at 93 % CPU"),
+        ),
+        ([probe(200), MISSED, probe(400), MISSED], ("100", "100", "200 missed")),
+        ([MISSED], ("below 200", "below 200", None)),
+        (
+            [probe(100, gates=FULL, why="slow")],
+            ("not measured", "not measured", "generator at its limit"),
+        ),
+    ],
 )
-def test_without_one_it_carries_at_least_that(
-    result: RunResult, more: list[ProbeResult]
+def test_throughput_is_shown_at_both_limits_with_what_ended_the_sweep(
+    result: RunResult, probes: list[ProbeResult], shown: tuple[str, ...]
 ) -> None:
-    assert "(at least 50 orders/s), on this" in searched(result, probe(100), *more)
-
-
-def test_later_trials_that_contradict_a_search_are_named(result: RunResult) -> None:
-    (target,) = result.targets
-    first, *others = target.trials
-    missed = replace(first, objective=replace(first.objective, held=False))
-    later = replace(result, targets=[replace(target, trials=[missed, *others])])
-    assert mentions(searched(later, probe(100)), "1 of 3", "lower load", "missed")
-    assert "missed" not in searched(result, probe(100))
-    above = searched(later, probe(100), of_knee=1.5)
-    assert "missed" not in above, "more than the highest rate may well be too much"
-
-
-def test_so_are_later_trials_that_could_not_confirm_it(result: RunResult) -> None:
-    (target,) = result.targets
-    first, *others = target.trials
-    late = replace(target, trials=[replace(first, gates=LATE), *others])
-    told = searched(replace(result, targets=[late]), probe(100))
-    assert mentions(told, "1 of 3", "lower load", "not be measured")
+    knee = knee_of(settled_rates(probes))
+    target = replace(result.targets[0], probes=probes, knee_sessions_per_s=knee)
+    run = replace(result, targets=[target])
+    labels = ("p95 within 100 ms", "p95 within 3 s", "Next higher rate")
+    assert tuple(cell(run, label, "single") for label in labels) == shown

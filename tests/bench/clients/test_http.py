@@ -58,12 +58,15 @@ ANSWERS = {
     "/refused": whole(b'{"error":{"reason":"out_of_stock"}}', "422 Unprocessable"),
     "/large": whole(json.dumps("x" * 5000).encode()),
     "/half": whole(JSON)[:-5],
+    "/cut-head": b"HTTP/1.1 200 OK\r\nServer: a\r\nDate: b\r\nContent-Le",
+    "/only-interim": b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n",
     "/nothing": b"",
     "/nonsense": b"220 smtp.example ESMTP\r\n\r\n",
     "/not-gzip": whole(JSON, "200 OK", "Content-Encoding: gzip"),
     "/many-headers": b"HTTP/1.1 200 OK\r\n" + b"X-A: " + b"b" * 100_000 + b"\r\n",
 }
 CLOSED = {"/until-close", "/half", "/nothing", "/nonsense", "/many-headers"}
+CLOSED |= {"/cut-head", "/only-interim"}
 
 
 class Server:
@@ -178,6 +181,14 @@ async def test_what_is_not_json_has_no_body_and_a_refusal_has_its_reason(
         assert (await http_client.request("GET", "/words")).body is None
         refused = await http_client.request("POST", "/refused", {"a": 1})
         assert (refused.status, refused.reason) == (422, "out_of_stock")
+
+
+@both
+@pytest.mark.parametrize("path", ["/cut-head", "/only-interim"])
+async def test_a_response_that_ends_before_its_headers_do_fails(client, path) -> None:
+    async with meeting(client) as (http_client, _):
+        with pytest.raises(RequestFailed):
+            await http_client.request("GET", path)
 
 
 @both

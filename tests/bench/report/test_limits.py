@@ -1,23 +1,16 @@
 """What explains a figure: the executor, and who else used the machine."""
 
 import json
-import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.limits import (
-    conditions_of_table,
-    limits_of,
-    remarks,
-    size_caveat,
-)
-from chandlery.bench.report.page import figures_of, summary_lines
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.limits import limits_of, main_limits, remarks, size_caveat
+from chandlery.bench.report.page import summary_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
-from tests.bench.report.test_page import line_of_single
 from tests.common.wording import figures_in, mentions
 
 CHAIN = "targets/validators-4"
@@ -51,14 +44,6 @@ def others_take(run: RunFolder, trial: str, cores: float) -> None:
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
-def orders_take_ms(run: RunFolder, trial: str, wait_ms: int) -> None:
-    path = run.path / trial / "history.jsonl"
-    lines = [json.loads(line) for line in path.read_text().splitlines()]
-    for line in lines:
-        line["final_ns"] = line["intended_ns"] + wait_ms * 1_000_000
-    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-
-
 @pytest.mark.parametrize(
     ("client", "executor"),
     [
@@ -73,17 +58,15 @@ def test_a_chain_is_named_with_what_executed_its_blocks(
 ) -> None:
     executed_by(run, client)
     result = analyse_run(run)
-    lines = "\n".join(summary_lines(result))
-    assert f"- validators-4 ({executor}) " in lines
-    assert re.search(r"^- single [^(]", lines, re.MULTILINE)
+    assert mentions(" ".join(limits_of(result)), f"{executor} on validators-4")
     assert " and ".join(figures_of(result)["targets"][1]["executors"]) == executor
 
 
 @pytest.mark.parametrize("form", ["compiled", "interpreted", "compiled or interpreted"])
 def test_a_report_tells_whether_nodes_were_compiled(form: str, run: RunFolder) -> None:
-    assert "compile" not in conditions_of_table(analyse_run(run))
+    assert "compile" not in " ".join(limits_of(analyse_run(run)))
     executed_by(run, "chandlery/v0.1.0/native", node=form)
-    said = conditions_of_table(analyse_run(run))
+    said = " ".join(limits_of(analyse_run(run)))
     assert ("was compiled" in said) == (form == "compiled")
     assert ("`chandlery compile`" in said) == (form != "compiled")
 
@@ -99,9 +82,9 @@ def test_other_programs_on_the_machine_are_remarked_with_what_they_took(
 ) -> None:
     others_take(run, "targets/single/trial-1", 0.9)
     said = told(run)
-    assert mentions(said, "busy", "single", "2 cores", "took 0.1", "programs 0.9")
+    assert mentions(said, "busy", "single", "programs used 0.9")
     assert said in limits_of(analyse_run(run))
-    assert said in summary_lines(analyse_run(run))
+    assert any(mentions(x, "busy", "single") for x in summary_lines(analyse_run(run)))
     machine = figures_of(analyse_run(run))["targets"][0]["trials"][0]["machine"]
     assert machine["other_cores"] == pytest.approx(0.9)
 
@@ -118,13 +101,9 @@ def test_a_generator_at_its_limit_after_a_fault_is_a_limit(run: RunFolder) -> No
     assert mentions(added, "single", "trial 1", "load generator", "limit", "3 s")
 
 
-def test_a_slow_chain_on_py_evm_says_why(run: RunFolder) -> None:
+def test_py_evm_is_the_first_limit(run: RunFolder) -> None:
     executed_by(run, "chandlery/v0.1.0/pyevm")
-    orders_take_ms(run, f"{CHAIN}/trial-1", 9000)
-    others_take(run, f"{CHAIN}/trial-1", 0.7)
-    [remark] = remarks(analyse_run(run))
-    assert mentions(remark, "validators-4", "slow", "py-evm")
-    assert figures_in(remark) == [4, 2, 0.4, 0.7]
+    assert mentions(main_limits(analyse_run(run))[0], "validators-4", "py-evm")
 
 
 def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
@@ -143,57 +122,15 @@ def test_on_a_busy_machine_the_quick_size_remarks_it_and_stays_valid(
     assert mentions(told(run), "busy", "single", "generator lag p99")
 
 
-def test_who_gave_up_was_acknowledged_nothing(run: RunFolder) -> None:
-    path = run.path / "targets/single/trial-1/history.jsonl"
-    lines = [json.loads(line) for line in path.read_text().splitlines()]
-    for line in lines[::4]:  # every second order; the lines between are looks
-        line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
-    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    sentence = line_of_single(run)
-    assert mentions(sentence, "10 ms", "50 %", "gave up")
-    for line in lines[2::40]:
-        line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
-    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    sentence = line_of_single(run)
-    assert mentions(sentence, "135 of 300 orders", "gave up")
-    for line in lines:
-        line["outcome"] = line["attempts"][0]["outcome"] = "unknown"
-    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    sentence = line_of_single(run)
-    assert mentions(sentence, "none of 300 orders", "gave up")
-
-
-def test_a_handful_of_orders_has_no_median(run: RunFolder) -> None:
-    path = run.path / "targets/single/trial-1/history.jsonl"
-    lines = path.read_text().splitlines(keepends=True)
-    path.write_text("".join(lines[::60]))  # every 30th order
-    sentence = line_of_single(run)
-    assert mentions(sentence, "10 of 10 orders", "too few")
-
-
-def test_the_quick_size_speaks_of_one_trial_only_where_there_was_one(
-    run: RunFolder, tmp_path: Path
-) -> None:
-    (run.path / "scenario.toml").write_text(QUICK)
-    assert mentions(size_caveat(analyse_run(run)), "quick", "one short trial")
-    several = analyse_run(make_series(tmp_path, {"single": [5.0, 5.0, 5.0]}))
-    several = replace(several, scenario=replace(several.scenario, size="quick"))
-    assert mentions(size_caveat(several), "quick", "short trials")
-
-
-def test_where_nothing_explains_a_slow_target_nothing_is_made_up(
-    run: RunFolder,
-) -> None:
-    executed_by(run, "chandlery/v0.1.0/native")
-    orders_take_ms(run, f"{CHAIN}/trial-1", 9000)
-    assert told(run) == ""
+def test_too_few_trials_for_an_interval_are_a_limit(run: RunFolder) -> None:
+    assert mentions(size_caveat(analyse_run(run)), "confidence", "1 valid trial")
 
 
 def test_of_many_trials_it_is_told_how_many_shared_the_machine(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [5.0, 5.0, 5.0]})
     others_take(run, "targets/single/trial-2", 1.0)
     assert mentions(told(run), "busy", "single", "1 of 3 trials")
-    assert figures_in(told(run)) == [1, 3, 2, 0.1, 1]
+    assert figures_in(told(run)) == [1, 3, 1]
 
 
 def test_each_world_s_price_of_the_same_page_is_told(run: RunFolder) -> None:

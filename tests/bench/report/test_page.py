@@ -4,40 +4,23 @@ import json
 import re
 import subprocess
 import sys
-from dataclasses import replace
 from html import escape, unescape
 from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.advice import Unfit, unfit_of
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.document import Cell, Chart
-from chandlery.bench.report.answer import (
-    HIT,
-    against_each,
-    answer,
-    answer_table,
-    comparisons,
-    death_cell,
-    death_words,
-    target_line,
-    verdict,
-    weakness,
-    why_unfit,
-)
-from chandlery.bench.report.limits import limits_of, size_caveat
-from chandlery.bench.report.page import (
-    WHAT_IS_INVALID,
-    figures_of,
-    summary_lines,
-    write_page,
-)
-from chandlery.bench.report.sections import QUESTION, sections_of
+from chandlery.bench.document import Chart, as_lines
+from chandlery.bench.report.answer import answer, problems_of, verdict
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.headline import FAULT_NAMES, headline_table
+from chandlery.bench.report.limits import limits_of, main_limits
+from chandlery.bench.report.page import summary_lines, write_page
+from chandlery.bench.report.sections import sections_of
 from chandlery.bench.results.folder import ELSEWHERE, RunFolder, read_json, write_json
 from chandlery.bench.workload.scenario import FAULT_KINDS
-from tests.bench.made_run import KILL_S, make_run
+from tests.bench.made_run import KILL_S, make_run, make_series
 from tests.common.wording import mentions
 
 LOADED = """
@@ -55,11 +38,6 @@ def page_of(run: RunFolder) -> str:
     return write_page(analyse_run(run), run.path / "report.html").read_text()
 
 
-def line_of_single(run: RunFolder) -> str:
-    result = analyse_run(run)
-    return target_line(result, result.targets[0])
-
-
 def words_of(page: str) -> str:
     """The page's text without scripts and tags."""
     body = re.sub(r"<(script|style).*?</\1>", "", page, flags=re.DOTALL)
@@ -67,8 +45,8 @@ def words_of(page: str) -> str:
 
 
 def first_screen_of(page: str) -> str:
-    """The text above the first folded section."""
-    return unescape(words_of(page.partition('<details class="part">')[0]))
+    """The text above the first section."""
+    return unescape(words_of(page.partition("<section>")[0]))
 
 
 def advice_on(page: str) -> dict[str, str]:
@@ -141,7 +119,7 @@ def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) 
     result = analyse_run(run)
     assert not result.passes
     said = verdict(result)
-    assert mentions(said, "none of 760", "1 trial", "read back", "not known")
+    assert mentions(said, "none of 760", "1 trial", "read back")
     assert figures_of(result)["targets"][0]["trials"][0]["orders"] is None
     page = page_of(run)
     assert "not read back" in words_of(page)
@@ -158,9 +136,7 @@ def test_an_order_removed_from_the_audit_is_reported_lost(run: RunFolder) -> Non
     assert len(result.targets[0].trials[0].orders.lost) == 1
     assert mentions(verdict(result), "1 of 1,460", "lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
-    assert any(
-        mentions(line, "FAILED:", "order lost") for line in summary_lines(result)
-    )
+    assert any(mentions(line, "FAILED", "order lost") for line in summary_lines(result))
 
 
 def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
@@ -176,9 +152,8 @@ def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     result = analyse_run(run)
     assert not result.targets[0].trials[0].is_valid
-    assert any(mentions(x, "single", "trial 1", "INVALID") for x in limits_of(result))
+    assert any(mentions(x, "single", "trial 1", "INVALID") for x in problems_of(result))
     assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
-    assert summary_lines(result)[-1] == WHAT_IS_INVALID
 
 
 def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
@@ -186,55 +161,13 @@ def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
 ) -> None:
     result = analyse_run(run)
     words = words_of(page_of(run))
-    assert mentions(words, "cdn", "missing", "nginx said &lt;no&gt;")
+    assert mentions(words, "cdn", "not measured", "nginx said &lt;no&gt;")
     assert not result.is_valid
-    assert mentions(limits_of(result)[0], "cdn", "missing", "nginx said <no>")
-    assert any(mentions(line, "- cdn", "missing") for line in summary_lines(result))
-    assert WHAT_IS_INVALID not in summary_lines(result)
-
-
-def test_both_worlds_are_set_side_by_side_whichever_way_it_falls(
-    run: RunFolder,
-) -> None:
-    latency, _, cpu = comparisons(analyse_run(run))
-    for line, ratio in ((latency, "89.9 times"), (cpu, "4 times")):
-        assert mentions(line, ratio, "1 trial", "not a claim")
-        assert line.index("validators-4") < line.index("single")
-
-
-def test_the_first_screen_tells_what_speaks_against_each(run: RunFolder) -> None:
-    result = analyse_run(run)
-    server, validators = result.measured
-    single, chain = against_each(result)
-    assert weakness(validators.descriptor, is_verified=False) in chain
-    assert mentions(
-        chain, "validators-4", "waits 89.9 times", "takes 4 times", "single"
-    )
-    assert weakness(server.descriptor, is_verified=False) in single
-    assert mentions(
-        single, "single", "operator", "rewrite", "nobody is served", "server1"
-    )
-
-
-def test_a_target_is_told_in_a_sentence(run: RunFolder) -> None:
-    told = line_of_single(run)
-    assert mentions(told, "single", "10 orders/s", "10 offered")
-    assert mentions(told, "kill -9", "server1", "60 of 360", "5.91 s", "60 left")
+    assert any(mentions(x, "cdn", "nginx said <no>") for x in summary_lines(result))
 
 
 def test_every_kind_of_fault_has_its_words() -> None:
-    assert set(HIT) == set(FAULT_KINDS)
-
-
-@pytest.mark.slow
-def test_quick_size_claims_nothing(run: RunFolder) -> None:
-    result, words = analyse_run(run), unescape(words_of(page_of(run)))
-    assert size_caveat(result) in words
-    assert mentions(size_caveat(result), "claims nothing")
-    assert any(
-        mentions(x, "1 trial", "no interval") and x in words for x in limits_of(result)
-    )
-    assert words.index(QUESTION) < words.index(line_of_single(run))
+    assert set(FAULT_NAMES) == set(FAULT_KINDS)
 
 
 class Loads(HTMLParser):
@@ -274,7 +207,7 @@ def test_every_chart_has_its_table(run: RunFolder) -> None:
     page = page_of(run)
     blocks = [block for part in sections_of(analyse_run(run)) for block in part.blocks]
     titles = [block.title for block in blocks if isinstance(block, Chart)]
-    for words in (("order", "load"), ("CPU",), ("single",)):
+    for words in (("order", "latency"), ("CPU",)):
         assert any(mentions(title, *words) for title in titles)
     assert all(f"<h3>{escape(title)}" in page for title in titles)
     assert charts_with_tables(page) > 4
@@ -290,119 +223,48 @@ def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -
     assert mentions(first_screen_of(page), "nothing was measured")
 
 
-def test_detection_timers_are_told_as_each_target_tells_them(run: RunFolder) -> None:
-    def told() -> str:
-        (line,) = [x for x in limits_of(analyse_run(run)) if mentions(x, "detection")]
-        return line
-
-    assert mentions(told(), "as shipped")
-    assert "validators-4" not in told()
-    path = run.path / "targets/validators-4/target.json"
-    facts = read_json(path)
-    facts["descriptor"]["software"]["failure detection"] = "round timer 0.5 s"
-    write_json(path, facts)
-    assert mentions(told(), "as shipped", "validators-4: round timer 0.5 s")
-
-
-def test_who_fell_behind_the_load_is_named(run: RunFolder) -> None:
-    result = analyse_run(run)
-    assert "all kept up" in " ".join(limits_of(result))
-    single = result.targets[0]
-    shown = single.shown
-    late = replace(shown, goodput_orders_per_s=0.9 * shown.offered_orders_per_s)
-    targets = [replace(single, trials=[late]), *result.targets[1:]]
-    told = " ".join(limits_of(replace(result, targets=targets)))
-    assert "single did not keep up" in told
-    assert "all kept up" not in told
-
-
 @pytest.mark.slow
 def test_of_a_target_that_was_found_running_no_machine_is_claimed(
     run: RunFolder,
 ) -> None:
     def told() -> str:
-        result = analyse_run(run)
-        return " ".join([size_caveat(result), *limits_of(result)])
+        return " ".join(limits_of(analyse_run(run)))
 
-    assert "one machine" in size_caveat(analyse_run(run))
-    assert mentions(told(), "everything ran", "2 cores")
+    assert mentions(told(), "generator shared", "2 cores", "no network delay")
     path = run.path / "manifest.json"
     manifest = read_json(path)
     texts = ["single", "validators-4:chain=https://node.example", "cdn"]
     manifest["generators"] = {"count": 3, "where": ELSEWHERE}
     write_json(path, {**manifest, "target_texts": texts})
-    assert "one machine" not in size_caveat(analyse_run(run))
-    assert not mentions(told(), "everything ran")
-    assert mentions(told(), "validators-4 was found running", "3 generators")
+    assert not mentions(told(), "no network delay")
+    assert mentions(told(), "validators-4 ran on unknown", "3 remote generators")
 
 
-def test_the_first_screen_says_which_to_take_and_why(run: RunFolder) -> None:
-    result, page = analyse_run(run), page_of(run)
-    single, chain, _ = result.targets
-    first = first_screen_of(page)
-    advice = advice_on(page)
-    assert (advice["case"], advice["shared"]) == ("one", "validators-4")
-    headline, reason = answer(result)
-    assert first.index(headline) < first.index(reason)
-    assert death_words(result, single) in reason
-    assert mentions(reason, "900 ms", "10 ms", "4 times")
-    closed, unnoticed = death_cell(result, single), death_cell(result, chain)
-    assert (closed.tone, unnoticed.tone) == ("bad", "good")
-    assert mentions(closed.text, "closed", "60 of 360", "5.91 s")
-    assert closed.text in first
-    assert unnoticed.text in first
-    assert mentions(first, "(cdn)", "not measured")
+def test_the_first_screen_has_a_sentence_a_table_charts_and_limits(run) -> None:
+    result, first = analyse_run(run), first_screen_of(page_of(run))
+    limits = main_limits(result)
+    parts = [answer(result)[0], "Outage (RTO)", "seconds since the fault", *limits]
+    positions = [first.index(part) for part in parts]
+    assert positions == sorted(positions)
+    assert 3 <= len(limits) <= 5
 
 
-def test_an_order_that_waits_long_is_told_though_no_request_failed(
-    run: RunFolder,
-) -> None:
-    """A chain skips a dead proposer: that takes seconds, and is no error."""
+def test_the_terminal_ends_with_the_table_and_three_limits(run: RunFolder) -> None:
     result = analyse_run(run)
-    chain = result.targets[1]
-    (fault,) = chain.shown.faults
-    assert not fault.requests_failed
-    assert fault.impact is not None
-    impact = replace(fault.impact, longest_wait_ms=2400.0)
-    trial = replace(chain.shown, faults=[replace(fault, impact=impact)])
-    targets = [result.targets[0], replace(chain, trials=[trial])]
-    death = answer_table(replace(result, targets=targets)).rows[1][4]
-    assert isinstance(death, Cell)
-    assert death.tone == "note"
-    assert mentions(death.text, "2.4 s")
+    limits = [f"- {line}" for line in main_limits(result)[:3]]
+    end = [*as_lines([headline_table(result)]), "", *limits]
+    assert summary_lines(result)[-len(end) :] == end
 
 
 @pytest.mark.slow
-def test_nothing_is_recommended_by_what_does_not_hold(run: RunFolder) -> None:
-    """An order that is there twice, or a generator that came too late."""
-
-    assert advice_on(page_of(run))["case"] == "one"
-    assert mentions(first_screen_of(page_of(run)), "one trial", "chance")
-    path = run.path / "targets/single/trial-1/lag.jsonl"
-    kept = path.read_text()
-    lines = [json.loads(line) for line in kept.splitlines()]
-    late = [{**line, "lags_us": [20_000] * 100} for line in lines]
-    path.write_text("".join(json.dumps(line) + "\n" for line in late))
-    assert advice_on(page_of(run))["case"] == "untold"
-    path.write_text(kept)
-    path = run.path / "targets/single/trial-1/audit.json"
-    audit = read_json(path)
-    twice = {**audit["orders"][0], "order": "another"}
-    write_json(path, {**audit, "orders": [*audit["orders"], twice]})
-    result = analyse_run(run)
-    assert unfit_of(result, result.targets[0]) is Unfit.WRONG
-    assert mentions(answer(result)[1], "one server", "failed", "no order twice")
-
-
-def test_who_lost_orders_is_not_recommended(run: RunFolder) -> None:
-    path = run.path / "targets/single/trial-1/audit.json"
-    audit = read_json(path)
+def test_a_target_that_lost_an_order_is_not_recommended(tmp_path: Path) -> None:
+    run = make_series(tmp_path, {"single": [10.0] * 2, "validators-4": [80.0] * 2})
+    assert advice_on(page_of(run))["trusting"] == "single"
+    audit = read_json(path := run.path / "targets/single/trial-1/audit.json")
     write_json(path, {**audit, "orders": audit["orders"][1:]})
-    result, advice = analyse_run(run), advice_on(page_of(run))
-    assert advice["trusting"] == "validators-4"
-    why = why_unfit(result, result.targets[0])
-    assert mentions(why, "1 acknowledged order", "lost")
-    assert why in answer(result)[1]
+    page = page_of(run)
+    assert advice_on(page)["trusting"] == "validators-4"
+    assert mentions(first_screen_of(page), "single, trial 1 FAILED", "order lost")
 
 
 def test_a_page_is_made_without_what_measures() -> None:

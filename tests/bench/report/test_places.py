@@ -10,7 +10,7 @@ from chandlery.bench.analysis.advice import Death, death_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.trial import places_of
 from chandlery.bench.document import Chart, as_html
-from chandlery.bench.report.answer import death_words
+from chandlery.bench.report.answer import answer
 from chandlery.bench.report.sections import (
     LINKS,
     place_lines,
@@ -80,14 +80,10 @@ def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dark", "death", "words"),
-    [
-        ("london", Death.CLOSED, ("nobody", "london", "dark")),
-        ("tokyo", Death.TURNS_AWAY, ("buyers left", "tokyo", "dark")),
-    ],
+    ("dark", "death"), [("london", Death.CLOSED), ("tokyo", Death.TURNS_AWAY)]
 )
 def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
-    tmp_path: Path, dark: str, death: Death, words: tuple[str, ...]
+    tmp_path: Path, dark: str, death: Death
 ) -> None:
     """That the scenario brings the place back proves nothing."""
     result = make(tmp_path, {"single": Shop(outage_s=10.0)})
@@ -100,4 +96,4 @@ def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
     assert death_of(result, target) is death
-    assert mentions(death_words(result, target), *words)
+    assert mentions(answer(result)[0], "region outage")

@@ -2,14 +2,15 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
-from chandlery.bench.report.answer import plain_name
-from chandlery.bench.report.page import medians_of, page_of, publish
-from chandlery.bench.report.sections import ABRIDGED
+from chandlery.bench.report.answer import ABRIDGED, plain_name
+from chandlery.bench.report.figures import medians_of
+from chandlery.bench.report.page import headline_charts, page_of, publish
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench
@@ -29,6 +30,18 @@ def test_every_page_of_results_is_what_its_data_say(folder: Path) -> None:
     assert not result.is_abridged
     assert (folder / "README.md").read_text() == page_of(result)
     assert read_json(folder / FIGURES) == json.loads(json.dumps(medians_of(result)))
+    charts = {chart.file: chart.svg for chart in headline_charts(result)}
+    assert {path.name: path.read_text() for path in folder.glob("*.svg")} == charts
+
+
+def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> None:
+    folder = shutil.copytree(ROOT / "docs/results/matched", tmp_path / "matched")
+    before = (folder / RESULTS).read_bytes()
+    result = read_run(RunFolder.open(folder))
+    page = publish(result, folder).read_text()
+    assert (folder / RESULTS).read_bytes() == before
+    assert f"chandlery {result.manifest['packages']['chandlery']}" in page
+    assert "](failure.svg)" in page
 
 
 def table_rows(markdown: str) -> list[list[str]]:
@@ -42,7 +55,7 @@ def is_about(row: list[str], names: tuple[str, str]) -> bool:
 
 def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
     """Each figure in a table row of the README that names a measured shop stands in the
-    first row about that shop on the page of results."""
+    column of that shop on the page of results."""
     result = read_run(RunFolder.open(ROOT / "docs/results"))
     readme = table_rows((ROOT / "README.md").read_text())
     page = table_rows(page_of(result))
@@ -50,7 +63,8 @@ def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
     quoted = [(row, shop) for row in readme for shop in shops if is_about(row, shop)]
     assert quoted
     for row, shop in quoted:
-        published = next(row for row in page if is_about(row, shop))
+        column = page[0].index(shop[1])
+        published = [cells[column] for cells in page if len(cells) == len(page[0])]
         assert {*figures_in(" ".join(row[1:]))} <= {*figures_in(" ".join(published))}
 
 
@@ -84,8 +98,7 @@ def test_a_page_of_an_earlier_release_has_medians_and_advises_nothing(
     (folder / RESULTS).unlink()
     page = publish(read_run(RunFolder.open(folder)), folder).read_text()
     assert ABRIDGED in page
-    assert "| one server | 10 ms |" in page
-    assert re.search(r"\| a chain of 4 validators \| 80(\.1)? ms \|", page)
+    assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
 
 
 @pytest.mark.slow
@@ -124,5 +137,5 @@ def test_changed_results_change_the_page(tmp_path: Path) -> None:
     ]["0.5"] = 4321.0
     path.write_text(json.dumps(data))
     after = page_of(read_run(RunFolder.open(page.parent)))
-    assert "4.32 s" in after
-    assert "4.32 s" not in before
+    assert "4,321" in after
+    assert "4,321" not in before

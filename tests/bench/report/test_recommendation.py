@@ -15,7 +15,7 @@ import pytest
 
 from chandlery.bench.analysis.advice import Case, Criterion
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.answer import advice_of, answer, death_cell, plain_name
+from chandlery.bench.report.answer import advice_of, answer
 from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
 from tests.bench.made_run import (
     KILL_S,
@@ -25,7 +25,7 @@ from tests.bench.made_run import (
     manifest_of,
 )
 from tests.bench.test_cli import bench
-from tests.common.wording import figures_in, mentions
+from tests.common.wording import mentions
 
 ROLES = {
     "single": ["server"],
@@ -444,17 +444,15 @@ def test_a_shop_that_only_shows_its_candles_is_closed(tmp_path: Path) -> None:
     }
     result = make(tmp_path, shops)
     assert best_of(result) == CHAIN_FOR_ALL
-    _, reason = answer(result)
-    assert "nobody can buy" in reason
-    assert "serve again" not in reason
+    assert mentions(answer(result)[0], "replicated did not recover")
 
 
 @pytest.mark.parametrize(
     ("outage_s", "words"),
     [
-        (0.0, ("serves on",)),
-        (10.0, ("again", "10 s")),
-        (FOR_GOOD_S - 2, ("only begun", "load ended")),
+        (0.0, ("kept serving",)),
+        (10.0, ("had an outage of 9.91 s",)),
+        (FOR_GOOD_S - 2, ("had an outage of 33.9 s",)),
     ],
 )
 def test_how_a_shop_outlived_a_part_is_told_as_it_was(
@@ -466,18 +464,7 @@ def test_how_a_shop_outlived_a_part_is_told_as_it_was(
     }
     result = make(tmp_path, shops)
     assert best_of(result) == no_chain("replicated")
-    assert mentions(answer(result)[1], "replicated database", *words)
-
-
-def test_two_of_one_kind_are_told_apart_by_name(tmp_path: Path) -> None:
-    shops = {"single": Shop((10.0,)), "horizontal": Shop((50.0,))}
-    result = make(tmp_path, shops)
-    other = result.targets[1]
-    assert other.descriptor is not None
-    twin = replace(other, descriptor=replace(other.descriptor, rung="single"))
-    headline, reason = answer(replace(result, targets=[result.targets[0], twin]))
-    assert mentions(headline, "one server (single)")
-    assert mentions(reason, "50 ms", "one server (horizontal)")
+    assert mentions(answer(result)[0], f"replicated {words[0]}")
 
 
 def test_the_command_says_it_first_and_its_exit_code_tells_of_a_miss(
@@ -488,22 +475,21 @@ def test_the_command_says_it_first_and_its_exit_code_tells_of_a_miss(
     ran = bench("report", str(result.folder))
     assert ran.returncode == 1
     assert best_of(result) == CHAIN_FOR_ALL
-    assert ran.stdout.split("\n")[1] == answer(result)[0]
-    assert mentions(ran.stdout, "0 of 300 orders", "0 of 300 visits", "(paused)")
-    assert mentions(ran.stdout, "warm-up", "760 times", "place order, paused")
+    assert answer(result)[0] in ran.stdout
+    assert mentions(ran.stdout, "0 of 300 orders", "0 of 300 sessions", "(paused)")
 
 
 HEADLINE_WORDS = {
     Case.BY_TRUST: ("operator",),
-    Case.NONE_HELD: ("none", "objective"),
-    Case.NONE_FIT: ("none", "advised"),
-    Case.UNTOLD: ("cannot",),
+    Case.NONE_HELD: ("no target", "SLO"),
+    Case.NONE_FIT: ("no target", "recommended"),
+    Case.UNTOLD: ("no recommendation",),
 }
 
 
 def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
     """The targets that a headline names, in its order."""
-    at = {t.name: headline.lower().find(plain_name(t).lower()) for t in result.targets}
+    at = {t.name: headline.find(f"({t.name})") for t in result.targets}
     return tuple(sorted((name for name in at if at[name] >= 0), key=at.__getitem__))
 
 
@@ -514,30 +500,16 @@ def test_a_made_up_run_gives_its_best_answer_in_any_order(
 ) -> None:
     shops, best = RUNS[name]
     result = make(tmp_path, shops)
-    told = answer(result)
-    assert best_of(result) == best, told
-    case, names = best
+    assert best_of(result) == best
+    # Only a run with repeated trials recommends, so repeat the single ones.
+    for target in result.targets:
+        if len(target.trials) == 1:
+            target.trials.append(replace(target.trials[0], repetition=2))
+    told, (case, names) = answer(result), best
     assert mentions(told[0], *HEADLINE_WORDS.get(case, ()))
-    if case is Case.NO_CHAIN:
-        # It speaks against a chain that was measured, even where that is the quickest.
-        assert ("chain" in told[0]) == any(shop.validators for shop in shops.values())
-        names = tuple(name for name in names if not shops[name].validators)
     assert named_in(told[0], result) == names
     for turned in permutations(result.targets):
         assert answer(replace(result, targets=[*turned])) == told
-
-
-def test_the_price_of_a_chain_is_told_beside_the_quickest_that_it_beat(
-    tmp_path: Path,
-) -> None:
-    shops = {
-        "horizontal": Shop((30.0,), outage_s=FOR_GOOD_S),
-        "single": Shop((10.0,), outage_s=FOR_GOOD_S),
-        "v": replace(CHAIN, outage_s=0.0),
-    }
-    _, reason = answer(make(tmp_path, shops))
-    price = reason.split(". ")[-2]
-    assert figures_in(price)[:2] == [80.1, 10], reason
 
 
 @pytest.mark.slow
@@ -552,23 +524,4 @@ def test_among_chains_alone_each_choice_has_its_reason(tmp_path: Path) -> None:
     tied = ("validators-4", "validators-4-plain")
     assert best_of(result) == (Case.BY_TRUST, ("validators-1", *tied))
     assert advice_of(result).shared.beaten == ((Criterion.WAIT, ("validators-7",)),)
-    sentences = answer(result)[1].split(". ")
-    for words in (
-        ("4 validators", "90.3 ms", "7 validators"),
-        ("without TLS", "cannot be told"),
-        ("only", "four or more"),
-        ("can stop",),
-        ("4 times", "1 validator"),
-    ):
-        assert sum(mentions(sentence, *words) for sentence in sentences) == 1, words
-
-
-def test_a_shop_that_stays_closed_has_no_time_after_which_it_is_back(
-    tmp_path: Path,
-) -> None:
-    def stays_dead(trial: Path) -> None:
-        events = trial / "events.jsonl"
-        events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))
-
-    result = make(tmp_path, {"single": Shop(outage_s=FOR_GOOD_S, spoil=stays_dead)})
-    assert "load ended" in death_cell(result, result.targets[0]).text
+    assert named_in(answer(result)[0], result) == ("validators-1", *tied)

@@ -1,6 +1,7 @@
 """Scenario files, and what one trial of a scenario really does."""
 
 import dataclasses
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -10,6 +11,8 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.scenario import (
     CURVES,
     SHIPPED,
+    TABLES,
+    Scenario,
     arrivals_of,
     faults_for,
     find_scenario,
@@ -20,22 +23,21 @@ from chandlery.bench.workload.scenario import (
     rate_of,
     trial_scenario,
 )
+from tests.bench.made_run import QUICK
+from tests.common.wording import mentions
 
 # Scenario files: the shipped ones load, and every mistake is named.
-
-QUICK = (SHIPPED / "quick.toml").read_text()
 
 
 @pytest.mark.parametrize("path", sorted(SHIPPED.glob("*.toml")), ids=lambda p: p.stem)
 def test_every_shipped_scenario_loads(path) -> None:  # type: ignore[no-untyped-def]
     scenario = load_scenario(path)
     assert scenario.name == path.stem
-    assert scenario.source == path.read_text()
+    assert parse_scenario(scenario.source, "stored") == scenario
 
 
-def test_the_quick_scenario_measures_for_half_a_minute_before_its_fault() -> None:
+def test_the_phases_follow_each_other() -> None:
     phases = load_scenario(find_scenario("quick")).phases
-    assert phases.baseline_s >= 30
     moments = (0, phases.warmup_s, phases.fault_at_s - 0.1, phases.fault_at_s)
     names = [phases.of(at_s) for at_s in moments]
     assert names == ["warmup", "baseline", "guard", "after_fault"]
@@ -44,7 +46,7 @@ def test_the_quick_scenario_measures_for_half_a_minute_before_its_fault() -> Non
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
-        ("seed = ", "sede = ", "'seed' is missing"),
+        ("seed = ", "sede = ", "'sede'; did you mean 'seed'"),
         ("customers = 240", "customers = 0", "customers: a whole number from 1"),
         ("customers = 240", "customers = true", "customers: a whole number"),
         ('size = "quick"', 'size = "tiny"', "size: .*quick, standard, full"),
@@ -69,6 +71,12 @@ def test_mistakes_are_named(old: str, new: str, words: str) -> None:
 
 
 LOAD = '[[load]]\nname = "low"\nsessions_per_s = 5\n\n[designs]'
+BOTH = '[[load]]\nname = "x"\nsessions_per_s = 5\nof_knee = 0.5\nwith_fault = true\n'
+DAY = 'curve = "day"\nrequests_per_day = 1000\nday_s = 600'
+TRIPS = (
+    '[[site]]\nname = "a"\nround_trips_ms = { b = 10 }\n'
+    '[[site]]\nname = "b"\nround_trips_ms = { a = 20 }\n'
+)
 KNEE = """
 [knee]
 start_sessions_per_s = 8
@@ -83,7 +91,15 @@ probes_max = 3
     ("old", "new", "words"),
     [
         ("[designs]", LOAD, "no .* has with_fault = true"),
-        ("[designs]", f"{KNEE}[designs]", "no knee would be searched"),
+        ("[designs]", f"{BOTH}{KNEE}[designs]", "not both"),
+        ("[designs]", "[trials]\nwith_fault = 0\n[designs]", "0 with a fault"),
+        ("[designs]", f"{TRIPS}[designs]", "two different round trips"),
+        ("sessions_per_s = 32", DAY, "the load ends after 77 s"),
+        ("sessions_per_s = 32", f"{DAY}\n{BOTH}{KNEE}", "curve has no effect"),
+        ('kind = "crash"', 'kind = "crash"\nduration_s = 1', "duration_s: no effect"),
+        ('kind = "crash"', 'kind = "crash"\ndetection_s = 20', "separate trial"),
+        ("patience_ms = 10000", "patience_ms = 100", "no effect above patience_ms"),
+        ("max_ms = 2500", "max_ms = 0", "above max_ms"),
         ("[designs]", "[trials]\ncount = 2\nwith_fault = 3\n[designs]", "3 with a"),
         ('"window shopper"', '"buyer"', "two .* have the same name"),
         ('name = "quick"', 'name = "mine/quick"', "name: .* no slash"),
@@ -98,6 +114,71 @@ def test_a_new_run_refuses_what_would_change_nothing(
     with pytest.raises(BenchError, match=words):
         load_scenario(path)
     parse_scenario(path.read_text(), "a run's")  # what was measured so stays readable
+
+
+def written(tmp_path: Path, text: str) -> Scenario:
+    (path := tmp_path / "evening.toml").write_text(text)
+    return load_scenario(path)
+
+
+def test_a_few_lines_are_a_scenario(tmp_path: Path) -> None:
+    scenario = written(
+        tmp_path, 'arrivals.sessions_per_s = 9\nfault = [{kind = "kill"}]'
+    )
+    assert (scenario.name, scenario.client) == ("evening", "httptools")
+    assert scenario.faults[0].roles[0] == "primary"
+    assert scenario.phases.after_fault_s > 0
+    assert written(tmp_path, "").phases.after_fault_s == 0
+    assert written(tmp_path, f"[arrivals]\n{DAY}").phases.load_s == 600
+
+
+def test_a_scenario_extends_a_shipped_one_and_is_stored_complete(tmp_path) -> None:
+    scenario = written(
+        tmp_path, 'extends = "quick"\nphases.baseline_s = 7\nknee = false'
+    )
+    quick = load_scenario(find_scenario("quick"))
+    assert scenario.phases == dataclasses.replace(quick.phases, baseline_s=7)
+    assert (scenario.name, scenario.faults, scenario.knee) == (
+        "evening",
+        quick.faults,
+        None,
+    )
+    assert "extends" not in scenario.source
+    assert parse_scenario(scenario.source, "stored").source == scenario.source
+    with pytest.raises(BenchError, match="did you mean 'quick'"):
+        written(tmp_path, 'extends = "quik"')
+
+
+def test_a_complete_file_gets_no_defaults(tmp_path: Path) -> None:
+    text = QUICK.replace('client = "httptools"', "").replace("jitter = 0.5", "")
+    scenario = written(tmp_path, text)
+    assert (scenario.source, scenario.client, scenario.retry.jitter) == (
+        text,
+        "aiohttp",
+        0,
+    )
+
+
+def test_all_errors_are_reported_together(tmp_path: Path) -> None:
+    text = (
+        'sede = 1\ncustomers = 0\nthink = 3\nprimary = ["speed"]\n'
+        "phases = { warmup_s = -1, baseline = 3 }\n"
+        'session = [{ name = "a", weight = 1, steps = ["steal"] }]\n'
+    )
+    with pytest.raises(BenchError, match="7 errors") as raised:
+        written(tmp_path, text)
+    words = ("sede", "customers", "think", "speed", "warmup_s", "'baseline'", "steal")
+    assert mentions(str(raised.value), *words)
+
+
+@pytest.mark.parametrize(
+    "value", ["true", "false", "3", '"x"', "[]", "[1]", "{}", "[{}]"]
+)
+def test_a_value_of_the_wrong_type_is_an_error_and_no_crash(tmp_path, value) -> None:
+    for name in (*TABLES, "extends"):
+        with suppress(BenchError):
+            scenario = written(tmp_path, f"{name} = {value}")
+            assert parse_scenario(scenario.source, "stored") == scenario
 
 
 def test_a_scenario_may_say_that_nothing_dies() -> None:
@@ -115,8 +196,23 @@ def test_an_unknown_scenario_names_those_there_are() -> None:
 
 # What one trial of a scenario really does; the story's days as arrival rates.
 
-STANDARD = load_scenario(find_scenario("standard"))
-TEXT = (SHIPPED / "standard.toml").read_text()
+LOADS = """
+[trials]
+equivalence_ratio = 1.1
+[[load]]
+name = "low"
+sessions_per_s = 24
+[[load]]
+name = "half"
+of_knee = 0.5
+with_fault = true
+[[load]]
+name = "high"
+of_knee = 0.8
+"""
+SWEEP = "[knee]\nstart_sessions_per_s = 160\n"
+TEXT = QUICK + LOADS + SWEEP
+STANDARD = parse_scenario(TEXT, "mine.toml")
 
 
 def test_a_fault_that_names_a_target_is_for_that_target_alone() -> None:
@@ -130,7 +226,7 @@ def test_load_is_held_as_long_as_the_targets_own_fault_asks() -> None:
     single = trial_scenario(STANDARD, "single", 10.0, True)
     replicated = trial_scenario(STANDARD, "replicated", 10.0, True)
     assert single.phases.after_fault_s == STANDARD.phases.after_fault_s
-    assert replicated.phases.after_fault_s == 44
+    assert replicated.phases.after_fault_s == 42
 
 
 def test_a_trial_without_a_fault_ends_with_its_baseline() -> None:
@@ -162,7 +258,7 @@ def test_a_load_is_a_rate_or_a_share_of_the_knee() -> None:
         ('name = "half"', 'name = "low"', "two .*load.* have the same name"),
         ("start_sessions_per_s = 160", "start_sessions_per_s = 9000", "above its own"),
         ("with_fault = true", 'with_fault = "yes"', "with_fault: true or false"),
-        ("hold_s = 44", "hold_s = 5", "or the fault's hold_s"),
+        ("hold_s = 42", "hold_s = 5", "or the fault's hold_s"),
         ("equivalence_ratio = 1.1", "equivalence_ratio = 9", "from 1 to 2"),
     ],
 )
@@ -173,9 +269,8 @@ def test_mistakes_in_loads_and_curves_are_named(old: str, new: str, words: str) 
 
 
 def test_a_share_of_a_knee_that_is_not_searched_is_refused() -> None:
-    knee = TEXT[TEXT.index("[knee]") : TEXT.index("[[fault]]")]
     with pytest.raises(BenchError, match="how to search it"):
-        parse_scenario(TEXT.replace(knee, ""), "mine.toml")
+        parse_scenario(QUICK + LOADS, "mine.toml")
 
 
 @pytest.mark.parametrize("curve", sorted(CURVES))

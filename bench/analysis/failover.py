@@ -1,0 +1,122 @@
+"""The outage that each fault caused, and which faults of different targets correspond.
+
+The outage (RTO) is the longest period in which buyers were blocked, as `faults` defines
+it. It normally runs from the injection until the last blocked buyer is done. A stall
+shorter than the latency SLO is no outage, and shows as the slowest order instead.
+"""
+
+from collections import Counter
+from dataclasses import dataclass
+
+from chandlery.bench.analysis.faults import RECOVERED_S, CustomerImpact, FaultTimeline
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.results.descriptor import DETECTION, PLACE, PRIMARY, STANDBY
+
+TIMERS = {
+    PRIMARY: ("lease",),
+    "database": ("lease",),
+    STANDBY: ("standbys",),
+    "web": ("balancer",),
+    "edge": ("name servers",),
+    "validator": ("round timer",),
+    PLACE: ("lease", "round timer"),
+}
+"""By role, the timers in a descriptor that detect a failure."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """One fault on one target, observed until the next fault or the end of the load."""
+
+    target: TargetResult
+    trial: TrialResult
+    fault: FaultTimeline
+    impact: CustomerImpact
+    observed_s: float
+    seconds: float | None
+    """None if the target did not recover within `observed_s`."""
+    start_s: float
+    """Seconds from the injection to the start of the outage."""
+
+    @property
+    def is_only_slow(self) -> bool:
+        """True if the target did not recover, yet completed every order."""
+        return self.seconds is None and not self.impact.left
+
+    @property
+    def orders_lost(self) -> int | None:
+        """Acknowledged orders lost (RPO); None if they could not be read back."""
+        if self.trial.orders is None:
+            return None
+        own = self.fault.orders_lost
+        return len(self.trial.orders.lost) if own is None else own
+
+    @property
+    def detection(self) -> str | None:
+        """The timeout that detects this failure, such as "lease 20 s", if known."""
+        software = self.target.descriptor.software if self.target.descriptor else {}
+        timers = self.trial.facts.get("detection") or software.get(DETECTION, "")
+        names = TIMERS.get(self.fault.role, ())
+        return next((t for t in timers.split(", ") if t.startswith(names)), None)
+
+
+def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
+    """Return the outage of each fault that was injected in a trial."""
+    injected = [(fault, fault.impact) for fault in trial.faults if fault.impact]
+    found = []
+    for fault, impact in injected:
+        later = [other.at_s for _, other in injected if other.at_s > impact.at_s]
+        end_s = min(later, default=trial.load_s)
+        until_s = impact.blocked_to_s or impact.at_s
+        from_s, to_s = impact.disruption_s or (impact.at_s, until_s)
+        # A short delay at the very end is not a failure to recover.
+        is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERED_S
+        # Requests that fail immediately leave nobody waiting at the end.
+        still_fails = not later and fault.sells_again is False and impact.left > 0
+        is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
+        seconds = None if is_down else max(0.0, to_s - from_s)
+        times = end_s - impact.at_s, seconds, from_s - impact.at_s
+        found.append(Outage(target, trial, fault, impact, *times))
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Experiment:
+    """The same fault on every target that got it. `number` counts the faults of one
+    kind within a trial from 1."""
+
+    load_name: str
+    kind: str
+    number: int
+    outages: dict[str, list[Outage]]
+    """By target, one per trial, including invalid trials."""
+
+    def worst(self, target: str) -> Outage | None:
+        """Return the target's longest outage in a valid trial."""
+        return max(
+            (one for one in self.outages.get(target, ()) if one.trial.is_valid),
+            key=lambda one: (one.seconds is None, one.seconds, one.impact.blocked),
+            default=None,
+        )
+
+
+def experiments_of(result: RunResult) -> list[Experiment]:
+    """Return the run's experiments in the scenario's order, but crashes last: a process
+    that is restarted says less about an architecture than a lost node."""
+    found: dict[tuple[str, str, int], Experiment] = {}
+    for target in result.measured:
+        for trial in target.with_faults:
+            seen = Counter[str]()
+            for outage in outages_of(target, trial):
+                kind = outage.fault.kind
+                seen[kind] += 1
+                key = (trial.load_name, kind, seen[kind])
+                experiment = found.setdefault(key, Experiment(*key, {}))
+                experiment.outages.setdefault(target.name, []).append(outage)
+    names = [*result.load_names, *result.scenario.fault_trials]
+    order = {name: position for position, name in enumerate(names)}
+    return sorted(
+        found.values(),
+        key=lambda one: (one.kind == "crash", order.get(one.load_name, 0)),
+    )

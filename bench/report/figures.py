@@ -1,0 +1,237 @@
+"""A run's figures as plain data for programs: the content of `figures.json`."""
+
+from dataclasses import asdict
+from statistics import median
+from typing import Any
+
+from chandlery.bench.analysis.failover import Outage, outages_of
+from chandlery.bench.analysis.faults import FaultTimeline
+from chandlery.bench.analysis.run import (
+    BY_NAME,
+    Metric,
+    ProbeResult,
+    RunResult,
+    TargetResult,
+    capacity_of,
+    interval_of,
+    values_of,
+)
+from chandlery.bench.analysis.statistics import LatencySummary
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
+from chandlery.bench.document import quantile_name
+from chandlery.bench.report.answer import answer
+from chandlery.bench.report.headline import latency_limits
+from chandlery.bench.report.limits import executors
+from chandlery.bench.report.ratios import Pair, pairs
+
+OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")
+
+
+def figures_of(result: RunResult) -> dict[str, Any]:
+    """All figures, by target and trial."""
+    return {
+        "run": result.manifest["run"],
+        "scenario": result.scenario.name,
+        "size": result.scenario.size,
+        "seed": result.manifest["seed"],
+        "valid": result.is_valid,
+        "checks_pass": result.passes,
+        "complete": result.is_complete,
+        "left_out": result.manifest.get("left_out", []),
+        "targets": [_target(result, target) for target in result.targets],
+        "answer": _answer(result),
+        "ratios": [_ratio(pair) for pair in pairs(result)],
+    }
+
+
+def medians_of(result: RunResult) -> dict[str, Any]:
+    """The figures for programs, without those of single trials."""
+    figures = figures_of(result)
+    for target in figures["targets"]:
+        target["trials"] = [
+            {name: trial[name] for name in OF_TRIAL} for trial in target["trials"]
+        ]
+    return figures
+
+
+def _answer(result: RunResult) -> dict[str, str] | None:
+    """The advice, as the report words it; None if nothing was measured."""
+    if not result.measured:
+        return None
+    headline, reason = answer(result)
+    return {"headline": headline, "reason": reason}
+
+
+def _target(result: RunResult, target: TargetResult) -> dict[str, Any]:
+    return {
+        "name": target.name,
+        "missing": target.missing,
+        "start_s": target.start_s,
+        "executors": executors(target),
+        "knee_sessions_per_s": target.knee_sessions_per_s,
+        "throughput": [
+            _throughput(result, target, latency_ms)
+            for latency_ms in (latency_limits(result) if target.probes else ())
+        ],
+        "outages": [
+            _outage(outage)
+            for trial in target.trials
+            for outage in outages_of(target, trial)
+        ],
+        "probes": [_probe(probe) for probe in target.probes],
+        "medians": {
+            load: {
+                name: _median(target, load, metric) for name, metric in BY_NAME.items()
+            }
+            for load in result.load_names
+        },
+        "trials": [_trial(trial) for trial in target.trials],
+    }
+
+
+def _throughput(
+    result: RunResult, target: TargetResult, latency_ms: float
+) -> dict[str, Any]:
+    found = capacity_of(result, target, latency_ms)
+    return {
+        "quantile": result.scenario.sweep_objective.order_quantile,
+        "within_ms": latency_ms,
+        "orders_per_s": found and found.orders_per_s,
+        "missed_at_orders_per_s": found and found.refused_per_s,
+        "is_lower_bound": found is not None and found.refused_per_s is None,
+        "generator_cpu_share": found and found.generator_cpu_share,
+    }
+
+
+def _outage(outage: Outage) -> dict[str, Any]:
+    return {
+        "trial": outage.trial.number,
+        "valid": outage.trial.is_valid,
+        "fault": outage.fault.kind,
+        **_some(outage.fault, "component role"),
+        "outage_s": outage.seconds,
+        **_some(outage, "observed_s orders_lost detection"),
+        **_some(outage.impact, "buyers blocked left"),
+    }
+
+
+def _some(value: object, names: str) -> dict[str, Any]:
+    """These attributes by their names."""
+    return {name: getattr(value, name) for name in names.split()}
+
+
+def _probe(probe: ProbeResult) -> dict[str, Any]:
+    rates = "sessions_per_s offered_orders_per_s goodput_orders_per_s"
+    return {
+        **_some(probe, f"{rates} order_quantile_ms sustained"),
+        "valid": probe.is_valid,
+        "reasons": probe.reasons,
+    }
+
+
+def _median(target: TargetResult, load: str, metric: Metric) -> dict[str, Any]:
+    values = values_of(target.at(load), metric)
+    found = interval_of(target.at(load), metric)
+    return {
+        "values": values,
+        "median": median(values) if values else None,
+        "interval": None if found is None else [found.low, found.high],
+        "confidence": None if found is None else found.confidence,
+    }
+
+
+def _ratio(pair: Pair) -> dict[str, Any]:
+    inside = pair.verdict.interval
+    return {
+        "load": pair.load,
+        "metric": pair.metric.name,
+        "of": pair.left.name,
+        "to": pair.right.name,
+        "ratio": pair.verdict.point,
+        "interval": None if inside is None else [inside.low, inside.high],
+        "finding": pair.verdict.finding.value,
+    }
+
+
+def _trial(trial: TrialResult) -> dict[str, Any]:
+    orders = trial.orders
+    return {
+        "trial": trial.number,
+        "load": trial.load_name,
+        **_some(trial, "repetition seed"),
+        "valid": trial.is_valid,
+        "gates": {gate.name: _some(gate, "found allowed unit") for gate in trial.gates},
+        **_some(trial, "offered_orders_per_s goodput_orders_per_s"),
+        "shopper_success_share": trial.shopper_success_share,
+        "operations": {name: _operation(o) for name, o in trial.operations.items()},
+        "journey": _operation(trial.journey),
+        "objective": asdict(trial.objective),
+        "failures": [asdict(failure) for failure in trial.failures],
+        "orders": None if orders is None else orders.counts,
+        "checks": {check.name: _some(check, "passed detail") for check in trial.checks},
+        "cost": _cost(trial),
+        "blocks": _blocks(trial),
+        "machine": _some(trial.busy, "cores target_cores generator_cores other_cores"),
+        "faults": [_fault(fault) for fault in trial.faults],
+        "provisioning": trial.facts.get("provisioning", {}),
+        **({"places": [asdict(p) for p in trial.places]} if trial.places else {}),
+    }
+
+
+def _operation(operation: OperationResult) -> dict[str, Any]:
+    accepted = operation.accepted
+    return {
+        **_some(operation, "count ok failed unknown retried"),
+        "latency_ms": _latency(operation.latency),
+        "service_ms": _latency(operation.service),
+        "accepted_ms": None if accepted is None else _latency(accepted),
+    }
+
+
+def _latency(summary: LatencySummary) -> dict[str, float | None]:
+    named = {quantile_name(q): value for q, value in summary.quantiles_ms.items()}
+    return {**named, "max": summary.max_ms, "mean": summary.mean_ms}
+
+
+def _cost(trial: TrialResult) -> dict[str, Any] | None:
+    cost = trial.cost
+    if cost is None:
+        return None
+    return {
+        **_some(cost, "orders seconds cpu_ms_per_order written_bytes_per_order"),
+        "components": {
+            component.name: _some(component, "cpu_s written_bytes rss_bytes")
+            for component in cost.components
+        },
+    }
+
+
+def _blocks(trial: TrialResult) -> dict[str, Any] | None:
+    blocks = trial.blocks
+    if blocks is None:
+        return None
+    spent = blocks.verifying_cpu_s
+    return {
+        **({} if spent is None else {"verifying_cpu_s": spent}),
+        "count": len(blocks.final_s),
+        **_some(blocks, "median_interval_s longest_gap_s longest_gap_from_s"),
+        **_some(blocks, "transactions largest signed_anew"),
+    }
+
+
+def _fault(fault: FaultTimeline) -> dict[str, Any]:
+    recovery = fault.recovery
+    times = "availability_rto_s performance_rto_s resolution_s"
+    return {
+        "fault": fault.kind,
+        **_some(
+            fault, "component role not_run asked_s dead_s running_s last_failure_s"
+        ),
+        **_some(fault, "requests_failed operations_unserved worst_second_share"),
+        **_some(fault, "worst_10_s_share worst_60_s_share shoppers shoppers_served"),
+        "slowest_order_ms": fault.slowest_order_ms,
+        "impact": None if fault.impact is None else asdict(fault.impact),
+        **(
+            dict.fromkeys(times.split()) if recovery is None else _some(recovery, times)
+        ),
+    }

@@ -1,0 +1,359 @@
+"""The table that opens every report: throughput, latency and failure tolerance, with
+one column per target. The browser, the Markdown page and the terminal all show it.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from statistics import median
+
+from chandlery.bench.analysis.failover import Experiment, Outage, experiments_of
+from chandlery.bench.analysis.run import (
+    BY_NAME,
+    FAST_MS,
+    RunResult,
+    TargetResult,
+    by_rate,
+    capacity_of,
+    interval_of,
+    is_generator_limit,
+    values_of,
+)
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.document import (
+    NOT_AVAILABLE,
+    Cell,
+    Group,
+    Row,
+    Table,
+    milliseconds,
+    number,
+    plural,
+    quantile_name,
+    seconds,
+)
+from chandlery.bench.report.ratios import bracketed
+from chandlery.bench.report.trust import trust_of
+from chandlery.bench.results.descriptor import PLACE
+
+FAULT_NAMES = {
+    "kill": "node failure",
+    "crash": "process crash",
+    "pause": "pause",
+    "partition": "network partition",
+    "one-way": "one-way partition",
+    "loss": "packet loss",
+    "delay": "network delay",
+    "disk-full": "full disk",
+    "fsync-error": "fsync error",
+    "clock-offset": "clock offset",
+}
+INVALID = Cell("invalid trial", None, "bad")
+
+
+def headline_table(result: RunResult) -> Table:
+    """Return the report's main table. Rows for which no target has a figure are left
+    out."""
+    rows = [*_throughput(result), *_sweep_latency(result), *_steady_state(result)]
+    if experiments := experiments_of(result):
+        rows += _failure(result, experiments[0])
+        rows += _other_failures(result, experiments[1:])
+    rows += _group(
+        "By design, not measured",
+        _row(result, "Byzantine operators tolerated", _byzantine),
+    )
+    header = ["", *(target.name for target in result.targets)]
+    return Table(header, rows, sortable=False, is_numeric=True)
+
+
+def _row(
+    result: RunResult, label: str, cell: Callable[[TargetResult], Cell | str | None]
+) -> Row | None:
+    cells = [cell(target) for target in result.targets]
+    if all(one is None for one in cells):
+        return None
+    return [label, *(NOT_AVAILABLE if one is None else one for one in cells)]
+
+
+def _group(title: str, *rows: Row | None) -> list[Row]:
+    found = [row for row in rows if row is not None]
+    return [Group(title), *found] if found else []
+
+
+def _byzantine(target: TargetResult) -> str | None:
+    return None if target.descriptor is None else trust_of(target.descriptor).liar
+
+
+# Throughput
+
+
+def latency_limits(result: RunResult) -> list[float]:
+    """Return the latencies in ms at which throughput is reported, the SLO's last."""
+    slo_ms = result.scenario.objective.order_latency_ms
+    return [FAST_MS, slo_ms] if slo_ms > FAST_MS else [slo_ms]
+
+
+def throughput_cell(
+    result: RunResult, target: TargetResult, latency_ms: float = math.inf
+) -> str | None:
+    """Return a target's maximum sustained orders per second; None without a sweep."""
+    if not target.probes:
+        return None
+    if (found := capacity_of(result, target, latency_ms)) is not None:
+        rate = number(found.orders_per_s)
+        return f"at least {rate}" if found.refused_per_s is None else rate
+    lowest, probes = min(by_rate(target.probes).items())
+    if is_generator_limit(probes, latency_ms):
+        return "not measured"
+    return f"below {number(lowest * result.scenario.orders_per_session)}"
+
+
+def _limited_by(result: RunResult, target: TargetResult) -> str | None:
+    if not target.probes:
+        return None
+    if (found := capacity_of(result, target)) is None:
+        _, probes = min(by_rate(target.probes).items())
+        return (
+            "generator at its limit" if is_generator_limit(probes, math.inf) else None
+        )
+    if found.generator_cpu_share is not None:
+        return f"generator at {found.generator_cpu_share * 100:.0f} % CPU"
+    if found.refused_per_s is None:
+        return "not tried"
+    return f"{number(found.refused_per_s)} missed"
+
+
+def _throughput(result: RunResult) -> list[Row]:
+    name = quantile_name(result.scenario.sweep_objective.order_quantile)
+
+    def within(latency_ms: float) -> Row | None:
+        label = f"{name} within {milliseconds(latency_ms)}"
+        return _row(result, label, lambda t: throughput_cell(result, t, latency_ms))
+
+    return _group(
+        "Maximum sustained throughput, orders/s",
+        *map(within, latency_limits(result)),
+        _row(result, "Next higher rate", lambda t: _limited_by(result, t)),
+    )
+
+
+# Latency and resources
+
+
+def _sweep_latency(result: RunResult) -> list[Row]:
+    """Latency at the sweep's first rate, if the trials have too few orders for p99."""
+    knee, first = result.scenario.knee, result.load_names[0]
+    p99 = BY_NAME["order_latency_ms_p99"]
+    has_p99 = any(values_of(target.at(first), p99) for target in result.measured)
+    if knee is None or has_p99:
+        return []
+
+    def row(quantile: float, field: str) -> Row | None:
+        def cell(target: TargetResult) -> str | None:
+            probes = by_rate(target.probes).get(knee.start_sessions_per_s, [])
+            values = [getattr(probe, field) for probe in probes if probe.is_valid]
+            return number(median(values)) if values and None not in values else None
+
+        return _row(result, f"Order latency {quantile_name(quantile)}, ms", cell)
+
+    quantile = result.scenario.sweep_objective.order_quantile
+    rate = knee.start_sessions_per_s * result.scenario.orders_per_session
+    return _group(
+        f"At {number(rate)} orders/s, the first rate of the sweep",
+        row(0.5, "order_p50_ms"),
+        row(quantile, "order_quantile_ms") if quantile > 0.5 else None,
+    )
+
+
+def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
+    """Return a median with its confidence interval. None unless every trial has the
+    metric: a percentile of only the faster trials would be biased."""
+    metric = BY_NAME[metric_name]
+    values = values_of(trials, metric)
+    if not values or len(values) < len(trials):
+        return None
+    interval = interval_of(trials, metric)
+    return number(median(values)) + (f" {bracketed(interval)}" if interval else "")
+
+
+def offered_per_s(trials: Sequence[TrialResult]) -> float:
+    """Return the median orders per second that the trials were offered."""
+    return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
+
+
+def _steady_state(result: RunResult) -> list[Row]:
+    load = (result.shared_loads or result.load_names)[0]
+    trials = [trial for target in result.measured for trial in target.at(load)]
+    if not trials:
+        return []
+
+    def row(name: str) -> Row | None:
+        label = f"{BY_NAME[name].words}, {BY_NAME[name].unit}"
+        return _row(result, label, lambda target: median_cell(target.at(load), name))
+
+    def count(target: TargetResult) -> Cell | str:
+        if valid := len(target.at(load)):
+            return str(valid)
+        return Cell("0" if target.trials else "not measured", None, "bad")
+
+    counts = {len(target.at(load)) for target in result.targets}
+    title = f"At {number(offered_per_s(trials))} orders/s"
+    if not offered_per_s(trials):
+        title = "Without orders"
+    elif not result.shared_loads:
+        title = "At a share of each target's own maximum"
+    elif not result.scenario.loads and len(result.scenario.arrivals) > 1:
+        title += " on average"
+    if len(counts) == 1:
+        title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
+    all_kept_up = result.shared_loads and all(map(kept_up, trials))
+    additional = row("cpu_ms_per_additional_order")
+    return _group(
+        title,
+        _row(result, "Valid trials", count) if len(counts) > 1 else None,
+        None if all_kept_up else row("goodput_orders_per_s"),
+        row("order_latency_ms_p50") or row("browse_latency_ms_p50"),
+        row("order_latency_ms_p99") or row("order_latency_ms_p95"),
+        row("idle_cores"),
+        additional or row("cpu_ms_per_order"),
+        row("disk_kb_per_order"),
+    )
+
+
+KEPT_UP_SHARE = 0.95
+"""Share of offered orders to complete in the baseline; some are always in progress."""
+
+
+def kept_up(trial: TrialResult) -> bool:
+    """Return whether orders were completed as fast as they were offered."""
+    return trial.goodput_orders_per_s >= KEPT_UP_SHARE * trial.offered_orders_per_s
+
+
+# Failures
+
+
+def experiment_name(result: RunResult, experiment: Experiment) -> str:
+    """Return what failed, and at which load if the run has several."""
+    name = FAULT_NAMES[experiment.kind]
+    outages = [one for some in experiment.outages.values() for one in some]
+    if all(one.fault.role == PLACE for one in outages):
+        name = "region outage" if experiment.kind in ("kill", "partition") else name
+    durations = {
+        f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
+    }
+    if len(durations) == 1 and (duration_s := durations.pop()):
+        name += f" of {duration_s:g} s"
+    if experiment.load_name in result.scenario.fault_trials:
+        is_only = all(len(one.trial.faults) == 1 for one in outages)
+        name = experiment.load_name + ("" if is_only else f": {name}")
+    elif len(result.load_names) > 1:
+        name += f" at the {experiment.load_name} load"
+    name += f" (no. {experiment.number})" if experiment.number > 1 else ""
+    return name[0].upper() + name[1:]
+
+
+def outage_cell(outage: Outage) -> Cell:
+    """Return the length of an outage, or that it did not end."""
+    if not outage.impact.buyers:
+        return Cell("no buyer arrived")
+    observed = f"{number(outage.observed_s, 2)} s"
+    if outage.is_only_slow:
+        return Cell(f"still slow after {observed}", None, "note")
+    if outage.seconds is None:
+        return Cell(f"no recovery within {observed}", None, "bad")
+    return Cell(seconds(outage.seconds))
+
+
+def lost_cell(outage: Outage) -> Cell:
+    """Return the number of acknowledged orders that a fault lost."""
+    lost = outage.orders_lost
+    text = "not read back" if lost is None else f"{lost:,}"
+    return Cell(text, None, "" if lost == 0 else "bad")
+
+
+def component_name(outage: Outage) -> str:
+    """Return the component that was hit, with its role."""
+    fault = outage.fault
+    is_plain = fault.role in ("", PLACE) or fault.component.startswith(fault.role)
+    return fault.component if is_plain else f"{fault.role} {fault.component}"
+
+
+def _outage_row(
+    result: RunResult,
+    experiment: Experiment,
+    label: str,
+    cell: Callable[[Outage], Cell | str | None],
+) -> Row | None:
+    def of_target(target: TargetResult) -> Cell | str | None:
+        if (outage := experiment.worst(target.name)) is not None:
+            return cell(outage)
+        return INVALID if target.name in experiment.outages else None
+
+    return _row(result, label, of_target)
+
+
+def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
+    def row(label: str, cell: Callable[[Outage], Cell | str | None]) -> Row | None:
+        return _outage_row(result, experiment, label, cell)
+
+    shown = [one for name in experiment.outages if (one := experiment.worst(name))]
+    windows = {round(one.observed_s) for one in shown}
+    title = experiment_name(result, experiment)
+    if len(windows) == 1:
+        title += f", observed for {min(windows)} s"
+    valid = [
+        sum(o.trial.is_valid for o in some) for some in experiment.outages.values()
+    ]
+    title += f", worst of {max(valid)} trials" if max(valid) > 1 else ", 1 trial"
+    slo = milliseconds(result.scenario.objective.order_latency_ms)
+    is_shared = experiment.load_name in (
+        *result.shared_loads,
+        *result.scenario.fault_trials,
+    )
+    return _group(
+        title,
+        row("Component", component_name),
+        None
+        if is_shared
+        else row("Offered orders/s", lambda o: number(offered_per_s([o.trial]))),
+        None
+        if len(windows) < 2
+        else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
+        row("Outage (RTO)", outage_cell),
+        row("Detection timeout", lambda o: o.detection),
+        row("Acknowledged orders lost (RPO)", lost_cell),
+        row("Buyers without an order", lambda o: _of_buyers(o, o.impact.left)),
+        row(
+            f"Buyers delayed over {slo}",
+            lambda o: _of_buyers(o, o.impact.blocked - o.impact.left),
+        ),
+        row(
+            "Slowest completed order", lambda o: milliseconds(o.impact.longest_wait_ms)
+        ),
+    )
+
+
+def _of_buyers(outage: Outage, count: int) -> str:
+    return f"{count:,} of {outage.impact.buyers:,}"
+
+
+def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> list[Row]:
+    return _group(
+        "Outage after other failures",
+        *(
+            _outage_row(result, one, experiment_name(result, one), outage_cell)
+            for one in experiments
+        ),
+    )
+
+
+def trial_line(trial: TrialResult) -> str:
+    """Return the progress line for a valid trial that has just ended."""
+    parts = [f"{number(trial.goodput_orders_per_s)} orders/s"]
+    if (p50 := BY_NAME["order_latency_ms_p50"].figure(trial)) is not None:
+        parts.append(f"p50 {milliseconds(p50)}")
+    if trial.orders is None:
+        parts.append("the orders could not be read back")
+    else:
+        acknowledged = plural(trial.orders.acknowledged, "order")
+        parts.append(f"{len(trial.orders.lost):,} of {acknowledged} lost")
+    return ", ".join(parts)

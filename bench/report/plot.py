@@ -1,0 +1,224 @@
+"""Draws plots as SVG, for a web page or as a file of their own.
+
+Plots fit any width and follow the reader's light or dark theme without a script. Shapes
+lie in an inner picture that is stretched; text lies in the outer one, which is not.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+
+GREY = "#888888"
+SVG_WIDTH_PX = 720
+SVG_STYLE = (
+    "svg{font:12px system-ui,sans-serif;color:#1b1e23;fill:currentColor;"
+    "overflow:visible}path{fill:none;vector-effect:non-scaling-stroke}"
+    ".grid{stroke:#8884}.paper{fill:#fff}@media(prefers-color-scheme:dark){"
+    "svg{color:#e6e8eb}.paper{fill:#14171b}}"
+)
+TICKS = 6
+Point = tuple[float, float]
+
+
+@dataclass(frozen=True, slots=True)
+class Axis:
+    """One axis: its ends, and where it has which words."""
+
+    title: str
+    low: float
+    high: float
+    ticks: Sequence[tuple[float, str]]
+    is_log: bool = False
+
+    def at(self, value: float) -> float:
+        """The place of a value, in percent."""
+        if self.is_log:
+            whole = math.log(self.high / self.low)
+            return 100 * math.log(max(value, self.low) / self.low) / whole
+        return 100 * (value - self.low) / (self.high - self.low)
+
+
+def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis:
+    """An axis with ticks at round numbers; `low` None begins with the lowest value."""
+    found = [*values] or [0.0, 1.0]
+    low = min(found) if low is None else low
+    high = max(found)
+    high = high + (high - low or 1.0) * 0.05
+    rough = (high - low) / TICKS
+    power = 10 ** math.floor(math.log10(rough))
+    step = next(size * power for size in (1, 2, 5, 10) if size * power >= rough)
+    first, last = math.ceil(low / step), math.floor(high / step)
+    places = [step * count for count in range(first, last + 1)]
+    return Axis(title, low, high, [(at, f"{at:,.6g}") for at in places])
+
+
+def logarithmic(title: str, values: Iterable[float]) -> Axis:
+    """An axis with tick labels written in full."""
+    found = [value for value in values if value > 0] or [1.0, 10.0]
+    low, high = min(found) / 1.3, max(found) * 1.3
+    digits = (1, 2, 5) if high / low < 500 else (1,)
+    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    places = [digit * 10.0**power for power in powers for digit in digits]
+    ticks = [(at, f"{at:,g}") for at in places if low <= at <= high]
+    return Axis(title, low, high, ticks, is_log=True)
+
+
+class Plot:
+    """One pair of axes, and what is drawn between them."""
+
+    def __init__(self, x: Axis, y: Axis, height_px: int = 330) -> None:
+        self._x, self._y = x, y
+        self.bottom, self.top = y.low, y.high
+        self.height_px = height_px
+        self._shapes: list[str] = []
+        self._words: list[str] = []
+
+    def line(
+        self,
+        points: Sequence[Point],
+        colour: str,
+        dots: float = 0,
+        dashed: bool = False,
+    ) -> None:
+        """Join points with a line; `dots` is the size of a dot on each."""
+        path = "L".join(map(self._place, points))
+        look = (
+            'stroke-width="1.5" stroke-dasharray="5 4"'
+            if dashed
+            else 'stroke-width="2"'
+        )
+        if path:
+            self._path(f"M{path}", f'stroke="{colour}" {look}')
+        if dots:
+            self.dots(points, colour, dots)
+
+    def dots(
+        self, points: Sequence[Point], colour: str, size: float, opacity: float = 1
+    ) -> None:
+        """A dot for each point, however many there are."""
+        path = "".join(f"M{self._place(point)}h0" for point in points)
+        look = f'stroke="{colour}" stroke-width="{size}" stroke-linecap="round"'
+        if path:
+            self._path(path, f'{look} opacity="{opacity}"')
+
+    def box(
+        self,
+        left: Point,
+        right: Point,
+        colour: str,
+        opacity: float = 1,
+        words: str = "",
+    ) -> None:
+        """A bar or a band between two corners, with words for the pointer."""
+        x0, x1 = sorted(self._x.at(point[0]) for point in (left, right))
+        y0, y1 = sorted(100 - self._y.at(point[1]) for point in (left, right))
+        size = f'width="{x1 - x0:.2f}" height="{y1 - y0:.2f}"'
+        self._shapes.append(
+            f'<rect x="{x0:.2f}" y="{y0:.2f}" {size} fill="{colour}" '
+            f'opacity="{opacity}"><title>{escape(words)}</title></rect>'
+        )
+
+    def upright(self, at: float, low: float, high: float, colour: str) -> None:
+        """An upright line."""
+        ends = [self._place((at, low)), self._place((at, high))]
+        self._path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
+
+    def level(self, value: float, label: str = "") -> None:
+        """Draw a dotted horizontal line with a label."""
+        y = 100 - self._y.at(value)
+        self._path(f"M0 {y:.2f}H100", 'stroke="currentColor" stroke-dasharray="2 3"')
+        self._words.append(_text(label, 0, y, "start", dx=4, dy=-4))
+
+    def cross(self, at: Point, colour: str) -> None:
+        """Mark a point with a cross."""
+        x, y = self._x.at(at[0]), 100 - self._y.at(at[1])
+        self._words.append(
+            f'<svg x="{x:.2f}%" y="{y:.2f}%" overflow="visible"><path '
+            f'd="M-5 -5L5 5M-5 5L5 -5" stroke="{colour}" stroke-width="2"/></svg>'
+        )
+
+    def word(self, at: Point, text: str, anchor: str = "start", dy: float = 0) -> None:
+        """Words beside a point."""
+        x, y = self._x.at(at[0]), 100 - self._y.at(at[1])
+        self._words.append(_text(text, x, y, anchor, dy=dy))
+
+    def html(self, has_x: bool = True) -> str:
+        """Return the plot with its axes, for a web page."""
+        return (
+            f'<div class="chart" style="height:{self.height_px}px">'
+            f'<svg aria-hidden="true">{self.content(has_x)}</svg></div>'
+        )
+
+    def content(self, has_x: bool) -> str:
+        """Return the SVG elements, which fill the element around them."""
+        grid, labels = "", list(self._words)
+        for value, text in self._y.ticks:
+            y = 100 - self._y.at(value)
+            labels.append(_text(text, 0, y, "end", dx=-6, dy=4))
+            grid += f'<path class="grid" d="M0 {y:.2f}H100"/>'
+        labels.append(_text(self._y.title, 0, 0, "start", dx=-46, dy=-10))
+        if has_x:
+            for value, text in self._x.ticks:
+                labels.append(_text(text, self._x.at(value), 100, "middle", dy=16))
+            labels.append(_text(self._x.title, 50, 100, "middle", dy=34))
+        return (
+            '<svg viewBox="0 0 100 100" preserveAspectRatio="none" overflow="visible">'
+            f"{grid}{''.join(self._shapes)}</svg>{''.join(labels)}"
+        )
+
+    def _place(self, point: Point) -> str:
+        return f"{self._x.at(point[0]):.2f} {100 - self._y.at(point[1]):.2f}"
+
+    def _path(self, path: str, look: str) -> None:
+        self._shapes.append(f'<path d="{path}" {look}/>')
+
+
+def _text(
+    text: str, x: float, y: float, anchor: str, dx: float = 0, dy: float = 0
+) -> str:
+    place = f'x="{x:.2f}%" y="{y:.2f}%" dx="{dx:g}" dy="{dy:g}"'
+    return text and f'<text {place} text-anchor="{anchor}">{escape(text)}</text>'
+
+
+def stacked_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
+    """Return plots that share the x axis of the last one, for a web page."""
+    return legend(colours) + "".join(p.html(has_x=p is plots[-1]) for p in plots)
+
+
+def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
+    """Return the same as an SVG file."""
+    parts = [
+        f'<text x="12" y="22" font-size="14" font-weight="600">{escape(title)}</text>'
+    ]
+    left, top = 12, 44 if colours else 26
+    for name, colour in colours.items():
+        width = 30 + 7 * len(name)
+        if left + width > SVG_WIDTH_PX:
+            left, top = 12, top + 18
+        parts.append(
+            f'<circle cx="{left + 5}" cy="{top - 4}" r="5" fill="{colour}"/>'
+            f'<text x="{left + 15}" y="{top}">{escape(name)}</text>'
+        )
+        left += width
+    for plot in plots:
+        size = f'width="{SVG_WIDTH_PX - 80}" height="{plot.height_px}"'
+        content = plot.content(has_x=plot is plots[-1])
+        parts.append(f'<svg x="58" y="{top + 32}" {size}>{content}</svg>')
+        top += 32 + plot.height_px
+    size = f'width="{SVG_WIDTH_PX}" height="{top + 46}"'
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} '
+        f'viewBox="0 0 {SVG_WIDTH_PX} {top + 46}" role="img">'
+        f"<title>{escape(title)}</title><style>{SVG_STYLE}</style>"
+        f'<rect class="paper" {size}/>{"".join(parts)}</svg>\n'
+    )
+
+
+def legend(colours: Mapping[str, str]) -> str:
+    """Which colour is what."""
+    parts = (
+        f'<span><i style="background:{colour}"></i>{escape(name)}</span>'
+        for name, colour in colours.items()
+    )
+    return f'<p class="legend">{"".join(parts)}</p>' if colours else ""

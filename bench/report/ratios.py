@@ -1,0 +1,78 @@
+"""Ratios between targets, formed only at loads that offer both the same rate."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import combinations
+
+from chandlery.bench.analysis.run import (
+    METRICS,
+    Metric,
+    RunResult,
+    TargetResult,
+    values_of,
+)
+from chandlery.bench.analysis.statistics import Finding, Interval, Verdict, compare
+from chandlery.bench.document import NOT_AVAILABLE, Cell, Row, Table, number
+
+FINDINGS = {finding: finding.value for finding in Finding} | {
+    Finding.UNDISTINGUISHED: "not significant",
+    Finding.TOO_FEW_TRIALS: "too few trials",
+}
+"""Findings as reports word them. Their values are part of `figures.json`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """One metric of two targets at one load; the ratio is left over right."""
+
+    load: str
+    metric: Metric
+    left: TargetResult
+    right: TargetResult
+    verdict: Verdict
+    trials: tuple[int, int]
+
+
+def pair_of(
+    result: RunResult, load: str, metric: Metric, sides: tuple[str, str]
+) -> Pair:
+    """Compare one metric of two targets, given by name."""
+    by_name = {target.name: target for target in result.targets}
+    left, right = by_name[sides[0]], by_name[sides[1]]
+    ours, theirs = values_of(left.at(load), metric), values_of(right.at(load), metric)
+    margin = result.scenario.trials.equivalence_ratio
+    verdict = compare(ours, theirs, margin, result.ratios)
+    return Pair(load, metric, left, right, verdict, (len(ours), len(theirs)))
+
+
+def pairs(result: RunResult) -> Iterator[Pair]:
+    """Yield every metric that two targets have at a shared load, the later target over
+    the earlier one."""
+    for load in result.shared_loads:
+        for right, left in combinations(result.measured, 2):
+            for metric in METRICS:
+                pair = pair_of(result, load, metric, (left.name, right.name))
+                if pair.verdict.point is not None:
+                    yield pair
+
+
+def bracketed(interval: Interval | None) -> str:
+    """Format a confidence interval as [low, high]."""
+    if interval is None:
+        return NOT_AVAILABLE
+    return f"[{number(interval.low)}, {number(interval.high)}]"
+
+
+def ratio_table(result: RunResult) -> Table:
+    """Return every ratio that has a confidence interval."""
+    rows: list[Row] = [
+        [
+            *(pair.load, pair.metric.words, pair.left.name, pair.right.name),
+            Cell(number(pair.verdict.point), pair.verdict.point),
+            *(bracketed(pair.verdict.interval), FINDINGS[pair.verdict.finding]),
+        ]
+        for pair in pairs(result)
+        if pair.verdict.interval is not None
+    ]
+    header = ("load", "metric", "of", "to", "ratio", "confidence interval", "finding")
+    return Table(header, rows)

@@ -1,0 +1,88 @@
+"""Whom a target's users must trust, and which failures it tolerates by design.
+
+A quorum is two thirds of the n validators, rounded up. Two quorums share at least
+2 * quorum - n validators, so that many can finalize conflicting blocks together.
+Nothing becomes final without a quorum, so n - quorum + 1 can halt the chain or censor
+an order. QBFT tolerates fewer than a third, which is none of three or fewer.
+"""
+
+from collections import Counter
+from dataclasses import dataclass
+
+from chandlery.bench.analysis.advice import liars_survived, validators_of
+from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.document import Table, listed
+from chandlery.bench.results.descriptor import Descriptor
+
+# Without a cache, reads go to the database, so losing it only slows the shop.
+SPARABLE = ("cache",)
+UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class Trust:
+    """One target's trust assumptions, as table cells."""
+
+    operators: str
+    crash: str
+    liar: str
+    durability: str
+
+
+def trust_of(descriptor: Descriptor) -> Trust:
+    """Return the trust assumptions of a target."""
+    durability = descriptor.durability
+    if descriptor.world == "central":
+        return Trust("the operator", _crashes_tolerated(descriptor), "0", durability)
+    count, faulty = validators_of(descriptor), liars_survived(descriptor)
+    if not count:
+        return Trust(UNKNOWN, UNKNOWN, UNKNOWN, durability)
+    if not faulty:
+        return Trust("every validator's operator", "none", "0", durability)
+    some = f"{faulty} of {count}"
+    return Trust("no single operator", f"any {some} validators", some, durability)
+
+
+def quorum(validators: int) -> int:
+    """Return the number of validators that decide: two thirds, rounded up."""
+    return -(-2 * validators // 3)
+
+
+def colluders_needed(validators: int) -> tuple[int, int]:
+    """Return how many validators it takes to halt the chain, and to fork it."""
+    return validators - quorum(validators) + 1, 2 * quorum(validators) - validators
+
+
+def weakness(descriptor: Descriptor, is_verified: bool) -> str:
+    """Return who can do what harm on a target."""
+    count = validators_of(descriptor)
+    if descriptor.world == "central" or count == 1:
+        return "the operator can rewrite or drop any order"
+    if not count:
+        return "its operators are unknown"
+    halt, fork = colluders_needed(count)
+    also = "" if halt == fork else f"{fork} can "
+    text = (
+        f"{halt} of {count} validators can halt the chain or censor orders, and "
+        f"{also}finalize conflicting blocks"
+    )
+    return text if is_verified else f"{text}; clients did not verify RPC responses"
+
+
+def _crashes_tolerated(descriptor: Descriptor) -> str:
+    roles = Counter(component.role for component in descriptor.components)
+    spare = [role for role, count in roles.items() if count > 1 or role in SPARABLE]
+    single = [role for role in roles if role not in spare]
+    text = f"one {', one '.join(spare)}" if spare else "none"
+    return f"{text} (single point of failure: {listed(single)})" if single else text
+
+
+def trust_table(result: RunResult) -> Table:
+    """Return the trust assumptions of every target."""
+    known = [(t.name, trust_of(t.descriptor)) for t in result.targets if t.descriptor]
+    header = (
+        *("target", "who must be trusted", "failures tolerated"),
+        *("Byzantine operators tolerated", "durability of an acknowledged order"),
+    )
+    rows = [[name, t.operators, t.crash, t.liar, t.durability] for name, t in known]
+    return Table(header, rows, sortable=False)

@@ -1,0 +1,187 @@
+"""The report's main table and failure timelines, from runs with known figures."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.document import Cell, as_lines
+from chandlery.bench.report.charts import fault_chart, timeline_chart
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.headline import headline_table
+from chandlery.bench.results.folder import RunFolder, read_json, write_json
+from tests.bench.made_run import KILL_S, make_run, make_series
+
+TRIAL = "targets/single/trial-1"
+
+
+def cell(result: RunResult, label: str, target: str) -> str | None:
+    """The text in the first row that begins with the label; None without such a row."""
+    table = headline_table(result)
+    for row in table.rows:
+        if len(row) > 1 and row[0].startswith(label):
+            found = row[table.header.index(target)]
+            return found.text if isinstance(found, Cell) else found
+    return None
+
+
+def rewrite(path: Path, change) -> None:
+    lines = change([json.loads(line) for line in path.read_text().splitlines()])
+    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> RunFolder:
+    return make_run(tmp_path)
+
+
+def test_latency_outage_and_clients_are_those_of_the_samples(run: RunFolder) -> None:
+    result = analyse_run(run)
+    expected = {
+        "Order latency p50": ("10", "900"),
+        "CPU per order": ("10", "40"),
+        "Disk writes per order": ("0.1", "0.4"),
+        "Outage": ("5.91 s", "0 s"),
+        "Acknowledged orders lost": ("0", "0"),
+        "Buyers without": ("60 of 360", "0 of 369"),
+        "Slowest completed": ("10 ms", "900 ms"),
+        "Byzantine": ("0", "1 of 4"),
+    }
+    for label, both in expected.items():
+        assert (
+            cell(result, label, "single"),
+            cell(result, label, "validators-4"),
+        ) == both
+    assert cell(result, "Valid trials", "cdn") == "not measured"
+    lines = as_lines([headline_table(result)])
+    assert len({len(line) for line in lines if line.startswith(" ")}) == 1
+
+
+def test_cpu_is_split_into_idle_cores_and_additional_orders(run: RunFolder) -> None:
+    facts = read_json(path := run.path / TRIAL / "trial.json")
+    write_json(path, facts | {"provisioning": {"idle_cores": 0.04}})
+    result = analyse_run(run)
+    assert cell(result, "Idle CPU", "single") == "0.04"
+    assert cell(result, "CPU per additional order", "single") == "6"
+
+
+def test_the_detection_timeout_is_that_of_the_failed_role(run: RunFolder) -> None:
+    facts = read_json(path := run.path / "targets/single/target.json")
+    facts["descriptor"]["software"]["failure detection"] = (
+        "lease 20 s, balancer 2 x 2 s"
+    )
+    write_json(path, facts)
+    for role, timer in (("primary", "lease 20 s"), ("web", "balancer 2 x 2 s")):
+        rewrite(
+            run.path / TRIAL / "events.jsonl",
+            lambda events, role=role: [event | {"role": role} for event in events],
+        )
+        assert cell(analyse_run(run), "Detection", "single") == timer
+
+
+@pytest.fixture
+def two_faults(run: RunFolder) -> RunResult:
+    """A crash with an outage of 6 s, and 20 s later a kill from which the server does
+    not recover. One order from before the crash and two from after it are lost."""
+
+    def fail_after_kill(line):
+        if line["intended_ns"] < (KILL_S + 20) * 1e9:
+            return line
+        attempts = [line["attempts"][0] | {"outcome": "failed"}]
+        return line | {"outcome": "failed", "order": None, "attempts": attempts}
+
+    def events(lines):
+        kill = lines[0] | {"at_ns": int((KILL_S + 20) * 1e9)}
+        return [lines[0] | {"fault": "crash"}, kill]
+
+    rewrite(run.path / TRIAL / "history.jsonl", lambda all_: map(fail_after_kill, all_))
+    rewrite(run.path / TRIAL / "events.jsonl", events)
+    audit = read_json(path := run.path / TRIAL / "audit.json")
+    write_json(path, audit | {"orders": audit["orders"][1:538]})
+    return analyse_run(run)
+
+
+def test_each_of_two_faults_has_its_own_figures(two_faults: RunResult) -> None:
+    crash, kill = two_faults.targets[0].trials[0].faults
+    assert (crash.requests_failed, kill.requests_failed) == (120, 320)
+    assert crash.last_failure_s < KILL_S + 6.1
+    assert (crash.sells_again, kill.sells_again) == (True, False)
+    outages = figures_of(two_faults)["targets"][0]["outages"]
+    assert [(o["outage_s"], o["observed_s"], o["orders_lost"]) for o in outages] == [
+        (pytest.approx(5.91), 20, 1),
+        (None, 16, 2),
+    ]
+    assert cell(two_faults, "Outage (RTO)", "single") == "no recovery within 16 s"
+    assert cell(two_faults, "Process crash", "single") == "5.91 s"
+    assert cell(two_faults, "Observed for", "validators-4") == "36 s"
+
+
+@pytest.mark.parametrize(
+    ("slow_at_s", "outage"),
+    [([20], "5.91 s"), ([35], "5.91 s"), ([8], "12 s")],
+)
+def test_a_slow_order_extends_an_outage_only_if_it_follows_closely(
+    run: RunFolder, slow_at_s: list[int], outage: str
+) -> None:
+    delay(run.path / TRIAL, slow_at_s)
+    assert cell(analyse_run(run), "Outage", "single") == outage
+
+
+def test_a_target_that_completes_every_order_late_is_slow_and_not_down(run) -> None:
+    delay(run.path / "targets/validators-4/trial-1", range(1, 36, 2))
+    assert cell(analyse_run(run), "Outage", "validators-4") == "still slow after 36 s"
+
+
+def delay(trial: Path, seconds) -> None:
+    """Make the orders at these seconds after the fault take 4 s."""
+    slow = {int((KILL_S + second) * 10) for second in seconds}
+    rewrite(
+        trial / "history.jsonl",
+        lambda lines: [
+            line | {"final_ns": line["intended_ns"] + 4 * 10**9}
+            if line["session"] in slow
+            else line
+            for line in lines
+        ],
+    )
+
+
+def test_a_timeline_shades_only_the_outage(two_faults: RunResult) -> None:
+    single = two_faults.targets[0]
+    drawing = timeline_chart(two_faults, single, single.shown).drawing
+    shaded_s = {
+        title.text.split()[0]: float(box.get("width")) / 100 * single.shown.load_s
+        for box in ElementTree.fromstring(f"<p>{drawing}</p>").iter("rect")
+        for title in box
+        if title.text
+    }
+    assert shaded_s == pytest.approx({"crash": 5.91, "kill": 16}, abs=0.01)
+    svg = ElementTree.fromstring(fault_chart(two_faults).svg)
+    assert "single: no recovery within 16 s" in [*svg.itertext()]
+
+
+def test_load_that_could_not_be_sent_invalidates_even_a_lenient_trial(run) -> None:
+    def unsent(line):
+        is_hit = line["intended_ns"] > KILL_S * 1e9 and line["session"] % 3 == 0
+        error = "[Errno 24] Too many open files" if is_hit else None
+        return line | {"attempts": [line["attempts"][0] | {"error": error}]}
+
+    rewrite(run.path / TRIAL / "history.jsonl", lambda lines: map(unsent, lines))
+    result = analyse_run(run)
+    assert result.scenario.validity.dropped_share == 0.5
+    assert not result.targets[0].trials[0].is_valid
+    assert cell(result, "Outage", "single") == "invalid trial"
+
+
+def test_medians_carry_intervals_and_come_from_all_valid_trials(tmp_path) -> None:
+    result = analyse_run(make_series(tmp_path, {"single": [9.0, *[10.0] * 4, 12.0]}))
+    assert cell(result, "Order latency p50", "single") == "10 [9.01, 12]"
+    first, *others = trials = result.targets[0].trials
+    first.operations["place_order"].latency.quantiles_ms[0.95] = None
+    assert cell(result, "Order latency p95", "single") is None
+    assert cell(result, "Throughput", "single") is None, "it equals the offered load"
+    trials[1:] = [replace(trial, goodput_orders_per_s=4) for trial in others]
+    assert cell(result, "Throughput", "single") == "4 [4, 10]"
