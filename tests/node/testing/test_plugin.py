@@ -144,7 +144,7 @@ def test_a_failing_simulation_shows_its_plan_and_its_seed(
             with pytest.raises(TypeError, match="at_s < until_s"):
                 qbft_simulation.kill(1, 5.0, 4.0)
             qbft_simulation.faults_by_seed()
-            with pytest.raises(TypeError, match="of its own"):
+            with pytest.raises(TypeError, match="after faults_by_seed"):
                 qbft_simulation.kill(1, 4.0, 5.0)
         """
     )
