@@ -1,4 +1,4 @@
-"""`python -m chandlery`: the same commands as the console script `chandlery`."""
+"""Runs the `chandlery` command as `python -m chandlery.node`."""
 
 import sys
 

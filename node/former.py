@@ -1,4 +1,4 @@
-"""What programs written for earlier releases import and has no successor."""
+"""Names from earlier releases that have no successor, kept so that imports work."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,14 +14,14 @@ Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 async def serve_control(path: Path, handler: Handler) -> asyncio.Server:
-    """Listen on a control socket."""
+    """Serve requests on a Unix control socket at `path`."""
     from chandlery.common.processes.control import ControlServer
 
     return await ControlServer(path, lambda _, request: handler(request)).open()
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Distinct free TCP ports of the host."""
+    """Return `count` distinct free TCP ports on `host`."""
     from chandlery.common import ports
 
     return ports.free_ports(count, host)

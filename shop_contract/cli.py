@@ -1,4 +1,4 @@
-"""`chandlery shop deploy|receipt|page|demo`: a shop on any chain with JSON-RPC."""
+"""`chandlery shop`: deploys and uses the shop on any chain that has JSON-RPC."""
 
 import argparse
 import json
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery shop`."""
+    """Add the arguments of `chandlery shop`."""
     parser.description = "the candle shop on a chain: deploy it, try it, keep receipts"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     _configure_deploy(actions.add_parser("deploy", help="deploy a shop, fill it"))
@@ -92,7 +92,7 @@ def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
 
 
 def _configure_page_facts(deploy: argparse.ArgumentParser) -> None:
-    """What the shop's page says to buyers."""
+    """Add the options for the information that the storefront shows to buyers."""
     deploy.add_argument(
         "--rate",
         type=_rate,
@@ -122,7 +122,7 @@ def _rate(text: str) -> dict[str, Any]:
 
 
 def run_deploy(arguments: argparse.Namespace) -> int:
-    """Deploy, open, and print where the shop is."""
+    """Deploy and open the shop, and print its address."""
     from chandlery.shop_contract.deploy import (
         Opening,
         deploy_shop,
@@ -183,7 +183,7 @@ def run_receipt(arguments: argparse.Namespace) -> int:
 
 
 def run_page(arguments: argparse.Namespace) -> int:
-    """Write the page, and print its hash."""
+    """Write the storefront as one file, and print its hash."""
     from chandlery.shop_contract.receipt import shop_of
 
     endpoint = _endpoint(arguments)
@@ -197,7 +197,7 @@ def run_page(arguments: argparse.Namespace) -> int:
 
 
 def _silent(line: str) -> None:
-    """With --json nothing but the document is printed."""
+    """Discard a progress line, because --json prints only the result."""
 
 
 def _progress(line: str) -> None:
@@ -214,8 +214,11 @@ def _owner(arguments: argparse.Namespace) -> Any:
 
 
 def _network(arguments: argparse.Namespace) -> Path | None:
-    """The local network that the shop is for: the one that was named, or the one that
-    the accounts lie in, unless the endpoint is of another chain."""
+    """Return the directory of the local network on which the shop is deployed, or None.
+
+    That is --network, or the directory of the --demo-key file unless the endpoint
+    belongs to another chain.
+    """
     from chandlery.shop_contract.jsonrpc import JsonRpc
 
     if arguments.demo_key is None:

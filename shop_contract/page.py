@@ -1,11 +1,9 @@
-"""`chandlery shop page`: the shop as one HTML file, for any web space or a disk.
+"""`chandlery shop page`: writes the storefront as one self-contained HTML file.
 
-It asks nodes that answer pages from everywhere, and proves what they say from the chain
-and the contract that are written into it. Its hash tells whether it was changed.
-
-Scripts, styles and pictures are within the file, and so is what the page begins with:
-the chain, the shop and its nodes. Its policy allows these very scripts and styles
-alone: a page from a disk may not import files.
+The file works from any web host or from a disk. It contains its scripts, styles and
+images, the genesis hash, the contract's address and the URLs of public nodes. It
+verifies the nodes' responses against that genesis, and its own hash shows whether it
+was modified. Its content security policy allows only its inline scripts and styles.
 """
 
 import argparse
@@ -40,8 +38,11 @@ PROBE = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
 def write_page(
     endpoint: str, shop: dict[str, Any], nodes: list[str], out: Path
 ) -> list[str]:
-    """Write the file; `nodes` are asked by it, by default those that the shop and the
-    chain name. Returns what to tell. Raises ShopError."""
+    """Write the page, and return the lines to print. Raises ShopError.
+
+    `nodes` are the URLs that the page will query. They default to `endpoint` and the
+    nodes that the shop and the chain announce.
+    """
     rpc = JsonRpc(endpoint)
     found = nodes or [endpoint, *_named(shop), *_published(rpc)]
     known = list(dict.fromkeys(map(_plain, found)))
@@ -95,7 +96,7 @@ def _named(shop: dict[str, Any]) -> list[str]:
 
 
 def _published(rpc: JsonRpc) -> list[str]:
-    """What nodes tell the public; older ones tell nothing."""
+    """Return the announced public URLs, or none if the node lacks that method."""
     with suppress(RpcRefusal):
         return [record["url"] for record in rpc.call("chandlery_publicNodes")]
     return []
@@ -109,9 +110,9 @@ def _plain(url: str) -> str:
 
 
 def _is_public(url: str) -> bool:
-    """Whether a page may ask this node that came from a disk or another server."""
+    """Return whether the node allows cross-origin requests from any page."""
     if urlsplit(url).username is not None:
-        return False  # whoever opened the page would read the password
+        return False  # Anyone with the page could read the password.
     request = post(url, PROBE)
     request.add_header("Origin", "null")
     try:
@@ -122,7 +123,7 @@ def _is_public(url: str) -> bool:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery shop page`."""
+    """Add the arguments of `chandlery shop page`."""
     parser.description = (
         "write the whole shop as one HTML file, which works from a disk and from any "
         "web space; the chain, the contract and the nodes that it asks are within it. "
@@ -143,7 +144,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def one_file(config: Mapping[str, Any]) -> str:
-    """The page; `config` is what a node's config.json says, with `genesis`."""
+    """Return the page's HTML. `config` is like a node's config.json, plus `genesis`."""
     whole = InlinedPage(directory())
     picture = (directory() / "static" / "candle.svg").read_bytes()
     nodes = " ".join(node["url"] for node in config["shop"]["nodes"])

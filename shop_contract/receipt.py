@@ -1,7 +1,7 @@
-"""Creates an order's receipt: its events, and a node's proofs of them.
+"""Creates an order's receipt, which holds the order's events and their Merkle proofs.
 
-`chandlery verify` checks the document offline (node/chain/proofs.py has its
-format). A node with a log index finds the events in at most two requests.
+`chandlery verify` checks a receipt offline; node/chain/proofs.py defines the format. On
+a node with a log index, finding the events takes at most two requests.
 """
 
 from collections.abc import Iterator
@@ -25,12 +25,15 @@ from chandlery.shop_contract.jsonrpc import (
 FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
 BLOCKS_A_QUERY = 1_000
-"""The range of the first query, and of all if a node refuses a wider one."""
+"""Number of blocks in the first log query, and in every query if the node rejects a
+wider range.
+"""
 
 
 def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
-    """The receipt of one order. Raises ShopError if the order or its proofs do not
-    exist."""
+    """Return an order's receipt. Raises ShopError if the order or its proofs are
+    missing.
+    """
     logs = _order_logs(rpc, shop, order_id)
     times = {number: _time_of(rpc, number) for number in _unique(logs, "blockNumber")}
     proofs = [
@@ -49,12 +52,14 @@ def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
 
 
 def find_shop(endpoint: str) -> str:
-    """The address of the shop that a node's own page shows. Raises ShopError."""
+    """Return the address of the shop that a node's storefront uses. Raises ShopError."""
     return str(shop_of(endpoint)["address"])
 
 
 def shop_of(endpoint: str) -> dict[str, Any]:
-    """What a node's own page says of its shop: address, first block, nodes."""
+    """Return the address, first block and nodes of the shop that a node's storefront
+    uses. Raises ShopError.
+    """
     url = f"{endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
     try:
         with open_url(post(url), timeout_s=10) as response:
@@ -70,7 +75,7 @@ def shop_of(endpoint: str) -> dict[str, Any]:
 
 
 def _order_logs(rpc: JsonRpc, shop: str, order_id: int) -> list[dict[str, Any]]:
-    """The order's events, oldest first."""
+    """Return the order's event logs, oldest first. Raises ShopError if there are none."""
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
     wanted = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
     found: list[dict[str, Any]] = []
@@ -87,7 +92,9 @@ def _order_logs(rpc: JsonRpc, shop: str, order_id: int) -> list[dict[str, Any]]:
 def _pages_backwards(
     rpc: JsonRpc, wanted: dict[str, Any]
 ) -> Iterator[list[dict[str, Any]]]:
-    """The logs of the newest blocks, and then of all older ones."""
+    """Yield the matching logs one block range at a time, starting with the newest
+    range.
+    """
     to, span, may_widen = quantity(rpc, "eth_blockNumber"), BLOCKS_A_QUERY, True
     while to >= 0:
         first = max(0, to - span + 1)

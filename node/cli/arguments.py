@@ -1,4 +1,4 @@
-"""What users name on command lines: accounts, genesis files, numbers in bounds."""
+"""Parses and checks arguments that several commands share."""
 
 import argparse
 import re
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def add_trust(parser: argparse.ArgumentParser) -> None:
-    """`--trust`: what everything that is proven follows from."""
+    """Add `--trust` and `--continued`, the root of trust for verifying proofs."""
     parser.add_argument(
         "--trust",
         type=Path,
@@ -34,7 +34,10 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
 
 
 def trusted(arguments: argparse.Namespace) -> "Genesis":
-    """What `add_trust` asks for. Raises CommandError, GenesisError, Unreadable."""
+    """Load the genesis named by `--trust`, with the records accepted by `--continued`.
+
+    Raises CommandError, GenesisError or Unreadable.
+    """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
 
@@ -45,7 +48,9 @@ def trusted(arguments: argparse.Namespace) -> "Genesis":
 
 
 def _record(text: str) -> "Hash32":
-    """Also in groups, as it is read aloud."""
+    """Parse the hash of a continuation record, which may be split into groups of
+    digits.
+    """
     from chandlery.node.primitives.types import Hash32
 
     digits = "".join(text.split()).lower().removeprefix("0x")
@@ -57,8 +62,9 @@ def _record(text: str) -> "Hash32":
 
 
 def account(text: str) -> "Address":
-    """An address typed or pasted by a user. Raises CommandError, also for a wrong
-    checksum."""
+    """Parse an address from a user. Raises CommandError if its form or checksum is
+    wrong.
+    """
     from chandlery.node.primitives.keccak import parse_address
 
     try:
@@ -70,22 +76,25 @@ def account(text: str) -> "Address":
 
 
 def flag_of(name: str) -> str:
-    """The option of a setting, such as --rpc-port."""
+    """Return the command-line option for a setting, such as --rpc-port for rpc_port."""
     return "--" + name.replace("_", "-")
 
 
 def check_bounds(flag: str, value: int | None, least: int, most: int) -> None:
-    """Raises CommandError for a number that was given and is out of its bounds."""
+    """Raise CommandError if an option was given and its value is out of bounds."""
     if value is not None and not least <= value <= most:
         raise CommandError(f"{flag} must be between {least} and {most}, not {value}")
 
 
 def given(arguments: argparse.Namespace, names: Iterable[str]) -> dict[str, Any]:
-    """Those of the settings that somebody named."""
+    """Return the named arguments that have a non-empty, non-zero value."""
     return {name: value for name in names if (value := getattr(arguments, name))}
 
 
 def changed(asked: Mapping[str, Any], there: Mapping[str, Any]) -> str | None:
-    """The first setting that was asked for and is another one there: a chain goes on as
-    it was begun, and what would be ignored is refused."""
+    """Return the first requested setting that differs from the existing one, or None.
+
+    An existing chain keeps its settings, so callers reject such an option rather than
+    ignore it.
+    """
     return next((name for name in asked if asked[name] != there[name]), None)

@@ -1,8 +1,9 @@
-"""`chandlery changes list|propose|vote|withdraw`: settings of a running chain.
+"""`chandlery changes`: changes the settings of a running chain by vote.
 
-A validator proposes new settings from a height on, and a quorum votes for the same.
-Each vote is a transaction to a contract (`node/chain/changes.py`), signed with the key
-of a node directory; the first one deploys it.
+A validator proposes new settings that apply from a block height, and a quorum must vote
+for the same proposal. Each vote is a transaction to a contract
+(`node/chain/changes.py`), signed with a node's key. The first proposal deploys that
+contract.
 """
 
 import argparse
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 DEPLOYMENT_GAS = 2_000_000
 VOTE_GAS = 2_000_000
-"""With 64 validators, each of whose votes is counted."""
+"""The gas limit of a vote, which is enough to count the votes of 64 validators."""
 NOTHING = 0
 NO_VOTE = 2**256 - 1
 SETTINGS = {
@@ -53,7 +54,7 @@ SETTINGS = {
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery changes`."""
+    """Add the arguments of `chandlery changes`."""
     parser.description = "change limits, times and hard fork of a running chain"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser(
@@ -102,7 +103,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run_list(arguments: argparse.Namespace) -> int:
-    """What holds, what comes, and what is voted on."""
+    """Print the current settings, the scheduled change and the open proposals."""
     status = _status(arguments.url)
     coming = status["next_settings"]
     proposals = [
@@ -142,7 +143,9 @@ def run_list(arguments: argparse.Namespace) -> int:
 
 
 def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> None:
-    """Who runs what, and who follows a change: the one that waits, or any."""
+    """Print each validator's release, and whether it supports the scheduled change, or
+    any change if none is scheduled.
+    """
     change = Change.of_json(coming or status["settings"])
     behind = left_behind(status, change)
     rows = [
@@ -160,7 +163,7 @@ def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> No
 
 
 def run_propose(arguments: argparse.Namespace) -> int:
-    """Vote for settings of one's own."""
+    """Propose new settings by voting for them."""
     status = _status(arguments.rpc)
     given = {name: getattr(arguments, name) for name in (*SETTINGS, "fork")}
     named = {name: value for name, value in given.items() if value is not None}
@@ -175,7 +178,7 @@ def run_propose(arguments: argparse.Namespace) -> int:
 
 
 def run_vote(arguments: argparse.Namespace) -> int:
-    """Vote for what others want."""
+    """Vote for another validator's open proposal."""
     status = _status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
     wanted = [Change.decode(word) for word in _wishes(arguments.rpc) if word != NOTHING]
@@ -192,7 +195,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
 
 
 def run_withdraw(arguments: argparse.Namespace) -> int:
-    """Vote for no change."""
+    """Vote to keep the current settings."""
     if not _is_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", Exit.CHECK_FAILED)
     return _send(arguments, NOTHING, "no change is wanted")
@@ -208,7 +211,7 @@ def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any])
         raise CommandError(str(error)) from None
     try:
         return _send(arguments, word, _shown(change.to_json(), status))
-    except RpcAnswerError:  # a busy chain has gone on by dozens of blocks meanwhile
+    except RpcAnswerError:  # A busy chain may have advanced too far meanwhile.
         head = _status(arguments.rpc)["head"]["height"]
         _check_notice(change.height, head, Exit.CHECK_FAILED)
         raise
@@ -235,8 +238,9 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
 
 
 def _check_followers(change: Change, status: dict[str, Any]) -> None:
-    """Refuse what would stop the chain, and any hard fork that a validator does not
-    know; warn of what else stops some."""
+    """Raise CommandError if a change would halt the chain, or is a hard fork that a
+    validator does not support. Warn if it would stop only a few validators.
+    """
     behind = left_behind(status, change)
     if not behind:
         return
@@ -251,7 +255,9 @@ def _check_followers(change: Change, status: dict[str, Any]) -> None:
 
 
 def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
-    """Refuse more gas in a round than this validator's machine executes."""
+    """Raise CommandError if the change allows more gas per round than this machine can
+    execute.
+    """
     now = status["settings"]
     if (
         change.gas_limit * now["round_timeout_ms"]
@@ -269,8 +275,9 @@ def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
 
 
 def machine_problem(change: Change, factor: int, speed: "Calibration") -> str:
-    """Why a machine cannot execute the gas within half of the longest round, which is
-    `factor` timeouts; empty if it can."""
+    """Return why a machine cannot execute a full block in half of the longest round, or
+    "" if it can. The longest round lasts `factor` round timeouts.
+    """
     most_s = change.round_timeout_ms * factor / 2_000
     needed_s = change.gas_limit / speed.gas_per_s
     if needed_s <= most_s:
@@ -283,7 +290,7 @@ def machine_problem(change: Change, factor: int, speed: "Calibration") -> str:
 
 
 def _deploy(arguments: argparse.Namespace) -> None:
-    """Make the contract, if this is the chain's first vote about settings."""
+    """Deploy the voting contract unless the chain already has it."""
     if not _is_deployed(arguments.rpc):
         from chandlery.node.chain.contracts import changes_initcode
 
@@ -308,7 +315,7 @@ def _status(url: str) -> dict[str, Any]:
 
 
 def _wishes(url: str) -> dict[int, list[str]]:
-    """What validators want, and who wants it."""
+    """Return the validators that voted for each proposal, keyed by its packed form."""
     if not _is_deployed(url):
         return {}
     members = call(url, "qbft_getValidatorsByBlockNumber", "latest")
@@ -322,8 +329,9 @@ def _wishes(url: str) -> dict[int, list[str]]:
 
 
 def _is_open(word: int, status: dict[str, Any]) -> bool:
-    """Whether votes for it could still decide something: not those of earlier changes,
-    nor of the one that waits."""
+    """Return whether votes for a proposal can still have an effect. They cannot if its
+    height has passed or it is already scheduled.
+    """
     coming = status["next_settings"]
     if word == NOTHING:
         return coming is not None
@@ -345,21 +353,23 @@ def _shown(settings: dict[str, Any], status: dict[str, Any]) -> str:
 
 
 def _when(text: str) -> str:
-    """A height, or +BLOCKS after the head."""
+    """Check that an argument is a block height or has the form +BLOCKS."""
     if not re.fullmatch(r"\+?[0-9]{1,12}", text.strip()):
         raise argparse.ArgumentTypeError("a height, or +BLOCKS from now, such as +1000")
     return text.strip()
 
 
 def _height(text: str, head: int) -> int:
-    """The height that `_when` names. Raises CommandError."""
+    """Convert the value of `--at` to a height. Raises CommandError if it is too soon."""
     height = int(text) + (head if text.startswith("+") else 0)
     _check_notice(height, head, Exit.USAGE)
     return height
 
 
 def _check_notice(height: int, head: int, code: Exit) -> None:
-    """Refuse a vote that would come too late, in the next block at the earliest."""
+    """Raise CommandError if a vote in the next block would be too late for a change at
+    `height`.
+    """
     if height <= head + NOTICE:
         raise CommandError(
             f"block {height} is too soon: the chain is at {head}, and the deciding "

@@ -1,5 +1,7 @@
-"""`chandlery dev`: a single-process chain for contract development, with the arguments
-of anvil, also for forking another chain."""
+"""`chandlery dev`: a single-process chain for contract development.
+
+It accepts anvil's arguments, including those for forking another chain.
+"""
 
 import argparse
 import os
@@ -38,7 +40,7 @@ NUMBERS = {
         "`safe` is so many blocks behind, `finalized` twice as many (0)",
     ),
 }
-"""Settings by name: flags, unit, least, most, meaning."""
+"""The flags, metavar, minimum, maximum and help text of each numeric setting."""
 SWITCHES = {
     "auto_impersonate": "let every account send without a key",
     "mixed_mining": "with --block-time: seal transactions at once, too",
@@ -65,7 +67,7 @@ FORK_NUMBERS = {
         "what the provider grants",
     ),
 }
-"""Settings by name: flag, unit, meaning."""
+"""The flag, metavar and help text of each numeric fork setting."""
 ALIASES = {
     "block": "--fork-block-number",
     "compute_units_per_second": "--cups",
@@ -79,8 +81,8 @@ HEADER = "--fork-header"
 TRANSACTION = "--fork-transaction-hash"
 TOKEN_BYTES = 24
 TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
-CHAIN_ID_MAX = 2**63 - 37  # EIP-2294
-MAX_TRANSACTION_BYTES = 131_072  # node.execution.executor, which is slow to import
+CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this limit.
+MAX_TRANSACTION_BYTES = 131_072  # Copied from the executor, which imports slowly.
 MNEMONIC_WORDS = (12, 15, 18, 21, 24)
 BEGUN_WITH = (
     "chain_id",
@@ -90,7 +92,7 @@ BEGUN_WITH = (
     "mnemonic",
     "derivation_path",
 )
-"""What a chain keeps."""
+"""The settings that are fixed when a stored chain is created."""
 NOT_OF_NETWORKS = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
@@ -100,7 +102,7 @@ NOT_OF_NETWORKS = (
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery dev`."""
+    """Add the arguments of `chandlery dev`."""
     parser.description = "a development chain: ten known accounts, seals at once"
     parser.add_argument(
         "--host",
@@ -161,7 +163,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_accounts(parser: argparse.ArgumentParser) -> None:
-    """Arguments for the keys of the funded accounts."""
+    """Add the arguments that select the keys of the funded accounts."""
     parser.add_argument("-m", "--mnemonic", help="of the funded accounts")
     parser.add_argument(
         "--derivation-path", metavar="PATH", help="of their keys (m/44'/60'/0'/0)"
@@ -169,13 +171,15 @@ def _add_accounts(parser: argparse.ArgumentParser) -> None:
 
 
 def _fork_name(text: str) -> str:
-    """Accept the spellings of other development chains too: Cancun, merge, latest."""
+    """Normalise a hard fork's name, accepting spellings such as Cancun, merge and
+    latest.
+    """
     aliases = {"merge": Hardfork.PARIS.label, "latest": HARDFORKS[-1]}
     return aliases.get(text.lower(), text.lower())
 
 
 def _add_rules(parser: argparse.ArgumentParser) -> None:
-    """Arguments for what blocks and contracts may do."""
+    """Add the arguments for the hard fork and for the gas and code size limits."""
     gas = parser.add_mutually_exclusive_group()
     gas.add_argument("--gas-limit", type=int, help="of a block (30000000)")
     gas.add_argument(
@@ -208,7 +212,7 @@ def _add_rules(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_sealing(parser: argparse.ArgumentParser) -> None:
-    """Arguments for mining and timestamps."""
+    """Add the arguments for mining and timestamps."""
     sealing = parser.add_mutually_exclusive_group()
     sealing.add_argument(
         "-b",
@@ -232,7 +236,7 @@ def _add_sealing(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run until Ctrl-C."""
+    """Run the dev chain until Ctrl-C."""
     if arguments.validators is not None:
         return _run_network(arguments)
     from chandlery.node.config import RpcConfig
@@ -284,13 +288,13 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _origins(given: list[str]) -> tuple[str, ...]:
-    """Each may be a list, as it is typed for other servers."""
+    """Return the CORS origins, splitting any comma-separated lists."""
     parts = [part.strip() for text in given for part in text.split(",")]
     return tuple(part for part in parts if part)
 
 
 def _check(arguments: argparse.Namespace) -> None:
-    """Refuse numbers out of range."""
+    """Raise CommandError for a number out of range or an invalid derivation path."""
     check_bounds("--port", arguments.port, 0, 65_535)
     check_bounds("--chain-id", arguments.chain_id, 1, CHAIN_ID_MAX)
     check_bounds("--gas-limit", arguments.gas_limit, 21_000, MOST)
@@ -309,8 +313,11 @@ def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
 
 
 def read_mnemonic(text: str | None) -> str | None:
-    """Normalise a mnemonic as wallets do. A misspelt word would give other accounts, so
-    it is reported, by position only, since the words are secret."""
+    """Normalise the whitespace in a mnemonic, as wallets do.
+
+    A misspelt word would silently give other accounts, so it raises CommandError. The
+    error names only the word's position, because the words are secret.
+    """
     words = (text or "").split()
     if len(words) in MNEMONIC_WORDS:
         from eth_account.hdaccount.mnemonic import Mnemonic
@@ -320,7 +327,7 @@ def read_mnemonic(text: str | None) -> str | None:
         strange = [at for at, word in enumerate(words, 1) if word not in known]
         if (
             strange and len(strange) <= len(words) // 4
-        ):  # otherwise it is in another language
+        ):  # More unknown words indicate another language.
             raise CommandError(
                 f"--mnemonic: word {strange[0]} is none of the English ones (BIP-39)"
             )
@@ -328,7 +335,7 @@ def read_mnemonic(text: str | None) -> str | None:
 
 
 def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
-    """Refuse options that a chain which is there would ignore."""
+    """Raise CommandError for an option that conflicts with the chain stored in --dir."""
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import Journal
 
@@ -357,8 +364,9 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
 
 
 def _token_for(host: str) -> str:
-    """The token from the environment; generated if the chain is reachable from other
-    machines."""
+    """Return the bearer token from the environment. Without one, generate a token if
+    other machines can reach `host`.
+    """
     from chandlery.node.rpc.access import is_loopback
 
     given = os.environ.get(TOKEN_VARIABLE, "")
@@ -398,7 +406,7 @@ def _run_network(arguments: argparse.Namespace) -> int:
 
 
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
-    """All of them."""
+    """Add the options that anvil has for the initial state, mining and state dumps."""
     group = parser.add_argument_group("beginning and end, as with anvil")
     for name, (flags, unit, *_, text) in NUMBERS.items():
         group.add_argument(*flags, type=int, dest=name, metavar=unit, help=text)
@@ -417,17 +425,20 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 class _Version(argparse.Action):
-    """Tools run `anvil --version` before they start a node."""
+    """Prints the version, because tools run `anvil --version` before starting a node."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
-        from importlib.metadata import version  # slow to import
+        from importlib.metadata import version  # This import is slow.
 
         print(f"chandlery {version('chandlery')}")
         parser.exit()
 
 
 def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Those that were given, as fields of DevSettings. Raises CommandError."""
+    """Return the anvil options that were given, as fields of DevSettings.
+
+    Raises CommandError for invalid or conflicting options.
+    """
     found: dict[str, Any] = {}
     for name, (flags, _, least, most, _) in NUMBERS.items():
         value = getattr(arguments, name)
@@ -451,7 +462,10 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def state_files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
-    """What to load at the start and to write at the end. Raises CommandError."""
+    """Return the state files to load at startup and to write at shutdown.
+
+    Raises CommandError if the file of --load-state does not exist.
+    """
     load, dump = arguments.load_state, arguments.dump_state
     if arguments.state:
         dump = arguments.state
@@ -462,7 +476,7 @@ def state_files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None
 
 
 def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
-    """--fork-url and what belongs to it."""
+    """Add --fork-url and the options that depend on it."""
     group = parser.add_argument_group("forking another chain")
     group.add_argument(
         "-f",
@@ -500,8 +514,10 @@ def _with_alias(name: str, flag: str) -> list[str]:
 
 
 def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
-    """The settings of a fork; None without --fork-url. Raises CommandError and
-    ForkRefused."""
+    """Return the fork's settings, or None without --fork-url.
+
+    Raises CommandError or ForkRefused.
+    """
     given: dict[str, Any] = {}
     for name, (flag, _, _) in FORK_NUMBERS.items():
         value = getattr(arguments, f"fork_{name}")

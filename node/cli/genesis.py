@@ -1,8 +1,8 @@
-"""`chandlery genesis agree|continue`: the same genesis on the machine of everybody who
-founds a network, and going on without validators whose keys are lost.
+"""`chandlery genesis`: creates a network with other operators, or continues one.
 
-Those who are left run `continue` as they founded the chain: all the same command, whose
-hash they compare.
+With `agree`, each founder derives the same genesis on their own machine. With
+`continue`, the remaining validators resume a chain that has lost its quorum's keys. In
+both cases, all operators run the same command and compare the hash that it prints.
 """
 
 import argparse
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 TIMERS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
 LIMITS = {"gas_limit": 21_000, **dict.fromkeys(TIMERS, 1)}
-"""Options that are whole numbers, and the least they may be."""
+"""The minimum value of each integer option."""
 FARTHEST_S = 366 * 24 * 3600
 WEI = 10**18
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery genesis`."""
+    """Add the arguments of `chandlery genesis`."""
     parser.description = "agree on the genesis of a network with others"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     agree = actions.add_parser(
@@ -86,7 +86,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run_agree(arguments: argparse.Namespace) -> int:
-    """Print the hash to compare, and prepare the caller's node."""
+    """Derive the genesis, install it in the user's node, and print its hash."""
     from chandlery.node.networks.founding import agree, read_lines, settle
 
     founders = read_lines(arguments.lines)
@@ -141,8 +141,7 @@ def _print(
 
 
 def timestamp_of(text: str) -> int:
-    """Seconds since 1970, from digits or an ISO date with its zone. Raises
-    CommandError."""
+    """Parse a Unix time, or an ISO 8601 date with a time zone. Raises CommandError."""
     text = text.strip()
     if re.fullmatch("[0-9]{1,18}", text):
         seconds = int(text)
@@ -190,7 +189,10 @@ def _funded(text: str) -> "tuple[Address, int]":
 
 
 def _own_node(founders: "list[Founder]") -> Path | None:
-    """The node of this machine that is meant, if it is the only one."""
+    """Find the founder's node in the working directory or one level below it.
+
+    Return None if there is none. Raises CommandError if there are several.
+    """
     from chandlery.node.storage.keystore import KEY_FILE, KeyFileError, node_address
 
     members = {founder.address for founder in founders}
@@ -200,7 +202,7 @@ def _own_node(founders: "list[Founder]") -> Path | None:
             if key.exists() and node_address(key.parent) in members:
                 found.append(key.parent)
         except KeyFileError:
-            continue  # another program's file
+            continue  # The file belongs to another program.
     if len(found) > 1:
         names = ", ".join(map(str, found))
         raise CommandError(f"several nodes here are in the lines ({names}): add --node")
@@ -237,7 +239,7 @@ with --i-understand."""
 
 
 def add(actions: Any) -> None:
-    """The action of `chandlery genesis`."""
+    """Add the subcommand `chandlery genesis continue`."""
     action = actions.add_parser(
         "continue",
         help="go on without validators whose keys are lost for ever",
@@ -258,7 +260,7 @@ def add(actions: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the hash to compare."""
+    """Write the continuation record, and print its hash for the operators to compare."""
     from chandlery.node.networks.founding import continue_without
 
     lost = [account(text) for text in arguments.without]

@@ -1,8 +1,8 @@
-"""`chandlery join GENESIS --peer LINE`: follow an existing chain by a node of your own.
+"""`chandlery join`: runs a follower node on an existing chain.
 
-The first call makes the node's folder and key; every call runs the node until Ctrl-C.
-The same replaces a lost disk, with a copy of the node's key or a new one that is voted
-in.
+The first call creates the node's directory and key. The command also replaces a node
+whose disk was lost, either with a backup of its key or with a new key that the
+validators then vote in.
 """
 
 import argparse
@@ -28,11 +28,11 @@ TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
 DEFAULT_DIRECTORY = "my-node"
 FORMER_DIRECTORY = "node"
-"""The default of earlier releases: a node that is there goes on."""
+"""The default directory of earlier releases. It is still used if it holds a node."""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery join`."""
+    """Add the arguments of `chandlery join`."""
     parser.description = "follow an existing chain with a node of your own"
     parser.add_argument(
         "genesis",
@@ -82,7 +82,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Make the node if there is none, say where it answers, and run it."""
+    """Create the node if it does not exist, print its URLs, and run it."""
     from chandlery.node.app.main import run_node
     from chandlery.node.config import load_config
     from chandlery.node.networks.founding import read_lines, settle
@@ -132,7 +132,9 @@ def run(arguments: argparse.Namespace) -> int:
 def _stage(
     stack: ExitStack, snapshot: Path | None, directory: Path, genesis: "Genesis"
 ) -> "StagedSnapshot | None":
-    """The verified snapshot, unless the node has blocks from an earlier call."""
+    """Verify and stage a snapshot. Return None if none was given, or if the node
+    already has blocks.
+    """
     from chandlery.node.app.restore import has_blocks, staged_snapshot
     from chandlery.node.cli.snapshots import progress_printer
     from chandlery.node.config import load_config
@@ -152,7 +154,9 @@ def _stage(
 
 
 def _is_started(network: Path, directory: Path) -> bool:
-    """Whether the supervisor of a local network runs the node from now on."""
+    """Return whether the node belongs to a local network, whose supervisor runs it. A
+    running supervisor is asked to start the node now.
+    """
     from chandlery.node.networks.repair import start_in
 
     if directory.parent.resolve() != network.resolve():
@@ -176,7 +180,7 @@ def _make(
     place: "NodeAddresses | None",
     peers: "list[Founder]",
 ) -> None:
-    """A new node; ports that nobody asked for are free ones."""
+    """Create the node, choosing free ports where the default ones are unavailable."""
     from chandlery.common.ports import free_ports, is_taken
     from chandlery.node.networks.founding import create_node
     from chandlery.node.storage.keystore import load_key
@@ -196,7 +200,7 @@ def _make(
 
 
 def _endpoint(peers: "list[Founder]") -> str:
-    """Where others dial the node: on this machine alone if its peers are there."""
+    """Return the default peer address: loopback if all peers are local, else AUTO."""
     from chandlery.node.config import AUTO
     from chandlery.node.gossip.records import is_near
 
@@ -205,7 +209,7 @@ def _endpoint(peers: "list[Founder]") -> str:
 
 
 def _genesis(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
-    """The genesis of a file or node, and the node's shop if it has one."""
+    """Return the genesis from a file or a node's URL, and that node's shop, if any."""
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
 
@@ -226,7 +230,7 @@ def _shop(node: str) -> dict[str, Any] | None:
         shop = config.get("shop")
         return {"address": str(shop["address"]), "block": int(shop["block"])}
     except (CommandError, ValueError, LookupError, TypeError, AttributeError):
-        return None  # a network without a shop
+        return None  # The network has no shop.
 
 
 def _download(url: str, most: int) -> bytes:
@@ -246,7 +250,11 @@ def _download(url: str, most: int) -> bytes:
 
 
 def _confirm(genesis: "Genesis", given: str | None, is_file: bool) -> None:
-    """A node could answer for another chain: somebody has to know the right hash."""
+    """Check the genesis hash against `given`, or have the user confirm a downloaded
+    one.
+
+    A node could serve the genesis of another chain. Raises CommandError.
+    """
     digest = "0x" + genesis.digest.hex()
     if given is not None:
         if "".join(given.split()).lower().removeprefix("0x") != genesis.digest.hex():

@@ -1,4 +1,4 @@
-"""`chandlery keys new|import|show`: key files (Web3 Secret Storage v3)."""
+"""`chandlery keys`: manages encrypted key files (Web3 Secret Storage v3)."""
 
 import argparse
 import os
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery keys`."""
+    """Add the arguments of `chandlery keys`."""
     parser.description = "make, import and show key files"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     new = actions.add_parser("new", help="make a key file")
@@ -46,8 +46,10 @@ def run_import(arguments: argparse.Namespace) -> int:
 
 
 def run_show(arguments: argparse.Namespace) -> int:
-    """Decrypt the file as a check, and print the address. Nothing is signed, so a file
-    that others can read causes only a warning."""
+    """Decrypt the key file to check it, and print its address.
+
+    Nothing is signed, so a file that other users can read causes only a warning.
+    """
     from chandlery.common.documents import Exposed, read_bytes
     from chandlery.common.keystore import read_key
     from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -77,7 +79,7 @@ def _save(arguments: argparse.Namespace, key: "PrivateKey") -> int:
     password = os.environ.get(VARIABLE)
     if not password:
         password = ask("password: ")
-        # A typo would make the key unusable.
+        # Ask twice, because a typo in the password would make the key unusable.
         if password and sys.stdin.isatty() and ask("again: ") != password:
             raise CommandError("the two passwords differ: nothing was written")
     if not password:

@@ -1,10 +1,10 @@
-"""The `chandlery` command: finds subcommands by entry points and runs them.
+"""The `chandlery` command, which finds its subcommands through entry points.
 
-Any installed package can add a command to the group `chandlery.commands`. The entry
-point's name is the command; its value is a function `configure(parser)` that adds
-arguments and calls `parser.set_defaults(run=function)`; `run(arguments)` returns the
-exit code. The default `extras` names the extras that the command needs. So packages
-need not import each other.
+Any installed package can add a command to the entry point group `chandlery.commands`.
+The entry point's name is the command. Its value is a function `configure(parser)` that
+adds argparse arguments and calls `parser.set_defaults(run=function)`. That function
+receives the parsed arguments and returns the exit code. The optional default `extras`
+names the package extras that the command needs.
 """
 
 import argparse
@@ -28,7 +28,7 @@ FIRST = {
     "network up net": "four validators that stay, in the folder net",
     "dev": "a chain for tests, which seals at once",
 }
-"""What a newcomer types, with what it does."""
+"""The commands that the overview suggests to a new user, with their descriptions."""
 GROUPS = {
     "a chain of your own": ("network", "dev", "shop", "fault", "init", "start"),
     "a chain with others": (
@@ -40,14 +40,14 @@ GROUPS = {
     "in virtual time": ("simulate", "replay"),
 }
 COMPILED = ("start", "simulate")
-"""Commands that run the compiled node, where the process is theirs alone."""
+"""The commands that use the compiled node, unless another program calls `main`."""
 OTHERS = "of other packages"
 
 Run = Callable[[argparse.Namespace], int]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; no traceback reaches the user."""
+    """Run one command and return its exit code. Errors are printed without a traceback."""
     words = list(sys.argv[1:] if argv is None else argv)
     try:
         if argv is None and words and words[0] in COMPILED:
@@ -67,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _explain(error: Exception, words: list[str]) -> int:
-    """Print the error as one line; the traceback only on request."""
+    """Print an error and return its exit code. CHANDLERY_DEBUG adds the traceback."""
     if os.environ.get("CHANDLERY_DEBUG"):
         print(shown_traceback(error, words), file=sys.stderr)
     exit_code: int | None = getattr(error, "exit_code", None)
@@ -83,7 +83,7 @@ def _explain(error: Exception, words: list[str]) -> int:
         "Please report it with the output of the same command and CHANDLERY_DEBUG=1.",
         file=sys.stderr,
     )
-    return 70  # EX_SOFTWARE of sysexits.h
+    return 70  # This is EX_SOFTWARE in sysexits.h.
 
 
 def _dispatch(words: list[str]) -> int:
@@ -98,10 +98,10 @@ def _dispatch(words: list[str]) -> int:
     if name not in commands:
         said = (
             f" '{name}'" if name.isalpha() else ""
-        )  # otherwise it may be VARIABLE=secret
+        )  # Any other word could be VARIABLE=secret.
         raise CommandError(f"there is no command{said}; {_nearest(name, commands)}")
     if any(variable.startswith(PREFIX) for variable in os.environ):
-        from chandlery.node.config import check_variables  # not at every start
+        from chandlery.node.config import check_variables  # This import is slow.
 
         check_variables(os.environ)
     parser = _parser(name, commands[name])
@@ -117,8 +117,9 @@ def _dispatch(words: list[str]) -> int:
 
 
 def _explained(error: ModuleNotFoundError, name: str, extras: str) -> Exception:
-    """The error with installation instructions, if the command has `extras` and the
-    module is not ours."""
+    """Return an error with installation instructions if the command needs `extras` and
+    a whole package is missing. Otherwise return the original error.
+    """
     module = (error.name or "").partition(".")[0]
     if not extras or find_spec(module):
         return error
@@ -145,7 +146,7 @@ def _parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
 
 
 def _print_overview(commands: dict[str, EntryPoint]) -> None:
-    """What to begin with, then every command by what it is for."""
+    """Print the suggested first commands, and then all commands by group."""
     known = {name for names in GROUPS.values() for name in names}
     groups = {**GROUPS, OTHERS: sorted(commands.keys() - known)}
     print("usage: chandlery COMMAND [ARGUMENTS]\n\nto begin with:")

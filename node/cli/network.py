@@ -1,7 +1,7 @@
-"""`chandlery network up|down|status`, `init`, `fault`: a local network of processes.
+"""`chandlery network`, `init` and `fault`: manage a local network of node processes.
 
-`fault` works for nodes of a network and for components of a rung, through their
-supervisor.
+`fault` sends its request to a supervisor, so it also works on the components of a
+centralized topology.
 """
 
 import argparse
@@ -33,7 +33,7 @@ ACCOUNTS_MAX = 100_000
 
 
 def configure_init(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery init`."""
+    """Add the arguments of `chandlery init`."""
     parser.description = "make the directories of a new network"
     parser.add_argument("directory", type=Path)
     add_network_arguments(parser)
@@ -42,8 +42,10 @@ def configure_init(parser: argparse.ArgumentParser) -> None:
 
 
 def add_network_arguments(parser: argparse.ArgumentParser) -> None:
-    """Arguments for a new network, shared with `network up`. Options not given are None
-    and use NetworkPlan's defaults."""
+    """Add the options for a new network, which `init` and `network up` share.
+
+    An option that is not given is None, and takes NetworkPlan's default.
+    """
     parser.add_argument("--validators", type=int, metavar="N", help="(4)")
     parser.add_argument("--chain-id", type=int, metavar="ID", help="(7101)")
     parser.add_argument("--host", help="address to listen on (127.0.0.1)")
@@ -91,7 +93,7 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_init(arguments: argparse.Namespace) -> int:
-    """Make the network and say where it is."""
+    """Create the network's directories and list its nodes."""
     from chandlery.node.networks.layout import create_network
 
     places = create_network(arguments.directory, plan_of(arguments))
@@ -112,7 +114,7 @@ def run_init(arguments: argparse.Namespace) -> int:
 
 
 def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
-    """The NetworkPlan for the arguments. Raises CommandError."""
+    """Return the plan of a new network from the arguments. Raises CommandError."""
     from chandlery.node.chain.genesis import ConsensusConfig
     from chandlery.node.networks.calibration import calibrate
     from chandlery.node.networks.layout import NetworkPlan
@@ -139,7 +141,7 @@ def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
 
 
 def _check(arguments: argparse.Namespace, plan: "NetworkPlan") -> None:
-    """Refuse numbers out of their bounds, before anything is measured or made."""
+    """Raise CommandError for a number out of range, or for overlapping port ranges."""
     from chandlery.node.networks.layout import MAX_NODES
 
     last_port = 65_535 - plan.validators + 1
@@ -175,7 +177,7 @@ MADE_WITH = (
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery network`."""
+    """Add the arguments of `chandlery network`."""
     parser.description = "run a local network: up, down, status"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
 
@@ -202,8 +204,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run_up(arguments: argparse.Namespace) -> int:
-    """Start the network; returns when every node answers, or stays with
-    --foreground."""
+    """Start the network, and return once its nodes respond.
+
+    With --foreground, run until Ctrl-C instead.
+    """
     from chandlery.node.config import ConfigError
     from chandlery.node.networks.layout import (
         NetworkError,
@@ -228,7 +232,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         for section in ("rpc", "p2p"):
             if getattr(arguments, f"{section}_port") == 0:
                 take_free_ports(directory, section)
-        # No network fails for these; the start tells what else is wrong.
+        # Metrics ports are not essential, and startup reports any other problem.
         with suppress(NetworkError, ConfigError):
             take_free_ports(directory, "metrics")
     places = read_network(directory)
@@ -261,8 +265,10 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
 
 
 def _outlook(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
-    """Whether those that run can make blocks; a node without its safety log runs, and
-    signs nothing."""
+    """Yield messages about whether the running validators form a quorum.
+
+    A validator that lost its safety log runs, but does not sign.
+    """
     from chandlery.node.chain.validators import quorum
 
     silent = [row for row in rows if row["silent"]]
@@ -280,7 +286,7 @@ def _outlook(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
 
 
 def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> None:
-    """Refuse options that a network which is there would ignore."""
+    """Raise CommandError for an option that conflicts with the existing network."""
     asked = given(arguments, MADE_WITH)
     if not asked:
         return
@@ -321,7 +327,7 @@ def _tell_if_slow(place: "NodePlace") -> None:
 
 
 def run_down(arguments: argparse.Namespace) -> int:
-    """Stop everything, and print what was stopped."""
+    """Stop all nodes, and print which were stopped."""
     from chandlery.node.networks.supervisor import stop_background
 
     stopped = stop_background(arguments.directory)
@@ -333,7 +339,7 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """One row per node. Exit code 1 if a node is not running or does not answer."""
+    """Print one row per node. The exit code is 1 if any node does not respond."""
     return _show(_status_rows(arguments.directory), arguments.json)
 
 
@@ -372,7 +378,7 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
     try:
         listed = call_control(directory / CONTROL_SOCKET, "list")["components"]
     except ControlError:
-        listed = []  # nodes may run without a supervisor, by `chandlery start`
+        listed = []  # Nodes run by `chandlery start` have no supervisor.
     processes = {row["name"]: row for row in listed}
     rows = []
     for place in places:
@@ -402,7 +408,7 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
                     row["silent"] = status["consensus"]["signing"]
                 row["starts"] = countdown(status)
             except CommandError:
-                pass  # the row shows that it did not answer
+                pass  # The row's empty height shows that the node did not respond.
         rows.append(row)
     return rows
 
@@ -414,11 +420,12 @@ OPERATIONS = {
     "restart": "start what is dead, or stop and start what runs",
 }
 ANSWER_TIMEOUT_S = 120.0
-"""A database that recovers takes its time."""
+"""Maximum wait for the supervisor. It is long because a database may need to recover.
+"""
 
 
 def configure_fault(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery fault`."""
+    """Add the arguments of `chandlery fault`."""
     parser.description = "kill, pause, resume or restart a node, or a part of a rung"
     parser.add_argument("directory", type=Path, help="of a network, or of a rung")
     actions = parser.add_subparsers(metavar="OPERATION", required=True)
@@ -434,7 +441,7 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
 
 
 def run_fault(arguments: argparse.Namespace) -> int:
-    """Ask the supervisor for it."""
+    """Ask the supervisor to kill, pause, resume or restart a component."""
     from chandlery.common.documents import did_you_mean
     from chandlery.common.processes.control import call_control, socket_in
 

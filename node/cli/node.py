@@ -1,5 +1,4 @@
-"""`chandlery node new|line|manifests`, `start`, `peers` and `compile`: one node of a
-network of several people."""
+"""`chandlery node`, `start`, `peers` and `compile`: create and run a single node."""
 
 import argparse
 import os
@@ -14,7 +13,7 @@ from chandlery.node.compiled import loading
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery node`."""
+    """Add the arguments of `chandlery node`."""
     parser.description = "make a node of your own, for a network with others"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     new = actions.add_parser("new", help="make its key, and print its public line")
@@ -41,7 +40,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
-    """Where the new node serves JSON-RPC and its pages."""
+    """Add the options for a new node's JSON-RPC address."""
     parser.add_argument(
         "--rpc-port", type=int, metavar="PORT", help="of JSON-RPC and pages (8545)"
     )
@@ -51,13 +50,13 @@ def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    """What was given of `add_rpc_arguments`, for node.toml."""
+    """Return the options of `add_rpc_arguments` that were given, as node.toml settings."""
     given = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
     return {key: value for key, value in given.items() if value is not None}
 
 
 def run_new(arguments: argparse.Namespace) -> int:
-    """Only the line goes to standard output, so that it can be piped."""
+    """Create a node. Only its peer line goes to stdout, so that it can be piped."""
     from chandlery.node.networks.founding import create_node
 
     directory: Path = arguments.directory
@@ -72,7 +71,7 @@ def run_new(arguments: argparse.Namespace) -> int:
 
 
 def run_manifests(arguments: argparse.Namespace) -> int:
-    """To standard output."""
+    """Print the node's deployment manifests to stdout."""
     from chandlery.node.networks.manifests import manifest
 
     print(manifest(arguments.directory, arguments.format), end="")
@@ -80,7 +79,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
 
 
 def run_line(arguments: argparse.Namespace) -> int:
-    """Print what `new` printed."""
+    """Print the node's peer line."""
     from chandlery.node.networks.founding import own_line
 
     _print(arguments, own_line(arguments.directory).line)
@@ -95,7 +94,7 @@ def _print(arguments: argparse.Namespace, line: str) -> None:
 
 
 def configure_start(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery start`; settings not given come from node.toml."""
+    """Add the arguments of `chandlery start`, which override node.toml."""
     parser.description = "run one node in the foreground"
     parser.add_argument("directory", type=Path, metavar="NODE_DIR")
     parser.add_argument("--rpc-port", type=int, metavar="PORT")
@@ -110,7 +109,7 @@ def configure_start(parser: argparse.ArgumentParser) -> None:
 
 
 def run_start(arguments: argparse.Namespace) -> int:
-    """Run until stopped; the exit code says how it ended."""
+    """Run the node until it stops, and return its exit code."""
     from chandlery.common.ports import is_taken
     from chandlery.node.app.main import run_node
     from chandlery.node.config import foreign_variables, load_config
@@ -130,14 +129,14 @@ def run_start(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.directory, overrides)
     host, port = config.metrics.host, config.metrics.port
     if arguments.metrics_port is None and is_taken(host, port):
-        # A node that nobody can scrape is better than none.
+        # Running with metrics on an unexpected port is better than not running.
         print(f"port {port} is taken: metrics get a free one", file=sys.stderr)
         config = load_config(arguments.directory, {**overrides, "metrics.port": 0})
     return run_node(config)
 
 
 def configure_peers(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery peers`."""
+    """Add the arguments of `chandlery peers`."""
     parser.description = "invite nodes to follow the chain through yours"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     allow = actions.add_parser("allow", help="let a node connect, without a restart")
@@ -159,7 +158,7 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
 
 
 def run_allow(arguments: argparse.Namespace) -> int:
-    """Write the address into the node's folder."""
+    """Add an address to the invitations in the node's directory."""
     from chandlery.node.cli.arguments import account
     from chandlery.node.storage.directory import give_to_owner
     from chandlery.node.transport.settings import Invitations
@@ -196,7 +195,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
 
 def run_invited(arguments: argparse.Namespace) -> int:
-    """One address a line."""
+    """Print the invited addresses, one per line."""
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)
@@ -214,7 +213,7 @@ def _check_is_node(directory: Path) -> None:
 
 
 def configure_compile(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery compile`."""
+    """Add the arguments of `chandlery compile`."""
     parser.description = "compile the node for this machine: blocks take less CPU"
     parser.add_argument(
         "--quiet", action="store_true", help="say nothing if it is compiled already"
@@ -223,7 +222,7 @@ def configure_compile(parser: argparse.ArgumentParser) -> None:
 
 
 def run_compile(arguments: argparse.Namespace) -> int:
-    """Nodes that are started afterwards run it."""
+    """Compile the node. Only nodes that start afterwards use the compiled code."""
     from chandlery.node.compiled.building import NotCompiled, build
 
     files = loading.sources()

@@ -1,15 +1,14 @@
-"""`chandlery recover NODE_DIR`: lets a validator sign again after losing its safety
-log.
+"""`chandlery recover`: lets a validator sign again after it lost its safety log.
 
 The content of the lost log is unknown. If the validator signs again at a height where
-it had signed before, two conflicting blocks could become final. By running this command
-the operator confirms that this is impossible: the key is used nowhere else, and the
-given height is above everything it has signed. The default is the height after the
-newest block stored here, which the validator may have been working on and the others
-will complete.
+it signed before, two conflicting blocks could become final. By running this command,
+the operator confirms that this cannot happen: the key is used nowhere else, and it has
+signed nothing above the given height. The default is the height after the node's newest
+block, which the validator may have been working on and the others will complete.
 
-If more than f validators lost their logs, the others cannot complete it. Then stop all
-nodes, and recover each affected one above the newest block that any of them has.
+If more than f validators lost their logs, the others cannot complete that block. The
+operators must then stop all nodes, and recover each affected validator above the newest
+block that any node has.
 """
 
 import argparse
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery recover`."""
+    """Add the arguments of `chandlery recover`."""
     parser.description = "let a validator go on whose safety log or blocks are lost"
     parser.add_argument("directory", type=Path, metavar="NODE_DIR")
     parser.add_argument(
@@ -53,7 +52,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Keep the old log beside, make a new one that forbids all up to the height."""
+    """Move the old safety log aside, and create one that allows signing only above the
+    chosen height.
+    """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.storage.directory import StateDirectory
     from chandlery.node.storage.keystore import node_address
@@ -95,7 +96,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _begin_again(arguments: argparse.Namespace) -> int:
-    """Blocks are anybody's: no safety is at stake, but there must be somebody."""
+    """Move the stored blocks aside, so that the node fetches them again from its peers.
+
+    This needs no confirmation, because it cannot cause conflicting signatures.
+    """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
     from chandlery.node.storage.directory import StateDirectory, is_returning
@@ -128,13 +132,16 @@ def _begin_again(arguments: argparse.Namespace) -> int:
 def _check_others_can_go_on(
     directory: Path, genesis: "Genesis", above: int | None
 ) -> None:
-    """Refuse what would leave a chain that nobody can continue. The default leaves the
-    next block to the others, `above` all blocks up to it."""
+    """Raise CommandError if the recovery would leave the chain without a quorum.
+
+    The other validators must be able to produce the next block without this one, or all
+    blocks up to `above` if it is given.
+    """
     from chandlery.node.chain.validators import faulty_max
 
     height, members = _head(directory, genesis)
     if faulty_max(len(members)) == 0:
-        # The chain waits for this node: others are ahead by one block at most.
+        # Every block needs this node, so the others are at most one block ahead.
         if above is None or above > height + (len(members) > 1):
             raise CommandError(
                 f"no block is made without this validator ({len(members)} in "
@@ -157,8 +164,10 @@ def _check_others_can_go_on(
 
 
 def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
-    """A restored validator does not sign again below the height `signed`, so a chain
-    that needs it for every block would stall."""
+    """Raise CommandError if the chain would stall. That happens if it needs this
+    validator for every block, but the validator was restored below the height `signed`,
+    where it must not sign again.
+    """
     from chandlery.node.chain.validators import faulty_max
     from chandlery.node.storage.directory import DISTRUSTED_LOG
 
@@ -174,7 +183,7 @@ def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
 
 
 def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]":
-    """The newest block here, and who signs the next."""
+    """Return the height of the node's newest block, and the next block's validators."""
     from chandlery.node.chain.validators import successors
     from chandlery.node.primitives.types import Hash32
     from chandlery.node.storage.block_store import SqliteBlockStore
@@ -195,8 +204,10 @@ def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]
 def _others_without_a_log(
     directory: Path, genesis: "Genesis", members: "Sequence[Address]", height: int
 ) -> list[Path]:
-    """Validators in the same network folder that cannot sign for this height; those on
-    other machines tell it by themselves, when they run."""
+    """Return the validators in sibling directories that cannot sign at `height`.
+
+    Validators on other machines are not checked; they report a lost log when they run.
+    """
     from chandlery.node.storage.keystore import node_address
     from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan, state_of
 

@@ -1,5 +1,6 @@
-"""`chandlery simulate --seed N` and `replay LOG`: networks in virtual time, with faults
-by seed, and a look at each step."""
+"""`chandlery simulate` runs networks in virtual time, with faults generated from a
+seed. `chandlery replay` steps through the event log of such a run.
+"""
 
 import argparse
 import sys
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery simulate`."""
+    """Add the arguments of `chandlery simulate`."""
     parser.description = "whole networks in virtual time, with faults by seed"
     parser.add_argument("--seed", type=int, required=True, help="the first seed")
     parser.add_argument("--count", type=int, default=1, help="how many seeds (1)")
@@ -38,7 +39,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Exit code 0 when every seed is clean, 1 otherwise."""
+    """Simulate each seed. The exit code is 0 if all pass their checks, and 1 otherwise."""
     if arguments.count < 1 or (arguments.log and arguments.count > 1):
         raise CommandError("--count is 1 or more; with --log it is 1")
     outcomes, failed = list["Outcome"](), False
@@ -141,7 +142,7 @@ SHORT_HEX = 16
 
 
 def configure_replay(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery replay`."""
+    """Add the arguments of `chandlery replay`."""
     parser.description = "step through the event log of a simulated network"
     parser.add_argument("log", help="what `chandlery simulate --log` wrote")
     parser.add_argument("--host", help="only this host's events and effects: A, B, ...")
@@ -151,7 +152,7 @@ def configure_replay(parser: argparse.ArgumentParser) -> None:
 
 
 def run_replay(arguments: argparse.Namespace) -> int:
-    """Print steps; on a terminal stop after each page for Enter, or q to end."""
+    """Print the log's steps. On a terminal, pause after each page."""
     if arguments.first < 1 or (arguments.steps is not None and arguments.steps < 1):
         raise CommandError("--from and --steps are 1 or more")
     pauses = sys.stdin.isatty() and sys.stdout.isatty() and arguments.steps is None
@@ -171,11 +172,13 @@ def run_replay(arguments: argparse.Namespace) -> int:
 
 
 def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
-    """(number, text) of every step. Raises CommandError for an invalid log or an
-    unknown host."""
+    """Yield the number and text of every step in a log.
+
+    Raises CommandError for an invalid log or an unknown host.
+    """
     hosts: set[str] = set()
     with open(path, "rb") as file:
-        # Longer lines are read in parts, which are not valid steps.
+        # An overlong line is read in pieces, which then fail to parse.
         lines = iter(partial(file.readline, MAX_BYTES), b"")
         for number, line in enumerate(lines, 1):
             try:
@@ -199,7 +202,7 @@ def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
 
 
 def describe(entry: dict[str, Any]) -> str:
-    """One event or effect in a line; long bytes are cut."""
+    """Format an event or effect as one line, with long values truncated."""
     words = [f"{name}={_short(v)}" for name, v in entry.items() if name != "type"]
     return " ".join([entry["type"], *words])
 

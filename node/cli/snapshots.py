@@ -1,4 +1,4 @@
-"""`chandlery snapshot` and `chandlery restore`: back up a node, and bring it back."""
+"""`chandlery snapshot` and `chandlery restore`: back up a node and restore it."""
 
 import argparse
 import sys
@@ -23,7 +23,7 @@ SIGNING = (
 
 
 def configure_snapshot(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery snapshot`."""
+    """Add the arguments of `chandlery snapshot`."""
     parser.description = "write a node's state and blocks to a file, also while it runs"
     parser.add_argument("directory", type=Path, metavar="NODE_DIR")
     parser.add_argument("file", type=Path, metavar="FILE")
@@ -43,7 +43,7 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 
 
 def run_snapshot(arguments: argparse.Namespace) -> int:
-    """Write the file and say what it has."""
+    """Write the snapshot, and print its block range and size."""
     from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
 
@@ -65,7 +65,9 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
 
 
 def _check_target(path: Path) -> None:
-    """Only a snapshot is replaced, so that a typo cannot overwrite a key."""
+    """Raise CommandError if `path` cannot be written or holds anything but a snapshot,
+    so that a typo cannot overwrite a key.
+    """
     from chandlery.node.storage.snapshot_file import FORMAT_NAME
 
     if not path.parent.is_dir():
@@ -79,7 +81,7 @@ def _check_target(path: Path) -> None:
 
 
 def configure_restore(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery restore`."""
+    """Add the arguments of `chandlery restore`."""
     parser.description = "replace a stopped node's state and blocks with a snapshot"
     parser.add_argument("directory", type=Path, metavar="NODE_DIR")
     parser.add_argument("file", type=Path, nargs="?", metavar="FILE")
@@ -94,7 +96,7 @@ def configure_restore(parser: argparse.ArgumentParser) -> None:
 
 
 def run_restore(arguments: argparse.Namespace) -> int:
-    """Verify the snapshot, install it, and put the safety log aside."""
+    """Verify and install the snapshot, and move the safety log aside."""
     from chandlery.node.app.restore import staged_snapshot
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
@@ -123,7 +125,7 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
 
 def progress_printer() -> Callable[[str], None]:
-    """A function that prints a line to stderr every few seconds."""
+    """Return a function that prints progress to stderr at most every PROGRESS_S."""
     due_s = time.monotonic() + PROGRESS_S
 
     def show(text: str) -> None:

@@ -1,5 +1,6 @@
-"""`chandlery status URL|DIR` and `doctor URL|DIR`: where a node or a local network
-stands, and what is wrong with it."""
+"""`chandlery status` shows the state of a node or local network, and `chandlery doctor`
+diagnoses its problems.
+"""
 
 import argparse
 import os
@@ -35,7 +36,7 @@ PARTS = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery status`."""
+    """Add the arguments of `chandlery status`."""
     parser.description = "where a node stands: height, round, peers, pool"
     parser.add_argument(
         "url",
@@ -49,7 +50,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the node's status."""
+    """Print the status of a node, or a table of a local network's nodes."""
     folder = folder_of(arguments.url)
     if folder is not None:
         if not is_node(folder):
@@ -82,8 +83,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def folder_of(text: str) -> Path | None:
-    """The folder that was named instead of a URL. Raises CommandError if there is
-    none."""
+    """Return the directory that an argument names, or None if it is a URL.
+
+    Raises CommandError if it looks like a path but no such directory exists.
+    """
     if Path(text).is_dir():
         return Path(text)
     if text.startswith(("/", "./", "../", "~")) or ":" not in text:
@@ -92,19 +95,19 @@ def folder_of(text: str) -> Path | None:
 
 
 def is_node(folder: Path) -> bool:
-    """True for the folder of one node, False for that of a network."""
+    """Return whether a directory is a single node's rather than a network's."""
     return (folder / "node.toml").exists()
 
 
 def places_of(folder: Path) -> "list[NodePlace]":
-    """The nodes of a network's folder, or the one whose folder it is."""
+    """Return the nodes in a network's directory, or the one node in a node's directory."""
     from chandlery.node.networks.layout import read_network, read_node
 
     return [read_node(folder)] if is_node(folder) else read_network(folder)
 
 
 def status_of(url: str, node: Path | None = None) -> Any:
-    """What a node says of itself; its folder has the token it may want."""
+    """Return a node's `qbft_status`, using the token in the directory `node` if given."""
     token = None
     if node is not None:
         from chandlery.node.config import load_config
@@ -114,8 +117,9 @@ def status_of(url: str, node: Path | None = None) -> Any:
 
 
 def network_status(status: Any, url: str) -> dict[str, Any]:
-    """The status reported by a network's node. Raises CommandError for other
-    endpoints."""
+    """Return `status` if it comes from a validator or follower. Raises CommandError for
+    a dev chain or any other server.
+    """
     if isinstance(status, dict):
         if status.get("dev"):
             raise CommandError(f"{url} is a development chain: nobody else signs there")
@@ -125,7 +129,7 @@ def network_status(status: Any, url: str) -> dict[str, Any]:
 
 
 def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
-    """The lines above the table."""
+    """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
     when, ms = countdown(status), least_wait_ms(status)
@@ -146,7 +150,7 @@ def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _trip(row: dict[str, Any]) -> str:
-    """To the validator and back."""
+    """Format the round-trip time to a validator."""
     ms = row.get("round_trip_ms")
     return "-" if ms is None or row.get("self") else f"{ms} ms"
 
@@ -156,7 +160,7 @@ def _yes(value: bool) -> str:
 
 
 def configure_doctor(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery doctor`."""
+    """Add the arguments of `chandlery doctor`."""
     parser.description = (
         "what is wrong with a network, in sentences with their next step\n"
         "(exit code 1 if anything is; `chandlery network status DIR` lists its nodes)"
@@ -173,7 +177,7 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 
 
 def run_doctor(arguments: argparse.Namespace) -> int:
-    """Exit code 0 when all is well, 1 when something is wrong."""
+    """Print the diagnosis. The exit code is 1 if there is a problem, and 0 otherwise."""
     folder = folder_of(arguments.url)
     if folder is not None:
         faults, notes = _examine(folder)
@@ -190,8 +194,11 @@ def run_doctor(arguments: argparse.Namespace) -> int:
 
 
 def _examine(directory: Path) -> tuple[list[str], list[str]]:
-    """(faults, remarks) of all nodes of a folder: what one of the most advanced says of
-    the network, and what each says of itself."""
+    """Return the problems and the remarks for all nodes in a directory.
+
+    Each node reports on itself, and the node with the highest block also reports on the
+    network.
+    """
     faults, notes = [], []
     found: list[tuple[NodePlace, dict[str, Any]]] = []
     places = places_of(directory)
@@ -216,14 +223,16 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
 
 
 def _look(directory: Path) -> str:
-    """Where to see which nodes run. The others of a single folder are elsewhere."""
+    """Return advice on how to find out which nodes are running. For a single node's
+    directory, the other nodes are assumed to belong to other operators.
+    """
     if is_node(directory):
         return "their owners see why by `chandlery doctor`"
     return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
 
 
 def _start(place: "NodePlace") -> str:
-    """The command that starts a node whose neighbours may run."""
+    """Return the command that starts a stopped node of a local network."""
     from chandlery.node.networks.supervisor import is_running
 
     network = place.directory.parent
@@ -234,7 +243,7 @@ def _start(place: "NodePlace") -> str:
 
 
 def _named(sentence: str, places: "list[NodePlace]") -> str:
-    """With the nodes' names before their addresses."""
+    """Insert each node's name before its address in a sentence."""
     for place in places:
         address = "0x" + place.address.hex()
         sentence = sentence.replace(address, f"{place.name} {address}")

@@ -1,7 +1,8 @@
-"""`chandlery trace HASH`: shows what a transaction did, call by call.
+"""`chandlery trace`: shows what a transaction did, call by call.
 
-Works with every node that has geth's callTracer (debug_traceTransaction). Names and
-arguments come from compilers' output (`--sources`) and from installed interfaces.
+It works with any node that has geth's callTracer (debug_traceTransaction). Function
+names and arguments are decoded with compiler output (`--sources`) and with the ABIs of
+installed packages.
 """
 
 import argparse
@@ -23,9 +24,9 @@ HASH = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 TIMEOUT_S = 120.0
 MAX_BYTES = 512 * 1024 * 1024
 DEPTH = 1_000
-"""Two levels of JSON for each call in another one."""
+"""Maximum JSON nesting of a trace. Each nested call adds two levels."""
 MAX_CONTRACTS = 200
-"""Whose code is asked for, to find their names."""
+"""Maximum number of contracts whose code is fetched to identify them."""
 CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
 STEPS = {"disableStack": True, "disableStorage": True}
 DELEGATION = "0xef0100"
@@ -35,7 +36,7 @@ COLOURS = {"call": "1", "event": "36", "error": "31", "gas": "2", "tree": "2"}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery trace`."""
+    """Add the arguments of `chandlery trace`."""
     parser.description = "what a transaction did: its calls, events and gas"
     parser.add_argument("hash", metavar="HASH", help="of a transaction in a block")
     parser.add_argument("--url", default=DEFAULT_URL, help=f"of a node ({DEFAULT_URL})")
@@ -53,7 +54,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the tree of calls."""
+    """Print the transaction's call tree."""
     from chandlery.node.devchain.sources.project import Sources
 
     url, sources = arguments.url, Sources.read(arguments.sources)
@@ -67,7 +68,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_json(trace)
         return int(Exit.OK)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # contracts say anything
+        # Contracts can emit any text.
+        sys.stdout.reconfigure(errors="backslashreplace")
     for line in _lines(url, sources, receipt, trace):
         print(line)
     return int(Exit.OK)
@@ -101,7 +103,7 @@ def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
 
 
 def _status(url: str, transaction: str) -> Mapping[str, Any]:
-    """Ask why a transaction is in no block. Other clients do not offer the method."""
+    """Return why a transaction is not in a block, or {} if the node cannot say."""
     try:
         status = call(url, "chandlery_getTransactionStatus", transaction)
     except RpcAnswerError:
@@ -163,7 +165,7 @@ def _lines(
 
 
 def _codes(url: str, block: str, trace: Mapping[str, Any]) -> dict[Any, bytes]:
-    """The code of every address that was called."""
+    """Return the code of each called address, following EIP-7702 delegations."""
     from chandlery.node.devchain.sources.interfaces import address_of
 
     called = dict.fromkeys(_called(trace))
@@ -186,7 +188,7 @@ def _called(trace: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _paint(what: str, text: str) -> str:
-    """Coloured on a terminal, unless NO_COLOR is set (no-color.org)."""
+    """Colour text if stdout is a terminal and NO_COLOR is not set (no-color.org)."""
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
     if is_plain or not sys.stdout.isatty():
         return text

@@ -1,8 +1,8 @@
-"""`chandlery validators list|propose|vote|accept|...`: who signs, and how that changes.
+"""`chandlery validators`: lists the validators, and adds or removes them by vote.
 
-A validator proposes a candidate, a quorum votes for it, and the candidate accepts; a
-quorum of votes removes a member. Each step is a transaction to the validator contract,
-signed with the key of a node directory; the set changes by at most one member per
+To add one, a validator proposes a candidate, a quorum votes for it, and the candidate
+accepts. A quorum of votes also removes a validator. Each step is a transaction to the
+validator contract, signed with a node's key. The set changes by at most one member per
 block.
 """
 
@@ -37,26 +37,26 @@ WORD = 64
 
 
 class Ballots:
-    """The contract's answers as of one block."""
+    """Reads the candidates and votes from the validator contract at one block."""
 
     def __init__(self, url: str, block: str) -> None:
         self._url, self._block = url, block
 
     def candidates(self) -> list[str]:
-        """Who waits for votes or for accepting."""
+        """Return the candidates that still need votes or have not accepted yet."""
         words = words_of(self._call(data_of("get_candidates()")))
         return ["0x" + word[-40:] for word in words[2:]]
 
     def count(self, subject: str) -> int:
-        """Votes for a candidate, or against a member."""
+        """Return the number of votes to add a candidate, or to remove a validator."""
         return int(self._call(data_of("votes_on(address)", subject)), 16)
 
     def quorum(self) -> int:
-        """Votes that decide."""
+        """Return the number of votes that a decision needs."""
         return int(self._call(data_of("quorum()")), 16)
 
     def voters(self, subject: str, members: Sequence[str]) -> list[str]:
-        """The members whose vote on the subject counts now."""
+        """Return the validators that currently have a valid vote on `subject`."""
         if not self.count(subject):
             return []
         verb = "vote_against" if subject in members else "vote_for"
@@ -64,7 +64,9 @@ class Ballots:
         return [member for member in members if self._has_voted(member, data)]
 
     def _has_voted(self, member: str, data: str) -> bool:
-        """The contract keeps no list, but refuses a second vote."""
+        """Return whether a validator has voted. The contract has no list of voters, so
+        this simulates the vote and checks whether it is rejected as a duplicate.
+        """
         try:
             self._call(data, member)
         except RpcAnswerError as refusal:
@@ -77,7 +79,7 @@ class Ballots:
 
 
 def data_of(signature: str, address: str | None = None) -> str:
-    """Call data of a function of the contract, which takes an address or nothing."""
+    """Return the call data for a function that takes one address or no arguments."""
     selector = "0x" + keccak256(signature.encode())[:4].hex()
     if address is None:
         return selector
@@ -85,7 +87,7 @@ def data_of(signature: str, address: str | None = None) -> str:
 
 
 def words_of(data: str) -> list[str]:
-    """The words of an answer, as hex digits."""
+    """Split a call's result into 32-byte words, each as hex digits."""
     digits = data.removeprefix("0x")
     return [digits[at : at + WORD] for at in range(0, len(digits), WORD)]
 
@@ -98,8 +100,10 @@ RECEIPT_POLL_S = 0.2
 def send(
     url: str, node: Path, to: Address, data: bytes, wei: int = 0, gas: int = GAS
 ) -> dict[str, Any]:
-    """The receipt, once the transaction is final. Raises CommandError, also with the
-    reason for which a contract refuses it."""
+    """Send a transaction signed with a node's key, and return its final receipt.
+
+    Raises CommandError, which includes the reason if the contract reverts.
+    """
     from eth_account import Account
 
     from chandlery.node.primitives.keccak import to_checksum_address
@@ -113,7 +117,7 @@ def send(
         "data": "0x" + data.hex(),
         "value": hex(wei),
     }
-    call(url, "eth_call", asked, "latest")  # reports the reason if it would fail
+    call(url, "eth_call", asked, "latest")  # This raises the revert reason, if any.
     tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
     transaction = {
         **asked,
@@ -143,7 +147,7 @@ def _wait(url: str, transaction: str, asked: dict[str, Any]) -> dict[str, Any]:
             Exit.CHECK_FAILED,
         ) from None
     if receipt["status"] != "0x1":
-        call(url, "eth_call", asked, "latest")  # the reason, if it still holds
+        call(url, "eth_call", asked, "latest")  # This raises the revert reason, if any.
         raise CommandError(
             "the contract refused it: another vote came first in this block; look at "
             "the votes and try again",
@@ -156,9 +160,11 @@ ENDOWED_VOTES = 100
 POLL_S = 0.2
 READY_TIMEOUT_S = 30.0
 BEHIND_MAX = 3
-"""Blocks that a node may lack and still count as up to date: they are on their way."""
+"""Number of blocks by which a node may lag and still count as synced, because the
+newest blocks may be in transit.
+"""
 ONE_AT_A_TIME = "your last candidate still waits"
-"""The contract's words."""
+"""The contract's revert reason when a validator already has an open proposal."""
 BLOCKS = ("latest", "earliest", "pending", "safe", "finalized")
 VOTES = {
     "propose": ("propose(address)", "propose a candidate, and vote for it"),
@@ -170,7 +176,7 @@ VOTES = {
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery validators`."""
+    """Add the arguments of `chandlery validators`."""
     parser.description = "list validators, propose, vote, accept, drop, remove"
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser("list", help="who signs the next block")
@@ -197,7 +203,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def add_sender(action: argparse.ArgumentParser) -> None:
-    """Whose key signs a transaction, and the node that gets it."""
+    """Add the options that select the signing key and the node to send the vote to."""
     action.add_argument(
         "--node", type=Path, required=True, help="node directory whose key signs"
     )
@@ -206,7 +212,7 @@ def add_sender(action: argparse.ArgumentParser) -> None:
 
 
 def run_list(arguments: argparse.Namespace) -> int:
-    """One row per validator."""
+    """Print the validators and the candidates, with their votes."""
     members = call(
         arguments.url, "qbft_getValidatorsByBlockNumber", _block(arguments.block)
     )
@@ -251,7 +257,7 @@ def _candidate(
     status: dict[str, Any],
     peer: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Its votes, and its node as the asked one sees it."""
+    """Return a candidate's votes, and its node's state as the queried node sees it."""
     is_asked = address == status["node"]
     height = status["head"]["height"] if is_asked else peer and peer["height"]
     return {
@@ -280,8 +286,10 @@ def _print_candidate(row: dict[str, Any], needed: int) -> None:
 
 
 def run_accept(arguments: argparse.Namespace) -> int:
-    """Become a validator once the node can do its part: else the chain may need the
-    signature of a node that cannot give it."""
+    """Wait until the candidate's node is ready to sign, and then accept.
+
+    Otherwise the chain could need a signature that the node cannot give.
+    """
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
     told = ""
@@ -301,7 +309,11 @@ def run_accept(arguments: argparse.Namespace) -> int:
 
 
 def _warn_if_closed(arguments: argparse.Namespace) -> None:
-    """A firewall is seen only from outside; some routers hide a node from itself."""
+    """Warn if the node's peer port seems unreachable.
+
+    This is only a warning, because some routers do not let a machine reach its own
+    public address.
+    """
     try:
         own = _own_status(arguments)
     except NoAnswer:
@@ -318,7 +330,7 @@ def _warn_if_closed(arguments: argparse.Namespace) -> None:
 
 
 def _own_status(arguments: argparse.Namespace) -> Any:
-    """What the candidate's node says of itself. Raises NoAnswer."""
+    """Return the `qbft_status` of the candidate's node. Raises NoAnswer."""
     from chandlery.node.config import load_config
 
     rpc = load_config(arguments.node).rpc
@@ -326,7 +338,7 @@ def _own_status(arguments: argparse.Namespace) -> Any:
 
 
 def _unready(arguments: argparse.Namespace) -> str:
-    """Why the candidate's node could not sign with the others; empty if it can."""
+    """Return why the candidate's node is not ready to sign, or "" if it is ready."""
     from chandlery.node.chain.validators import quorum
 
     try:
@@ -345,7 +357,7 @@ def _unready(arguments: argparse.Namespace) -> str:
 
 
 def run_leave(arguments: argparse.Namespace) -> int:
-    """Vote against oneself, and say whose votes are still needed."""
+    """Vote to remove this validator, and print how many more votes are needed."""
     from chandlery.node.storage.keystore import node_address
 
     own = "0x" + node_address(arguments.node).hex()
@@ -389,7 +401,10 @@ def run_vote(arguments: argparse.Namespace) -> int:
 
 
 def _take_back(arguments: argparse.Namespace, candidate: str) -> None:
-    """Only a candidate without votes can be dropped: first goes one's own."""
+    """Retract this validator's vote for a candidate, so that it can be dropped.
+
+    Raises CommandError if other validators still vote for the candidate.
+    """
     from chandlery.node.storage.keystore import node_address
 
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
@@ -406,7 +421,7 @@ def _take_back(arguments: argparse.Namespace, candidate: str) -> None:
 
 
 def _endow(arguments: argparse.Namespace, candidate: str) -> None:
-    """Give a newcomer what accepting and voting costs, from the proposer's account."""
+    """Send a candidate enough of the proposer's ether to pay for accepting and voting."""
     price = int(call(arguments.rpc, "eth_gasPrice"), 16)
     wei = ENDOWED_VOTES * GAS * price
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
@@ -419,7 +434,7 @@ def _endow(arguments: argparse.Namespace, candidate: str) -> None:
 
 
 def _block(text: str) -> str:
-    """A block's name or number, as JSON-RPC has it."""
+    """Convert a block height or tag to its JSON-RPC form. Raises CommandError."""
     text = text.strip().lower()
     if text.isascii() and text.isdecimal():
         return hex(int(text))

@@ -1,5 +1,6 @@
-"""`chandlery verify ORDER.json` and `gateway --node URL`: what believes a genesis file,
-and no node."""
+"""`chandlery verify` and `chandlery gateway`: light-client verification, which trusts
+only a genesis file and not any node.
+"""
 
 import argparse
 import asyncio
@@ -20,7 +21,7 @@ LATER = "What happened after the last event here, a receipt cannot know."
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery verify`."""
+    """Add the arguments of `chandlery verify`."""
     parser.description = "check an order's receipt offline, from the genesis file alone"
     parser.add_argument("receipt", type=Path, metavar="ORDER.json")
     add_trust(parser)
@@ -32,7 +33,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the verdict; exit code 1 and the reason when it does not hold."""
+    """Verify the receipt and print the result. The exit code is 1 if it is invalid."""
     from chandlery.common.documents import Unreadable, parse_json, read_bytes
     from chandlery.node.chain.proofs import ProofInvalid, verify_order
 
@@ -97,7 +98,7 @@ DEFAULT_PORT = 8555
 
 
 def configure_gateway(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery gateway`."""
+    """Add the arguments of `chandlery gateway`."""
     parser.description = "a JSON-RPC endpoint that verifies what nodes answer"
     add_trust(parser)
     parser.add_argument(
@@ -112,7 +113,7 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
 
 
 def run_gateway(arguments: argparse.Namespace) -> int:
-    """Until Ctrl-C."""
+    """Run the gateway until Ctrl-C."""
     from chandlery.common.endpoints import endpoint_url
     from chandlery.node.app.logs import configure_logging
     from chandlery.node.config import LogConfig
