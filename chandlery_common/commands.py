@@ -34,11 +34,18 @@ class Exit(IntEnum):
     """Exit codes of every `chandlery` command."""
 
     OK = 0
+    """The command succeeded."""
     CHECK_FAILED = 1
+    """A check failed: for example, `doctor` found a problem or a target missed its SLO.
+    """
     USAGE = 2
+    """An argument, a setting or an input file is invalid."""
     REFUSED_FOR_SAFETY = 3
+    """The command refused to continue, because that would be unsafe."""
     STORAGE = 4
+    """Stored data is damaged, or a file, a port or another resource is unavailable."""
     INVALID_MEASUREMENT = 5
+    """A benchmark measurement is invalid or incomplete."""
 
 
 class CommandError(Exception):

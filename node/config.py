@@ -1,10 +1,17 @@
-"""The settings of one node, from flags, CHANDLERY_* variables, node.toml and defaults.
+"""Loads the settings of one node.
 
-Sources take precedence in this order. The setting `port` of section `rpc` is `[rpc]
-port` in node.toml, `CHANDLERY_RPC_PORT` in the environment, and `rpc.port` in the
-overrides from command-line flags. Unknown keys and invalid values are errors that
-suggest the nearest valid key, because ignoring a misspelt limit is worse than not
-starting. Settings that validators must agree on are in the genesis file instead.
+Each setting comes from the first of these sources that has it:
+
+1. a flag of `chandlery start`, such as `--rpc-port 9545`;
+2. an environment variable named after the section and key, such as
+`CHANDLERY_RPC_PORT=9545`. Lists are comma-separated, and booleans are `true`, `false`,
+`1` or `0`;
+3. `node.toml` in the node's directory, such as `port = 9545` under `[rpc]`;
+4. the default.
+
+An unknown key or an invalid value stops the node from starting, so that a misspelt
+limit is never ignored. Settings on which all validators must agree are in
+`genesis.json` instead.
 """
 
 import os
@@ -18,154 +25,235 @@ from typing import Any
 from chandlery.common.documents import Unreadable, did_you_mean, read_toml
 
 PREFIX = "CHANDLERY_"
-# Variables that are not node settings, but are read by other commands.
-OTHER_VARIABLES = (
-    *("CGROUP", "CLOCKS", "COMPONENT", "DEBUG", "DISTANCES", "EDGE_UPSTREAMS"),
-    *("ENDPOINT", "ETCD_HOSTS", "INTERPRETED", "PASSWORD", "RELEASE"),
-    *("HAPROXY_BIN", "NGINX_BIN", "POSTGRES_BIN", "VALKEY_BIN"),
-)
-_OF_A_SERVICE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*")
+VARIABLES = {
+    "ENDPOINT": "The default node URL of commands such as `status`, `trace` and "
+    "`shop`. Unlike an argument, it is not visible to other users of the machine.",
+    "PASSWORD": "The password of key files, instead of a prompt or a password file.",
+    "DEBUG": "If not empty, errors are printed with their traceback.",
+    "INTERPRETED": "If not empty, the node runs from source even if it is compiled.",
+    "POSTGRES_BIN": "The PostgreSQL program to use, or its directory.",
+    "HAPROXY_BIN": "The HAProxy program to use, or its directory.",
+    "NGINX_BIN": "The nginx program to use, or its directory.",
+    "VALKEY_BIN": "The Valkey program to use, or its directory.",
+    "ETCD_HOSTS": "The etcd cluster for `central up --dcs etcd3`, as comma-separated "
+    "`HOST:PORT` addresses.",
+    "CGROUP": "A cgroup v2 directory below which a supervisor gives each component its "
+    "own cgroup. The benchmark sets it to inject network faults.",
+    "RELEASE": "The version of a package being built, instead of the one from Git.",
+    "CLOCKS": "Internal: the benchmark's table of clock offsets.",
+    "DISTANCES": "Internal: the benchmark's table of network delays between sites.",
+    "EDGE_UPSTREAMS": "Internal: the relays through which edges reach their origin.",
+    "COMPONENT": "Internal: marks a component's processes for CPU measurements.",
+}
+"""The environment variables that are not node settings, without their prefix."""
+OTHER_VARIABLES = tuple(VARIABLES)
+_SERVICE_VARIABLE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*")
 
 
 AUTO = "auto"
-"""The `[p2p] address` that stands for where peers see this node, if it is its own."""
+"""The value of `[p2p] address` that selects the address at which peers see the node."""
 
 
 class ConfigError(ValueError):
-    """A setting is wrong; says which, where it came from and what is expected."""
+    """A setting is invalid. The message names it, its source and the expected value."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class P2pConfig:
-    """The peer-to-peer mesh."""
+    """Peer-to-peer connections."""
 
     host: str = "127.0.0.1"
+    """The address on which the node listens for peers."""
     port: int = 30301
+    """The TCP port on which the node listens for peers."""
     address: str = ""
-    """HOST:PORT under which other nodes reach this one, if not by `host`; AUTO: where
-    they see it. Peers pass it on, so that nobody needs to edit `peers` when it
-    changes."""
+    """The `HOST:PORT` at which other nodes reach this one, if it differs from `host`
+    and `port`. `auto` selects the address at which peers see the node. Peers gossip it,
+    so nobody has to edit `peers` when it changes.
+    """
     peers: tuple[str, ...] = ()
-    """Peers to dial, each as "0x<node address>@host:port"."""
+    """The peers to dial, each as `0x<node address>@host:port`."""
     observers: tuple[str, ...] = ()
-    """Node addresses that may connect without being validators."""
+    """The addresses of nodes that may connect without being validators."""
     tls: bool = True
+    """Whether peer connections use TLS. Turn it off only to measure its cost."""
     max_peers: int = 64
+    """Maximum number of connected validators and invited nodes."""
     max_followers: int = 16
-    """Nodes that nobody invited, on a network that is open to them."""
+    """Maximum number of connected followers without an invitation, on a network that is
+    open to them.
+    """
     standby_ms: int = 25
-    """Retired: accepted and ignored."""
+    """A retired setting, which is accepted and ignored."""
 
 
 @dataclass(frozen=True, slots=True)
 class RpcConfig:
-    """JSON-RPC over HTTP and WebSocket, on one port."""
+    """The private JSON-RPC port, which serves HTTP, WebSocket and the web pages."""
 
     host: str = "127.0.0.1"
+    """The address to listen on."""
     port: int = 8545
+    """The TCP port to listen on."""
     token: str = field(default="", repr=False)
-    """If set, every client must send `Authorization: Bearer TOKEN`."""
+    """A secret of at least 16 characters. If it is set, every client must send
+    `Authorization: Bearer TOKEN`.
+    """
     allowed_hosts: tuple[str, ...] = ("localhost", "127.0.0.1", "[::1]")
+    """The names that a request's Host header may have, as a defence against DNS
+    rebinding. `*` allows any name.
+    """
     cors_origins: tuple[str, ...] = ()
+    """The origins of other web pages that may send requests. `*` allows any origin."""
     max_body_bytes: int = 10_000_000
-    """Twice what geth takes: a call with the code of many contracts laid over."""
+    """Maximum size of a request body or WebSocket message. The default is twice geth's,
+    to fit calls that override the code of many contracts.
+    """
     max_batch: int = 1_000
-    """As geth, and as viem sends at most; ethers sends 100."""
+    """Maximum number of requests in a batch. The default is geth's, and the most that
+    viem sends.
+    """
     max_log_blocks: int = 100_000
-    """Indexers ask for 2,000 to 10,000 at a time; a scan also ends after a while."""
+    """Maximum number of blocks that one log query may scan. Indexers typically ask for
+    2,000 to 10,000. A scan also has a time limit.
+    """
     max_log_results: int = 50_000
+    """Maximum number of logs in one response."""
     call_gas_cap: int = 50_000_000
+    """Maximum gas for `eth_call`, gas estimation and other simulated calls."""
     call_timeout_ms: int = 5_000
+    """Maximum execution time of such a simulated call."""
     max_websockets: int = 100
+    """Maximum number of open WebSocket connections."""
     max_subscriptions: int = 1_000
-    """ethers makes one for each event that a page listens to."""
+    """Maximum number of subscriptions per connection. ethers creates one for each event
+    that a page listens to.
+    """
     rate_per_s: int = 200_000
-    """Calls per second and client address, with a burst of as many. Each call of a
-    batch counts."""
+    """Maximum calls per second from one client address, which is also the burst size.
+    Each call in a batch counts.
+    """
     trusted_proxies: tuple[str, ...] = ()
-    """Addresses or CIDR ranges of proxies whose X-Forwarded-For names the client."""
+    """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
+    identifies the client.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PublicConfig:
-    """A second JSON-RPC port for everybody: reads and signed transactions only."""
+    """An optional second JSON-RPC port for untrusted clients. It serves only reads and
+    signed transactions, needs no token, and takes its other limits from `[rpc]`.
+    """
 
     host: str = "0.0.0.0"
+    """The address to listen on."""
     port: int = 0
-    """0: there is none."""
+    """The TCP port to listen on; 0 disables the public port."""
     certificate: str = ""
+    """A PEM certificate file, relative to the node's directory, which enables HTTPS.
+    The file is reloaded when it is renewed.
+    """
     key: str = ""
-    """PEM files; with them the port speaks HTTPS. They are read again when renewed."""
+    """The PEM file with the certificate's unencrypted private key."""
     rate_per_s: int = 200
-    """Calls per second and client address."""
+    """Maximum calls per second from one client address."""
     url: str = ""
-    """Under which everybody reaches it; other nodes and the shop's page are told."""
+    """The URL at which clients reach this port. It is announced to other nodes and to
+    the shop's page.
+    """
     trusted_proxies: tuple[str, ...] = ()
-    """As `[rpc] trusted_proxies`, for this port."""
+    """The same as `[rpc] trusted_proxies`, for this port."""
 
 
 @dataclass(frozen=True, slots=True)
 class StorageConfig:
-    """Which states remain readable: all (`archive`), or the last `state_window`."""
+    """How much history the node keeps."""
 
     archive: bool = True
+    """Whether the state of every block stays readable."""
     state_window: int = 128
-    """Blocks."""
+    """Number of recent blocks whose state stays readable when `archive` is false."""
     keep_blocks: int = 0
-    """Number of newest blocks to keep, with their receipts and logs; 0 keeps all."""
+    """Number of recent blocks to keep, with their receipts and logs; 0 keeps all. Any
+    other value needs `archive = false`, and must be at least 512 and at least
+    `state_window`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """Which executor runs, and whether a second one verifies it."""
+    """The EVM implementation that executes blocks."""
 
     kind: str = "auto"
+    """The executor: `native` (revm, in Rust) or `pyevm` (py-evm). `auto` selects the
+    native executor if it is installed.
+    """
     verify_with: str = ""
+    """A second executor that also executes every block. The node stops if the two
+    disagree.
+    """
     threads: int = 0
-    """Threads of the native executor; 0 stands for one a core."""
+    """Number of threads of the native executor; 0 means one per core."""
     memory_mib: int = 1_024
     """Approximate memory limit of the native executor's state."""
     checkpoint_blocks: int = 128
-    """After a crash at most about so many blocks are executed again (native)."""
+    """Approximate maximum number of blocks that the native executor re-executes after a
+    crash.
+    """
     crypto: str = "avx2"
-    """The native executor's code for signatures and keccak: "library" for libsecp256k1
-    and alloy, or our vector code up to "avx2" or "avx512" if the processor has it."""
+    """The native executor's code for signatures and keccak. `library` selects
+    libsecp256k1 and alloy. `avx2` and `avx512` allow chandlery's vector code up to that
+    instruction set, if the CPU has it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class TxpoolConfig:
-    """Limits of the pool."""
+    """Limits of the transaction pool (mempool)."""
 
     max_transactions: int = 20_000
+    """Maximum number of transactions in the pool."""
     max_bytes: int = 64_000_000
+    """Maximum total size of the transactions in the pool."""
     max_per_sender: int = 4_096
+    """Maximum number of transactions from one sender."""
     lifetime_s: int = 3 * 3600
+    """Time after which a transaction that is still in the pool is dropped."""
     min_priority_fee_wei: int = 0
+    """Minimum priority fee per gas that a transaction must offer to enter the pool."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsConfig:
-    """The admin port: /live, /ready, /metrics. 0 chooses a free port."""
+    """The HTTP port that serves `/metrics` (Prometheus), `/live` and `/ready`."""
 
     host: str = "127.0.0.1"
+    """The address to listen on."""
     port: int = 0
+    """The TCP port to listen on; 0 selects a free port."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """JSON lines, or plain text on a terminal (`auto`)."""
+    """The node's log."""
 
     level: str = "info"
+    """The lowest severity that is logged."""
     format: str = "auto"
+    """The format of log lines. `auto` selects plain text on a terminal, and JSON
+    otherwise.
+    """
     events: bool = False
-    """Also record every consensus event and effect, for `chandlery replay`."""
+    """Whether to record every consensus event and effect as well, for `chandlery
+    replay`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """All sections; `directory` is the node's directory."""
+    """All settings of the node whose directory is `directory`."""
 
     directory: Path
     p2p: P2pConfig = field(default_factory=P2pConfig)
@@ -187,7 +275,9 @@ CHOICES = {
 }
 SECRETS = ("rpc.token",)
 MIN_KEPT_BLOCKS = 512
-"""A snapshot needs the newest 257 blocks, and the node prunes while it is taken."""
+"""Minimum for `keep_blocks`. A snapshot needs the newest 257 blocks, and the node keeps
+pruning while the snapshot is taken.
+"""
 MINIMUMS = {
     "storage.state_window": 1,
     "executor.memory_mib": 64,
@@ -204,16 +294,16 @@ def load_config(
     environment: Mapping[str, str] = os.environ,
     may_be_new: bool = False,
 ) -> NodeConfig:
-    """Read DIRECTORY/node.toml and apply environment and flags. With `may_be_new`, a
-    missing file stands for the defaults.
+    """Read `directory`/node.toml, and apply environment variables and flags.
 
-    Raises ConfigError, with what to do next.
+    `overrides` holds the flags, under keys such as `rpc.port`. With `may_be_new`, a
+    missing file means the defaults. Raises ConfigError.
     """
     path = directory / "node.toml"
     values = {} if may_be_new and not path.exists() else _read_toml(path)
     check_variables(environment)
     for name, text in environment.items():
-        key = None if _is_of_a_service(name, text) else _key_of_variable(name)
+        key = None if _is_service_variable(name, text) else _key_of_variable(name)
         if key is not None:
             values[key] = (_parse_text(key, text, name), name)
     for key, value in (overrides or {}).items():
@@ -238,33 +328,38 @@ def _check_pruning(storage: StorageConfig) -> None:
 
 
 def check_variables(environment: Mapping[str, str]) -> None:
-    """Raises ConfigError for a variable that resembles one of ours. Others with our
-    prefix may belong to another program; `foreign_variables` lists them."""
+    """Raise ConfigError for an environment variable that looks like a misspelt setting.
+
+    Other unknown variables with our prefix may belong to another program, so they are
+    allowed. `foreign_variables` lists them.
+    """
     for name in foreign_variables(environment):
         near = did_you_mean(name.removeprefix(PREFIX), _variables())
         if near.startswith("did"):
             right = PREFIX + near.split("'")[1]
-            raise ConfigError(f"{name} names no setting; did you mean '{right}'?")
+            raise ConfigError(f"{name} is not a setting; did you mean '{right}'?")
 
 
 def foreign_variables(environment: Mapping[str, str]) -> list[str]:
-    """Variables with our prefix that no command reads."""
+    """Return the variables that have our prefix but that no command reads."""
     known = _variables()
     return [
         name
         for name, value in sorted(environment.items())
-        if name.startswith(PREFIX) and not _is_of_a_service(name, value)
+        if name.startswith(PREFIX) and not _is_service_variable(name, value)
         if name.removeprefix(PREFIX).upper() not in known
     ]
 
 
-def _is_of_a_service(name: str, value: str) -> bool:
-    """Kubernetes sets such variables for a service named chandlery."""
-    return value.startswith(("tcp://", "udp://")) or bool(_OF_A_SERVICE.fullmatch(name))
+def _is_service_variable(name: str, value: str) -> bool:
+    """Return whether Kubernetes set this variable, for a service named chandlery."""
+    return value.startswith(("tcp://", "udp://")) or bool(
+        _SERVICE_VARIABLE.fullmatch(name)
+    )
 
 
 def _variables() -> list[str]:
-    """All variables that are read, without the prefix."""
+    """Return the names of all variables that chandlery reads, without the prefix."""
     settings = [
         f"{section}_{field.name}".upper()
         for section, factory in SECTIONS.items()
@@ -276,8 +371,8 @@ def _variables() -> list[str]:
 def _read_toml(path: Path) -> dict[str, tuple[Any, str]]:
     if not path.exists():
         raise ConfigError(
-            f"{path.parent} is not a node directory: it has no node.toml; "
-            "make one with `chandlery init`"
+            f"{path.parent} is not a node directory: it has no node.toml; create one "
+            "with `chandlery init`"
         )
     try:
         data = read_toml(path)
@@ -300,12 +395,14 @@ def _unknown(name: str, known: Any, what: str) -> str:
 
 
 def _key_of_variable(name: str) -> str | None:
-    """CHANDLERY_RPC_PORT -> rpc.port; None if it names none of our sections."""
+    """Return the setting that a variable names, such as `rpc.port` for
+    CHANDLERY_RPC_PORT, or None if the variable names no section.
+    """
     if not name.startswith(PREFIX):
         return None
     section, _, key = name.removeprefix(PREFIX).lower().partition("_")
     if section not in SECTIONS:
-        return None  # CHANDLERY_DEBUG and others with a separate meaning
+        return None  # It may be one of VARIABLES, such as CHANDLERY_DEBUG.
     known = {f.name for f in fields(SECTIONS[section])}
     if key not in known:
         raise ConfigError(f"environment {name}: {_unknown(key, known, 'key')}")
@@ -361,7 +458,7 @@ def _checked(key: str, value: Any, source: str) -> Any:
         wanted = "a list" if expected is tuple else expected.__name__
         raise ConfigError(f"{source}: expected {wanted}, got {got}")
     if expected is tuple and not all(isinstance(part, str) for part in value):
-        raise ConfigError(f"{source}: expected texts in quotes, got {got}")
+        raise ConfigError(f"{source}: expected quoted strings, got {got}")
     if key.endswith(".host") and value.count(":") == 1:
         raise ConfigError(f"{source}: expected a host without its port, got {got}")
     if key.endswith(".trusted_proxies") and not all(map(_is_network, value)):
@@ -369,7 +466,7 @@ def _checked(key: str, value: Any, source: str) -> Any:
     if key in CHOICES and value not in CHOICES[key]:
         raise ConfigError(f"{source}: expected one of {CHOICES[key]}, got {value!r}")
     if key.endswith(".port") and not 0 <= value <= 65_535:
-        raise ConfigError(f"{source}: a port is between 0 and 65535, got {value}")
+        raise ConfigError(f"{source}: a port must be between 0 and 65535, got {value}")
     if expected is int and value < 0:
         raise ConfigError(f"{source}: must not be negative, got {value}")
     if key in MINIMUMS and value < MINIMUMS[key]:

@@ -22,69 +22,115 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery shop`."""
-    parser.description = "the candle shop on a chain: deploy it, try it, keep receipts"
+    parser.description = (
+        "Deploy the candle shop on a chain, try it, and save order receipts."
+    )
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    _configure_deploy(actions.add_parser("deploy", help="deploy a shop, fill it"))
-    _configure_receipt(actions.add_parser("receipt", help="keep an order's receipt"))
-    paging = actions.add_parser("page", help="write the shop's page as one file")
+    _configure_deploy(
+        actions.add_parser("deploy", help="deploy a shop and stock its catalogue")
+    )
+    _configure_receipt(
+        actions.add_parser(
+            "receipt", help="save an order's receipt, which can be verified offline"
+        )
+    )
+    paging = actions.add_parser("page", help="write the storefront as one HTML file")
     page.configure(paging)
     paging.set_defaults(run=run_page)
-    demo.configure(actions.add_parser("demo", help="network, shop, page: all at once"))
+    demo.configure(
+        actions.add_parser("demo", help="start a local network with a shop to try")
+    )
 
 
 def _configure_receipt(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--rpc", metavar="URL", help="JSON-RPC endpoint of a node")
     parser.add_argument(
-        "--network", type=Path, metavar="DIR", help="a local network, and its shop"
+        "--rpc",
+        metavar="URL",
+        help="a node's JSON-RPC URL (default: the first node of --network, or "
+        "CHANDLERY_ENDPOINT)",
     )
-    parser.add_argument("--shop", metavar="ADDRESS", help="the shop's contract")
-    parser.add_argument("--order", type=int, required=True, metavar="ID")
-    parser.add_argument("--out", type=Path, required=True, metavar="ORDER.json")
+    parser.add_argument(
+        "--network",
+        type=Path,
+        metavar="DIR",
+        help="the directory of a local network whose first node to use",
+    )
+    parser.add_argument(
+        "--shop",
+        metavar="ADDRESS",
+        help="the address of the shop's contract (default: the shop that the node "
+        "serves)",
+    )
+    parser.add_argument(
+        "--order", type=int, required=True, metavar="ID", help="the order's number"
+    )
+    parser.add_argument(
+        "--out",
+        type=Path,
+        required=True,
+        metavar="ORDER.json",
+        help="the file to write the receipt to",
+    )
     parser.set_defaults(run=run_receipt)
 
 
 def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
-    deploy.add_argument("--rpc", metavar="URL", help="JSON-RPC endpoint of a node")
+    deploy.add_argument(
+        "--rpc",
+        metavar="URL",
+        help="a node's JSON-RPC URL (default: the first node of --network, or "
+        "CHANDLERY_ENDPOINT)",
+    )
     owner = deploy.add_mutually_exclusive_group(required=True)
-    owner.add_argument("--key", type=Path, metavar="FILE", help="key file of the owner")
+    owner.add_argument("--key", type=Path, metavar="FILE", help="the owner's key file")
     owner.add_argument(
         "--demo-key",
         "--accounts",
         type=Path,
         metavar="ACCOUNTS",
-        help="accounts.json of a local network: its first account is the owner, and "
-        "the network is that of --network, unless --rpc names another",
+        help="a local network's accounts.json, whose first account becomes the "
+        "owner; the shop is deployed on that network unless --rpc names another",
     )
     owner.add_argument(
         "--network",
         type=Path,
         metavar="DIR",
-        help="a local network: its first endpoint and its first demo account",
+        help="the directory of a local network; the shop is deployed through its "
+        "first node, and its first demo account becomes the owner",
     )
     deploy.add_argument(
         "--moulder",
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="who moulds (may be repeated; the owner if none)",
+        help="an account that may mould candles (repeatable; default: the owner)",
     )
     deploy.add_argument(
         "--courier",
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="who ships and delivers (may be repeated; the owner if none)",
+        help="an account that may ship and deliver orders (repeatable; default: the "
+        "owner)",
     )
     deploy.add_argument(
-        "--catalogue", type=Path, metavar="FILE", help="another catalogue (JSON)"
+        "--catalogue",
+        type=Path,
+        metavar="FILE",
+        help="a catalogue in JSON (default: the built-in catalogue)",
     )
-    deploy.add_argument("--stock", type=int, metavar="N", help="candles of each design")
+    deploy.add_argument(
+        "--stock",
+        type=int,
+        metavar="N",
+        help="initial stock of each design (default: as in the catalogue)",
+    )
     deploy.add_argument(
         "--delivery-key",
         type=Path,
         metavar="FILE",
-        help="P-256 private key (PEM) that opens delivery addresses; made if missing "
-        "(with --network: delivery.pem in DIR)",
+        help="the P-256 private key (PEM) that decrypts delivery addresses; it is "
+        "created if missing (default with --network: DIR/delivery.pem)",
     )
     _configure_page_facts(deploy)
     deploy.add_argument("--json", action="store_true", help="print one JSON document")
@@ -97,18 +143,19 @@ def _configure_page_facts(deploy: argparse.ArgumentParser) -> None:
         "--rate",
         type=_rate,
         metavar="EUR=2500",
-        help="what the page says an ether is worth, in money that people know",
+        help="the price of one ether in a currency, which the storefront uses to "
+        "show prices",
     )
     deploy.add_argument(
         "--contact",
         metavar="ADDRESS",
-        help="a mail address or a web page, for questions of buyers",
+        help="an email address or web page that the storefront offers for questions",
     )
     deploy.add_argument(
         "--delivery-days",
         type=int,
         metavar="N",
-        help="how long a candle usually takes to its buyer",
+        help="the usual delivery time that the storefront shows",
     )
 
 
@@ -116,7 +163,7 @@ def _rate(text: str) -> dict[str, Any]:
     found = re.fullmatch(r"([A-Za-z]{3})\s*=\s*(\d{1,9}(?:\.\d{1,9})?)", text.strip())
     if found is None or not float(found[2]):
         raise argparse.ArgumentTypeError(
-            "this is no rate: name a currency and what an ether is worth, EUR=2500"
+            "invalid rate: give a currency and the price of one ether, such as EUR=2500"
         )
     return {"currency": found[1].upper(), "per_coin": float(found[2])}
 
@@ -171,13 +218,13 @@ def run_receipt(arguments: argparse.Namespace) -> int:
     receipt = make_receipt(JsonRpc(endpoint), shop, arguments.order)
     arguments.out.write_text(json.dumps(receipt, indent=1) + "\n")
     genesis = (arguments.network or Path()) / "genesis.json"
-    print(f"wrote {arguments.out}; check it anywhere, without a connection:\n")
+    print(f"wrote {arguments.out}; verify it offline with:\n")
     file, trusted = (quote(str(path)) for path in (arguments.out, genesis))
     print(f"    chandlery verify {file} --trust {trusted}")
     if not genesis.exists():
         print(
-            "\ngenesis.json is the network's file: have it from somebody you believe. "
-            f"This node's own is {shown_url(endpoint.rstrip('/'))}/genesis.json"
+            "\nGet the network's genesis.json from a source that you trust. This "
+            f"node's copy is at {shown_url(endpoint.rstrip('/'))}/genesis.json"
         )
     return 0
 
@@ -242,7 +289,7 @@ def _endpoint(arguments: argparse.Namespace) -> str:
     if arguments.network is None:
         if VARIABLE in os.environ:
             return os.environ[VARIABLE]
-        raise ShopError(f"name a node's endpoint with --rpc URL or {VARIABLE}", USAGE)
+        raise ShopError(f"give a node's URL with --rpc URL or {VARIABLE}", USAGE)
     path = arguments.network / "descriptor.json"
     try:
         endpoint = read_json(path)["endpoints"][0]["url"]
@@ -285,13 +332,12 @@ def _addresses(texts: list[str]) -> tuple[str, ...]:
         if not is_hex_address(text):
             # Longer input may be a private key, so the error does not repeat it.
             is_short = len(text) <= 42 and text.startswith("0x")
-            said = text if is_short else "what is named"
-            raise ShopError(f"{said} is no address (0x and 40 hex digits)", USAGE)
+            said = text if is_short else "the value"
+            raise ShopError(f"{said} is not an address (0x and 40 hex digits)", USAGE)
         digits, address = text[-40:], to_checksum_address(text)
         if digits not in (digits.lower(), digits.upper(), address[2:]):
             raise ShopError(
-                f"{text} is mistyped: its capital letters do not fit its digits "
-                "(EIP-55); copy it again",
+                f"{text} is mistyped: its EIP-55 checksum is wrong; copy it again",
                 USAGE,
             )
         found.append(address)
@@ -303,7 +349,7 @@ def _delivery_key(arguments: argparse.Namespace) -> bytes | None:
     if path is None and arguments.network is not None:
         path = arguments.network / "delivery.pem"
     if path is None:
-        _progress("no --delivery-key: customers cannot seal their addresses yet")
+        _progress("no --delivery-key: customers cannot encrypt their addresses yet")
         return None
     from chandlery.common.keystore import public_bytes
     from chandlery.shop_contract.keys import load_or_make_delivery_key

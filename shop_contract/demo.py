@@ -1,8 +1,7 @@
-"""`chandlery shop demo`: a network with a shop, some orders, and the pages' URLs.
+"""`chandlery shop demo`: starts a network with a shop and sample orders.
 
-Networks are started and stopped by their own commands, since this package does not
-import the node. Keys of demo accounts are in the URLs' fragments, which browsers never
-send.
+The network is started and stopped by running `chandlery network`, because this package
+must not import the node.
 """
 
 import argparse
@@ -26,13 +25,14 @@ if TYPE_CHECKING:
     from chandlery.shop_contract.jsonrpc import JsonRpc
 
 PURSE = "chandlery demo purse"
-"""The hash of these words is a key that everybody knows. The page gives new demo keys
-money from its account."""
+"""The text whose hash is the public, well-known key of the demo's faucet account. The
+storefront funds new demo accounts from it.
+"""
 PURSE_WEI = 1_000 * 10**18
 PLACE_GAS = 400_000
 STEP_GAS = 150_000
 TRANSFER_GAS = 21_000
-# (design, quantity, address, the steps the shop has taken)
+# Each sample order has a design, a quantity, an address, and the steps already done.
 ORDERS = (
     ((0, 1, 1), 2, "Ada Wick\n12 Tallow Lane\nBeeswax", ("mould", "ship")),
     ((3, 2, 4), 1, "Grace Taper\n3 Snuffer Row\nStearin", ("mould",)),
@@ -41,26 +41,41 @@ ORDERS = (
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery shop demo`."""
-    parser.description = "network up, shop deployed and filled, addresses printed"
-    parser.add_argument("--validators", type=int, metavar="N", help="(4)")
-    parser.add_argument(
-        "--dir", type=Path, metavar="DIR", help="keep the network here (default: none)"
+    """Add the arguments of `chandlery shop demo`."""
+    parser.description = (
+        "Start a local network, deploy a shop with sample orders, and print its URLs."
     )
     parser.add_argument(
-        "--rpc-port", type=int, default=0, metavar="PORT", help="0 takes free ports"
+        "--validators", type=int, metavar="N", help="number of validators (default: 4)"
     )
     parser.add_argument(
-        "--leave-up", action="store_true", help="do not wait: leave the network running"
+        "--dir",
+        type=Path,
+        metavar="DIR",
+        help="keep the network in this directory (default: a temporary one)",
+    )
+    parser.add_argument(
+        "--rpc-port",
+        type=int,
+        default=0,
+        metavar="PORT",
+        help="JSON-RPC port of the first node (default: any free ports)",
+    )
+    parser.add_argument(
+        "--leave-up",
+        action="store_true",
+        help="exit and leave the network running; needs --dir",
     )
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Stay until Ctrl-C, then stop and remove what was started."""
+    """Run the demo until Ctrl-C, and then stop and remove its network."""
     kept: Path | None = arguments.dir
     if kept is None and arguments.leave_up:
-        raise ShopError("--leave-up needs --dir, to stop the network by later", 2)
+        raise ShopError(
+            "--leave-up needs --dir, so that you can stop the network later", 2
+        )
     directory = kept or Path(tempfile.mkdtemp(prefix="chandlery-demo-")) / "network"
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
@@ -86,7 +101,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _wait(stop: threading.Event) -> None:
     try:
-        print("Ctrl-C stops all.", flush=True)
+        print("Press Ctrl-C to stop everything.", flush=True)
         stop.wait()
     except KeyboardInterrupt:
         print()
@@ -172,10 +187,12 @@ def _say_where(directory: Path) -> None:
     print(f"  look around     {endpoints[0]}/shop/")
     print(f"  as a customer   {endpoints[0]}/shop/#key={accounts[1]['private_key']}")
     print(f"  as the owner    {endpoints[-1]}/shop/#key={accounts[0]['private_key']}")
-    print("\nThe link to give out names the chain and the contract, too:\n")
+    print(
+        "\nThis link is for sharing. It also identifies the chain and the contract:\n"
+    )
     print(f"  {link_of(directory)}")
-    print(f"\nThe board opens customers' addresses with {directory / 'delivery.pem'}.")
-    print("These keys are for this demonstration: never give them money of worth.")
+    print(f"\nThe order board decrypts addresses with {directory / 'delivery.pem'}.")
+    print("These keys are only for this demo: never send real funds to them.")
 
 
 def _endpoints(directory: Path) -> list[str]:

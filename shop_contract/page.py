@@ -49,16 +49,16 @@ def write_page(
     numbered = [url for url in nodes if "//[" in url]
     if numbered:
         raise ShopError(
-            f"{shown_url(numbered[0])}: the policy of a page cannot name an IPv6 "
-            "address. Give the node a name, and use that",
+            f"{shown_url(numbered[0])}: a page's content security policy cannot list "
+            "an IPv6 address; use a host name for the node",
             USAGE,
         )
     urls = [url for url in known if "//[" not in url and _is_public(url)]
     if not urls:
         raise ShopError(
-            "none of these nodes answers pages from elsewhere: "
-            f"{', '.join(map(shown_url, found))}. Give one a [public] port in its "
-            "node.toml, and name its address with --node URL"
+            "none of these nodes accepts requests from other origins: "
+            f"{', '.join(map(shown_url, found))}. Enable the [public] port in a "
+            "node's node.toml, and pass its URL with --node"
         )
     names = {_plain(n["url"]): n["name"] for n in shop.get("nodes", ())}
     genesis = rpc.call("eth_getBlockByNumber", "0x0", False)["hash"]
@@ -125,22 +125,43 @@ def _is_public(url: str) -> bool:
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery shop page`."""
     parser.description = (
-        "write the whole shop as one HTML file, which works from a disk and from any "
-        "web space; the chain, the contract and the nodes that it asks are within it. "
-        "Give its SHA-256, which is printed, to those who should trust it"
+        "Write the storefront as one HTML file that works from a disk or any web "
+        "host. The file identifies the chain, the contract and the nodes to query. "
+        "Share its printed SHA-256 so that users can check their copy."
     )
-    parser.add_argument("--rpc", metavar="URL", help="JSON-RPC endpoint of a node")
-    parser.add_argument("--network", type=Path, metavar="DIR", help="a local network")
-    parser.add_argument("--shop", metavar="ADDRESS", help="the shop's contract")
+    parser.add_argument(
+        "--rpc",
+        metavar="URL",
+        help="a node's JSON-RPC URL (default: the first node of --network, or "
+        "CHANDLERY_ENDPOINT)",
+    )
+    parser.add_argument(
+        "--network",
+        type=Path,
+        metavar="DIR",
+        help="the directory of a local network whose first node to use",
+    )
+    parser.add_argument(
+        "--shop",
+        metavar="ADDRESS",
+        help="the address of the shop's contract (default: the shop that the node "
+        "serves)",
+    )
     parser.add_argument(
         "--node",
         action="append",
         default=[],
         metavar="URL",
-        help="a node that answers pages from everywhere ([public] in its node.toml; "
-        "may be repeated; by default all that the shop and the chain name)",
+        help="the URL of a node's [public] port, for the page to query (repeatable; "
+        "default: all that the shop and the chain announce)",
     )
-    parser.add_argument("--out", type=Path, required=True, metavar="SHOP.html")
+    parser.add_argument(
+        "--out",
+        type=Path,
+        required=True,
+        metavar="SHOP.html",
+        help="the HTML file to write",
+    )
 
 
 def one_file(config: Mapping[str, Any]) -> str:

@@ -52,7 +52,7 @@ def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
 
 
 def find_shop(endpoint: str) -> str:
-    """Return the address of the shop that a node's storefront uses. Raises ShopError."""
+    """Return the address of the shop in a node's storefront. Raises ShopError."""
     return str(shop_of(endpoint)["address"])
 
 
@@ -68,14 +68,14 @@ def shop_of(endpoint: str) -> dict[str, Any]:
             return {**shop, "address": str(shop["address"])}
     except (HTTPException, OSError, ValueError, LookupError, TypeError):
         raise ShopError(
-            f"{shown_url(endpoint)} knows of no shop; name its contract with "
-            "--shop ADDRESS",
+            f"{shown_url(endpoint)} knows of no shop; give its contract with --shop "
+            "ADDRESS",
             USAGE,
         ) from None
 
 
 def _order_logs(rpc: JsonRpc, shop: str, order_id: int) -> list[dict[str, Any]]:
-    """Return the order's event logs, oldest first. Raises ShopError if there are none."""
+    """Return the order's event logs, oldest first. Raises ShopError if it has none."""
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
     wanted = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
     found: list[dict[str, Any]] = []
@@ -124,7 +124,7 @@ def _described(log: dict[str, Any], time: int) -> dict[str, Any]:
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     if event is None:
-        raise ShopError("the node answers with an event that is none of the shop's")
+        raise ShopError("the node returned an event that does not belong to the shop")
     name, fields = event
     fields.pop("order_id")
     if "reference" in fields:

@@ -9,8 +9,14 @@ from typing import Any
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.methods.snapshots import SnapshotMethods
 from chandlery.node.rpc.params import Params
 from chandlery.node.transport.mesh import Mesh
+
+
+def private_methods(chain: Chain, mesh: Mesh) -> Methods:
+    """Return the methods that a node serves in addition to those of RpcService."""
+    return {**SnapshotMethods(chain).table(), **AdminMethods(chain, mesh).table()}
 
 
 class AdminMethods:
@@ -25,7 +31,9 @@ class AdminMethods:
         return {"admin_nodeInfo": self.node_info, "admin_peers": self.peers}
 
     async def node_info(self, raw: Any) -> dict[str, Any]:
-        """Return this node's identity, its peer port and its chain."""
+        """Return this node's identity, peer port and chain as {id, name, role, ip,
+        listenAddr, endpoints, ports, protocols}. `id` is the node's address.
+        """
         Params(raw, 0)
         status, host, port = (
             self._chain.status(),
@@ -50,7 +58,9 @@ class AdminMethods:
         }
 
     async def peers(self, raw: Any) -> list[dict[str, Any]]:
-        """Return the connected peers."""
+        """Return the connected peers, each as {id, name, role, caps, network,
+        protocols}.
+        """
         Params(raw, 0)
         validators = {row["address"] for row in self._chain.status()["validators"]}
         details = self._mesh.peer_details()

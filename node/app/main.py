@@ -26,7 +26,7 @@ import uvloop
 
 from chandlery.common.log_files import reopen_on_hangup
 from chandlery.node.app.admin import AdminServer
-from chandlery.node.app.admin_methods import AdminMethods
+from chandlery.node.app.admin_methods import private_methods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
     StartWatch,
@@ -74,7 +74,6 @@ from chandlery.node.metrics import Counters, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
-from chandlery.node.rpc.methods.snapshots import SnapshotMethods
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.directory import (
@@ -314,10 +313,7 @@ async def open_node(
         if is_returning(config.directory):
             chain.why_silent = WHY_SILENT
         scheduler = partial(RequestScheduler, True, driver.measures.loop_lag_s.observe)
-        private = {
-            **SnapshotMethods(chain).table(),
-            **AdminMethods(chain, mesh).table(),
-        }
+        private = private_methods(chain, mesh)
         rpc = RpcService(
             chain, config.rpc, config.directory, config.public, scheduler, private
         )

@@ -56,7 +56,7 @@ class GenesisError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ConsensusConfig:
-    """The consensus configuration, which the genesis hash covers."""
+    """The settings on which all validators must agree. The genesis hash covers them."""
 
     gathering_ms: int = 40
     """The delay from the first executable transaction to the proposal. It applies only
@@ -64,18 +64,35 @@ class ConsensusConfig:
     """
     min_block_interval_ms: int = 100
     """Minimum time between blocks. The default value selects on-demand block production
-    (`node/driver/pacing.py`).
+    instead of a fixed minimum.
     """
     empty_block_period_ms: int = 5_000
+    """The time between blocks while there are no transactions."""
     round_timeout_ms: int = 2_000
+    """The timeout of the first consensus round, after which another validator proposes.
+    It doubles when rounds fail.
+    """
     round_timeout_cap_factor: int = 8
+    """The longest round timeout, as a multiple of `round_timeout_ms`."""
     max_clock_drift_s: int = 15
+    """Maximum time by which a proposal's timestamp may be ahead of a validator's clock.
+    """
     gas_limit: int = 30_000_000
+    """The block gas limit."""
     zero_base_fee: bool = False
+    """Whether the base fee is always zero, which makes transactions free."""
     max_block_bytes: int = 4_000_000
+    """Maximum size of a block's transactions. It may be at most 7,000,000."""
     build_time_ms: int = 1_000
+    """The time that a proposer may spend executing transactions for a block. It grows
+    after failed rounds.
+    """
     min_validators: int = 1
+    """The number of validators below which votes cannot shrink the set."""
     fork_schedule: tuple[ForkAt, ...] = (ForkAt(0, "prague"),)
+    """The hard forks with the block heights at which they start, in ascending order
+    from height 0. This key is required.
+    """
     allow_unprotected_txs: bool = False
     """Whether to accept legacy transactions without a chain id, which anyone can replay
     on any chain. Some contracts rely on them to get the same address on every chain.
@@ -121,9 +138,13 @@ class GenesisAccount:
     """One account of the genesis state."""
 
     balance: int = 0
+    """The balance in wei."""
     nonce: int = 0
+    """The account's nonce."""
     code: bytes = b""
+    """The contract's runtime bytecode."""
     storage: Mapping[int, int] = field(default_factory=dict)
+    """The contract's storage, as a map from slots to values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +194,27 @@ class Genesis:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return the content of the genesis file, as `parse_genesis` reads it."""
+        """Return the content of the genesis file, as `parse_genesis` reads it.
+
+        `chandlery init` and `chandlery genesis agree` write `genesis.json`, and every
+        node of a network has the same copy. Its format extends geth's. Do not edit it;
+        use `chandlery changes` to change the settings of a running network. Numbers may
+        be JSON numbers, or decimal or hex strings.
+
+        - `config.chainId`: the EIP-155 chain id.
+        - `config.qbft`: the consensus settings.
+        - `config.continued`: the records that `chandlery genesis continue` added, if
+          any.
+        - `alloc`: the initial accounts by address, including the system contracts. The
+          validator contract's storage holds the initial validators.
+        - `timestamp`: the Unix time of block 0. Validators produce no block before it.
+        - `baseFeePerGas`: the base fee of block 0, in wei.
+        - `gasLimit`: a copy of `config.qbft.gas_limit` for other tools; nodes ignore
+          it.
+        - `difficulty`: always zero; nodes ignore it.
+        - `mixHash`: the hash of `config.qbft`, which nodes check.
+        - `extraData`: the hash of the initial validator set, which nodes check.
+        """
         return {
             "config": self._config_json(),
             "timestamp": hex(self.timestamp),

@@ -21,15 +21,15 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
         type=Path,
         required=True,
         metavar="genesis.json",
-        help="genesis file of the network, from somebody you believe",
+        help="the network's genesis file, from a source that you trust",
     )
     parser.add_argument(
         "--continued",
         action="append",
         default=[],
         metavar="0x...",
-        help="record with which `chandlery genesis continue` let the chain go on "
-        "without a quorum, from somebody you believe; may be repeated",
+        help="also trust this record hash from `chandlery genesis continue`, by "
+        "which the chain resumed after losing its quorum (repeatable)",
     )
 
 
@@ -71,8 +71,8 @@ def account(text: str) -> "Address":
         return parse_address(text)
     except ValueError as error:
         # Longer input may be a private key, so the error does not repeat it.
-        said = f"'{text}'" if len(text) <= 42 else "what is named"
-        raise CommandError(f"{said} is no address: {error}") from None
+        said = f"'{text}'" if len(text) <= 42 else "the value"
+        raise CommandError(f"{said} is not an address: {error}") from None
 
 
 def flag_of(name: str) -> str:

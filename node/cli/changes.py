@@ -30,7 +30,7 @@ from chandlery.node.chain.changes import (
     Change,
 )
 from chandlery.node.cli.arguments import flag_of
-from chandlery.node.cli.status import DEFAULT_URL, network_status
+from chandlery.node.cli.status import DEFAULT_URL, URL_HELP, network_status
 from chandlery.node.cli.validators import add_sender, data_of, send, words_of
 
 if TYPE_CHECKING:
@@ -43,37 +43,44 @@ VOTE_GAS = 2_000_000
 NOTHING = 0
 NO_VOTE = 2**256 - 1
 SETTINGS = {
-    "gas_limit": ("GAS", "of a block"),
-    "empty_block_period_ms": ("MS", "between blocks while nothing happens"),
+    "gas_limit": ("GAS", "the new block gas limit"),
+    "empty_block_period_ms": (
+        "MS",
+        "the new time between blocks while there are no transactions",
+    ),
     "min_block_interval_ms": (
         "MS",
-        "between blocks, at least; 100 stands for as needed",
+        "the new minimum time between blocks; 100 selects on-demand block production",
     ),
-    "round_timeout_ms": ("MS", "until another validator proposes"),
+    "round_timeout_ms": (
+        "MS",
+        "the new round timeout, after which another validator proposes",
+    ),
 }
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery changes`."""
-    parser.description = "change limits, times and hard fork of a running chain"
+    parser.description = "Vote on a running chain's gas limit, timers and hard fork."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser(
         "list",
-        help="settings, what changes them and when, and who would be left behind",
+        help="show the current settings, scheduled changes and open proposals",
     )
-    listing.add_argument("url", nargs="?", default=DEFAULT_URL)
+    listing.add_argument("url", nargs="?", default=DEFAULT_URL, help=f"{URL_HELP}")
     add_json_flag(listing)
     listing.set_defaults(run=run_list)
     propose = actions.add_parser(
-        "propose", help="vote for new settings; what is not named stays as it is"
+        "propose",
+        help="propose new settings; those that you do not give stay unchanged",
     )
     propose.add_argument(
         "--at",
         required=True,
         type=_when,
         metavar="HEIGHT",
-        help=f"the first block with them, or +BLOCKS from now; {NOTICE} blocks are the "
-        "least between the deciding vote and it",
+        help="the first block with the new settings, or +BLOCKS from now; the "
+        f"deciding vote must come at least {NOTICE} blocks earlier",
     )
     for name, (unit, text) in SETTINGS.items():
         flag = flag_of(name)
@@ -82,14 +89,20 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--hardfork",
         dest="fork",
         choices=tuple(SINCE_WIRE),
-        help="whose rules contracts and transactions have; there is no way back",
+        help="the hard fork to upgrade to; this cannot be undone",
     )
     propose.set_defaults(run=run_propose)
-    vote = actions.add_parser("vote", help="vote for what another validator proposed")
-    vote.add_argument("height", nargs="?", type=int, help="if there are several")
+    vote = actions.add_parser("vote", help="vote for another validator's proposal")
+    vote.add_argument(
+        "height",
+        nargs="?",
+        type=int,
+        help="the proposal's block height, if several proposals are open",
+    )
     vote.set_defaults(run=run_vote)
     withdraw = actions.add_parser(
-        "withdraw", help="vote for leaving all as it is; a quorum stops what waits"
+        "withdraw",
+        help="vote to keep the current settings; a quorum cancels a scheduled change",
     )
     withdraw.set_defaults(run=run_withdraw)
     for action in (propose, vote, withdraw):
@@ -98,7 +111,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action.add_argument(
             "--anyway",
             action="store_true",
-            help="also if too few validators or this machine could follow",
+            help="vote even if other validators or this machine could not handle the "
+            "change",
         )
 
 
@@ -134,7 +148,7 @@ def run_list(arguments: argparse.Namespace) -> int:
         what = f"proposed for block {row['height']}" if row["height"] else "to withdraw"
         count = f"{len(row['voted'])} of {status['quorum']} votes"
         print(f"\n{what}, {count}: {row['change']}")
-        print("  votes of " + ", ".join(row["voted"]))
+        print("  voted: " + ", ".join(row["voted"]))
         if behind := row["left_behind"]:
             print(f"  would stop: {', '.join(behind)}; {loss(status, behind)}")
     print()
@@ -170,9 +184,14 @@ def run_propose(arguments: argparse.Namespace) -> int:
     height = _height(arguments.at, status["head"]["height"])
     change = Change.of_json({**status["settings"], **named, "height": height})
     if not difference(status["settings"], change.to_json(), nothing=""):
-        raise CommandError("name a setting that changes: --gas-limit, ...; see --help")
+        raise CommandError(
+            "give at least one setting that changes, such as --gas-limit; see --help"
+        )
     if change.fork < (now := Change.of_json(status["settings"])).fork:
-        raise CommandError(f"the chain runs {now.fork_name}, and never goes back")
+        raise CommandError(
+            f"the chain already runs {now.fork_name}, and cannot go back to an "
+            "earlier hard fork"
+        )
     _deploy(arguments)
     return _vote(arguments, change, status)
 
@@ -186,8 +205,9 @@ def run_vote(arguments: argparse.Namespace) -> int:
     if len(open_ones) != 1:
         told = ", ".join(f"block {change.height}" for change in open_ones) or "none"
         raise CommandError(
-            f"which proposal? There are: {told}; `chandlery changes list` shows them. "
-            "For one of several at a height, `propose` it with the same settings",
+            f"cannot tell which proposal to vote for (open: {told}); `chandlery "
+            "changes list` shows them. If several have the same height, `propose` "
+            "the one you want with the same settings",
             Exit.CHECK_FAILED,
         )
     _check_notice(open_ones[0].height, head, Exit.CHECK_FAILED)
@@ -198,7 +218,7 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
     """Vote to keep the current settings."""
     if not _is_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", Exit.CHECK_FAILED)
-    return _send(arguments, NOTHING, "no change is wanted")
+    return _send(arguments, NOTHING, "keep the current settings")
 
 
 def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any]) -> int:
@@ -229,7 +249,7 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
     print(f"voted in block {int(receipt['blockNumber'], 16)}: {what}")
     decided = len(voters) >= status["quorum"]
     print(
-        "decided: `chandlery changes list` shows what comes"
+        "decided: `chandlery changes list` shows the result"
         if decided
         else f"{len(voters)} of {status['quorum']} votes; the others run: chandlery "
         f"changes {'vote' if word else 'withdraw'} --node DIR"
@@ -245,8 +265,9 @@ def _check_followers(change: Change, status: dict[str, Any]) -> None:
     if not behind:
         return
     told = (
-        f"{', '.join(behind)} would stop at block {change.height}: an earlier release, "
-        f"or not connected to this node; {loss(status, behind)}. Upgrade them first"
+        f"{', '.join(behind)} would stop at block {change.height}: they run an "
+        f"earlier release, or are not connected to this node; {loss(status, behind)}. "
+        "Upgrade them first"
     )
     is_fork = change.fork_name != status["settings"]["fork"]
     if is_fork or len(status["validators"]) - len(behind) < status["quorum"]:
@@ -308,7 +329,7 @@ def _status(url: str) -> dict[str, Any]:
     status = network_status(call(url, "qbft_status"), url)
     if "settings" not in status:
         raise CommandError(
-            f"{url} runs an earlier release, which changes no settings: upgrade it",
+            f"{url} runs an earlier release, which cannot change settings: upgrade it",
             Exit.CHECK_FAILED,
         )
     return status
@@ -355,12 +376,14 @@ def _shown(settings: dict[str, Any], status: dict[str, Any]) -> str:
 def _when(text: str) -> str:
     """Check that an argument is a block height or has the form +BLOCKS."""
     if not re.fullmatch(r"\+?[0-9]{1,12}", text.strip()):
-        raise argparse.ArgumentTypeError("a height, or +BLOCKS from now, such as +1000")
+        raise argparse.ArgumentTypeError(
+            "expected a height, or +BLOCKS from now, such as +1000"
+        )
     return text.strip()
 
 
 def _height(text: str, head: int) -> int:
-    """Convert the value of `--at` to a height. Raises CommandError if it is too soon."""
+    """Convert the value of `--at` to a height. Raises CommandError if too soon."""
     height = int(text) + (head if text.startswith("+") else 0)
     _check_notice(height, head, Exit.USAGE)
     return height
@@ -373,7 +396,7 @@ def _check_notice(height: int, head: int, code: Exit) -> None:
     if height <= head + NOTICE:
         raise CommandError(
             f"block {height} is too soon: the chain is at {head}, and the deciding "
-            f"vote must come {NOTICE} blocks before the change; `chandlery changes "
-            "propose` a later one",
+            f"vote must come {NOTICE} blocks before the change; use `chandlery "
+            "changes propose` with a later block",
             code,
         )

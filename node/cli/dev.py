@@ -20,51 +20,83 @@ MOST = 2**63 - 1
 NO_GAS_LIMIT = 2**53 - 1
 """The largest block gas limit that JavaScript clients can hold in a number."""
 NUMBERS = {
-    "accounts": (("-a", "--accounts"), "N", 1, 1_000, "how many there are (10)"),
-    "balance": (("--balance",), "ETHER", 0, 10**9, "of each of them (10000)"),
-    "timestamp": (("--timestamp",), "S", 0, 2**43, "of the first block"),
-    "number": (("--number",), "N", 0, MOST, "of the first block (0)"),
+    "accounts": (
+        ("-a", "--accounts"),
+        "N",
+        1,
+        1_000,
+        "number of funded accounts (default: 10)",
+    ),
+    "balance": (
+        ("--balance",),
+        "ETHER",
+        0,
+        10**9,
+        "initial balance of each account (default: 10000)",
+    ),
+    "timestamp": (
+        ("--timestamp",),
+        "S",
+        0,
+        2**43,
+        "Unix time of the first block (default: now)",
+    ),
+    "number": (("--number",), "N", 0, MOST, "number of the first block (default: 0)"),
     "base_fee": (
         ("--base-fee", "--block-base-fee-per-gas"),
         "WEI",
         0,
         MOST,
-        "of the next block",
+        "base fee per gas of the first mined block",
     ),
-    "gas_price": (("--gas-price",), "WEI", 0, MOST, "the least that is suggested"),
+    "gas_price": (
+        ("--gas-price",),
+        "WEI",
+        0,
+        MOST,
+        "minimum price that eth_gasPrice suggests",
+    ),
     "slots_in_an_epoch": (
         ("--slots-in-an-epoch",),
         "N",
         0,
         MOST,
-        "`safe` is so many blocks behind, `finalized` twice as many (0)",
+        "make `safe` lag the head by N blocks and `finalized` by 2N (default: 0)",
     ),
 }
 """The flags, metavar, minimum, maximum and help text of each numeric setting."""
 SWITCHES = {
-    "auto_impersonate": "let every account send without a key",
-    "mixed_mining": "with --block-time: seal transactions at once, too",
-    "print_traces": "log the calls of every transaction",
+    "auto_impersonate": "let any account send transactions without its key",
+    "mixed_mining": "with --block-time: also mine each transaction immediately",
+    "print_traces": "log the call tree of every transaction",
     "enable_tx_gas_limit": "cap the gas of a transaction at 16,777,216 (EIP-7825)",
 }
 STATES = {
-    "state": "--load-state and --dump-state with one file, which may not exist yet",
-    "load_state": "begin with the accounts of this dump",
-    "dump_state": "write the accounts there at the end",
+    "state": "load this state file if it exists, and write it at exit",
+    "load_state": "load the accounts in this state file at startup",
+    "dump_state": "write the accounts to this state file at exit",
 }
 NAMES = (*NUMBERS, *SWITCHES, *STATES)
 
 
 FORK_NUMBERS = {
-    "block": ("--fork-block", "N", "from this block on, not from the newest"),
-    "chain_id": ("--fork-chain-id", "ID", "of the forked chain: it is not asked"),
-    "timeout_ms": ("--timeout", "MS", "for an answer"),
-    "retries": ("--retries", "N", "of a request that got no answer"),
-    "retry_backoff_ms": ("--fork-retry-backoff", "MS", "before each of these"),
+    "block": ("--fork-block", "N", "fork at this block instead of the latest"),
+    "chain_id": (
+        "--fork-chain-id",
+        "ID",
+        "the upstream's chain id, so that it need not be requested",
+    ),
+    "timeout_ms": ("--timeout", "MS", "timeout of each upstream request"),
+    "retries": (
+        "--retries",
+        "N",
+        "maximum retries of an upstream request that gets no response",
+    ),
+    "retry_backoff_ms": ("--fork-retry-backoff", "MS", "delay before a retry"),
     "compute_units_per_second": (
         "--compute-units-per-second",
         "N",
-        "what the provider grants",
+        "the provider's rate limit, which paces retries",
     ),
 }
 """The flag, metavar and help text of each numeric fork setting."""
@@ -74,8 +106,8 @@ ALIASES = {
     "no_rate_limit": "--no-rpc-rate-limit",
 }
 FORK_SWITCHES = {
-    "no_rate_limit": "count no compute units",
-    "no_storage_caching": "keep nothing of what is fetched on disk",
+    "no_rate_limit": "do not pace retries by the provider's rate limit",
+    "no_storage_caching": "do not cache upstream responses on disk",
 }
 HEADER = "--fork-header"
 TRANSACTION = "--fork-transaction-hash"
@@ -103,48 +135,66 @@ NOT_OF_NETWORKS = (
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery dev`."""
-    parser.description = "a development chain: ten known accounts, seals at once"
+    parser.description = "Run a dev chain with ten funded accounts and instant mining."
     parser.add_argument(
         "--host",
         default="127.0.0.1",
-        help="beyond this machine clients need a token: that of the environment's "
-        f"{TOKEN_VARIABLE}, or one that is made and shown",
+        help="address to listen on (default: 127.0.0.1); on any but a loopback "
+        f"address, clients need the token in {TOKEN_VARIABLE}, or one that is "
+        "generated and printed",
     )
     parser.add_argument(
         "--allow-host",
         action="append",
         default=[],
         metavar="NAME",
-        help="a name under which clients reach it (Host header); can be repeated",
+        help="also accept this name in the Host header (repeatable)",
     )
     parser.add_argument(
-        "-p", "--port", type=int, default=8545, help="0 chooses a free one"
+        "-p",
+        "--port",
+        type=int,
+        default=8545,
+        help="JSON-RPC port; 0 selects a free one (default: 8545)",
     )
     parser.add_argument(
         "--cors",
         action="append",
         default=[],
         metavar="ORIGIN",
-        help="a page's origin that may ask, or several with commas; can be repeated",
+        help="allow requests from web pages of this origin (repeatable or "
+        "comma-separated)",
     )
-    parser.add_argument("--chain-id", type=int, help="(31337)")
+    parser.add_argument(
+        "--chain-id",
+        type=int,
+        help="the chain id (default: 31337, or the forked chain's)",
+    )
     _add_rules(parser)
     _add_accounts(parser)
-    parser.add_argument("--executor", choices=("auto", "native", "pyevm"))
+    parser.add_argument(
+        "--executor",
+        choices=("auto", "native", "pyevm"),
+        help="the EVM implementation (default: auto, which is native if installed)",
+    )
     parser.add_argument(
         "--compat",
         choices=("anvil", "hardhat"),
-        help="begin the client version with this name, for tools that look at it",
+        help="imitate this dev chain's client version and behaviour, for tools that "
+        "depend on it",
     )
     parser.add_argument(
-        "--dir", type=Path, help="keep the chain here, and go on from what is there"
+        "--dir",
+        type=Path,
+        help="store the chain in this directory, and resume it from there",
     )
     _add_sealing(parser)
     parser.add_argument(
         "--validators",
         type=int,
         metavar="N",
-        help="a real network of N validators with the same accounts, without cheats",
+        help="run a real network of N validators with the same accounts, but without "
+        "cheat methods",
     )
     parser.add_argument(
         "--sources",
@@ -152,21 +202,28 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=Path,
         metavar="FILE",
-        help="of `vyper -f combined_json` or solc: failures are logged with their line",
+        help="output of `vyper -f combined_json` or solc, to log failures with their "
+        "source line (repeatable)",
     )
     add_anvil_arguments(parser)
     add_fork_arguments(parser)
     parser.add_argument(
-        "-q", "--quiet", "--silent", action="store_true", help="log no transactions"
+        "-q", "--quiet", "--silent", action="store_true", help="do not log transactions"
     )
     parser.set_defaults(run=run)
 
 
 def _add_accounts(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that select the keys of the funded accounts."""
-    parser.add_argument("-m", "--mnemonic", help="of the funded accounts")
     parser.add_argument(
-        "--derivation-path", metavar="PATH", help="of their keys (m/44'/60'/0'/0)"
+        "-m",
+        "--mnemonic",
+        help="the BIP-39 mnemonic of the funded accounts (default: test ... junk)",
+    )
+    parser.add_argument(
+        "--derivation-path",
+        metavar="PATH",
+        help="derivation path of the accounts' keys (default: m/44'/60'/0'/0)",
     )
 
 
@@ -181,7 +238,9 @@ def _fork_name(text: str) -> str:
 def _add_rules(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for the hard fork and for the gas and code size limits."""
     gas = parser.add_mutually_exclusive_group()
-    gas.add_argument("--gas-limit", type=int, help="of a block (30000000)")
+    gas.add_argument(
+        "--gas-limit", type=int, help="the block gas limit (default: 30000000)"
+    )
     gas.add_argument(
         "--disable-block-gas-limit",
         action="store_const",
@@ -193,14 +252,16 @@ def _add_rules(parser: argparse.ArgumentParser) -> None:
         "--hardfork",
         type=_fork_name,
         choices=HARDFORKS,
-        help="the EVM rules (osaka); naming osaka implies --enable-tx-gas-limit",
+        help="the EVM rules (default: osaka); giving osaka explicitly implies "
+        "--enable-tx-gas-limit",
     )
     size = parser.add_mutually_exclusive_group()
     size.add_argument(
         "--code-size-limit",
         type=int,
         metavar="BYTES",
-        help="of a contract (24576); its creation may have twice as many",
+        help="maximum size of a contract's code; creation code may be twice as large "
+        "(default: 24576)",
     )
     size.add_argument(
         "--disable-code-size-limit",
@@ -219,19 +280,19 @@ def _add_sealing(parser: argparse.ArgumentParser) -> None:
         "--block-time",
         type=float,
         metavar="S",
-        help="seal every S seconds instead",
+        help="mine a block every S seconds instead of one per transaction",
     )
     sealing.add_argument(
         "--no-mining",
         "--no-mine",
         action="store_true",
-        help="seal only when evm_mine asks for it",
+        help="mine blocks only on request, with evm_mine",
     )
     parser.add_argument(
         "--timestamps",
         choices=("rising", "shared"),
-        help="shared: a block may have its parent's, as on a network of validators, "
-        "where there are several in a second",
+        help="rising (default), or shared, which lets a block have its parent's "
+        "timestamp, as on a validator network",
     )
 
 
@@ -252,7 +313,7 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.devchain.sources.project import Sources
 
     if arguments.block_time is not None and arguments.block_time <= 0:
-        raise CommandError("--block-time is a number of seconds above 0")
+        raise CommandError("--block-time must be a number of seconds above 0")
     _check(arguments)
     mnemonic = read_mnemonic(arguments.mnemonic) or MNEMONIC
     _check_is_same(arguments, mnemonic)
@@ -329,13 +390,13 @@ def read_mnemonic(text: str | None) -> str | None:
             strange and len(strange) <= len(words) // 4
         ):  # More unknown words indicate another language.
             raise CommandError(
-                f"--mnemonic: word {strange[0]} is none of the English ones (BIP-39)"
+                f"--mnemonic: word {strange[0]} is not in the English BIP-39 word list"
             )
     return " ".join(words) or None
 
 
 def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
-    """Raise CommandError for an option that conflicts with the chain stored in --dir."""
+    """Raise CommandError for an option that conflicts with the chain in --dir."""
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import Journal
 
@@ -358,8 +419,9 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
     }
     if name := changed(asked, there):
         raise CommandError(
-            f"the chain in {arguments.dir} was begun with another {flag_of(name)} and "
-            f"keeps it: leave out {flag_of(name)}, or name a new directory"
+            f"the chain in {arguments.dir} was created with another {flag_of(name)}, "
+            f"which cannot be changed: leave out {flag_of(name)}, or use a new "
+            "directory"
         )
 
 
@@ -392,8 +454,8 @@ def _run_network(arguments: argparse.Namespace) -> int:
             )
     if arguments.hardfork not in (None, *FORKS):
         raise CommandError(
-            f"networks run {FORKS[0]} at first, whose contracts they need: --hardfork "
-            f"{arguments.hardfork} is for the dev chain"
+            f"a network must start with {FORKS[0]}, because it needs that fork's "
+            f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
     plan = network_plan(
         arguments.validators,
@@ -407,7 +469,7 @@ def _run_network(arguments: argparse.Namespace) -> int:
 
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that anvil has for the initial state, mining and state dumps."""
-    group = parser.add_argument_group("beginning and end, as with anvil")
+    group = parser.add_argument_group("other anvil options")
     for name, (flags, unit, *_, text) in NUMBERS.items():
         group.add_argument(*flags, type=int, dest=name, metavar=unit, help=text)
     for name, text in SWITCHES.items():
@@ -425,7 +487,7 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 class _Version(argparse.Action):
-    """Prints the version, because tools run `anvil --version` before starting a node."""
+    """Prints the version, because tools run `anvil --version` before starting it."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
         from importlib.metadata import version  # This import is slow.
@@ -450,14 +512,17 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
         found["balance"] *= ETHER
     found |= {name: True for name in SWITCHES if getattr(arguments, name)}
     if arguments.mixed_mining and not arguments.block_time:
-        raise CommandError("--mixed-mining belongs to --block-time")
+        raise CommandError("--mixed-mining needs --block-time")
     if arguments.dir and (arguments.number or arguments.accounts or arguments.state):
         raise CommandError(
-            "--dir keeps a chain with ten accounts that begins with block 0: leave out "
+            "a chain with --dir has ten accounts and starts at block 0: leave out "
             "--number, --accounts and --state"
         )
     if arguments.state and (arguments.load_state or arguments.dump_state):
-        raise CommandError("--state is --load-state and --dump-state: name one file")
+        raise CommandError(
+            "--state replaces --load-state and --dump-state: give only --state, or "
+            "only those two"
+        )
     return found
 
 
@@ -471,7 +536,7 @@ def state_files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None
         dump = arguments.state
         load = dump if dump.exists() else None
     if load is not None and not load.exists():
-        raise CommandError(f"--load-state: there is no {load}")
+        raise CommandError(f"--load-state: {load} does not exist")
     return load, dump
 
 
@@ -483,26 +548,26 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         "--fork-url",
         "--rpc-url",
         metavar="URL",
-        help="go on from the chain of this node; URL@N names a block, too",
+        help="fork the chain of this node; URL@N also selects the block",
     )
     defaults = {f.name: f.default for f in fields(ForkSettings)}
     for name, (flag, unit, text) in FORK_NUMBERS.items():
         flags = _with_alias(name, flag)
-        note = f" ({defaults[name]})" if defaults[name] else ""
+        note = f" (default: {defaults[name]})" if defaults[name] else ""
         group.add_argument(
             *flags, type=int, dest=f"fork_{name}", metavar=unit, help=text + note
         )
     group.add_argument(
         TRANSACTION,
         metavar="HASH",
-        help="from this transaction on: its block up to it is executed again",
+        help="fork right after this transaction, by re-executing its block up to it",
     )
     group.add_argument(
         HEADER,
         action="append",
         dest="fork_headers",
         metavar="HEADER",
-        help='"Name: value", sent with each request; can be repeated',
+        help='send this "Name: value" header with each upstream request (repeatable)',
     )
     for name, text in FORK_SWITCHES.items():
         flags = _with_alias(name, flag_of(name))
@@ -522,7 +587,7 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
     for name, (flag, _, _) in FORK_NUMBERS.items():
         value = getattr(arguments, f"fork_{name}")
         if value is not None and not 0 <= value <= MOST:
-            raise CommandError(f"{flag} is a whole number of at least 0")
+            raise CommandError(f"{flag} must be a whole number of at least 0")
         if value is not None:
             given[name] = value
     if arguments.fork_transaction_hash is not None:
@@ -535,7 +600,7 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
         flags += [HEADER] if arguments.fork_headers else []
         flags += [flag_of(n) for n in FORK_SWITCHES if getattr(arguments, n)]
         if flags:
-            raise CommandError(f"{flags[0]} belongs to a fork: name its --fork-url")
+            raise CommandError(f"{flags[0]} needs --fork-url")
         return None
     if arguments.no_rate_limit:
         given["compute_units_per_second"] = 0

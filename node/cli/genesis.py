@@ -15,7 +15,6 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
-from chandlery.node.cli import genesis as continuing
 from chandlery.node.cli.arguments import account, flag_of
 
 if TYPE_CHECKING:
@@ -27,62 +26,86 @@ if TYPE_CHECKING:
 TIMERS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
 LIMITS = {"gas_limit": 21_000, **dict.fromkeys(TIMERS, 1)}
 """The minimum value of each integer option."""
+LIMIT_HELP = {
+    "gas_limit": "the block gas limit",
+    "empty_block_period_ms": "time between blocks while there are no transactions",
+    "min_block_interval_ms": "minimum time between blocks; 100 selects on-demand block "
+    "production",
+    "round_timeout_ms": "timeout of the first consensus round",
+}
 FARTHEST_S = 366 * 24 * 3600
 WEI = 10**18
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery genesis`."""
-    parser.description = "agree on the genesis of a network with others"
+    from chandlery.node.chain.genesis import ConsensusConfig
+
+    defaults = ConsensusConfig()
+    parser.description = "Create a network's genesis together with other operators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     agree = actions.add_parser(
         "agree",
-        help="everybody gives the same lines and options, and gets the same genesis",
+        help="derive the genesis; the same lines and options give every operator the "
+        "same one",
     )
     agree.add_argument(
         "lines",
         nargs="+",
         metavar="LINES",
-        help="the line of each founder (`chandlery node new`), or files that hold them",
+        help="each founder's peer line from `chandlery node new`, or files with "
+        "those lines",
     )
     agree.add_argument(
         "--time",
         required=True,
         metavar="T",
-        help="when the chain starts: 2027-01-31T18:00Z, or seconds since 1970",
+        help="the chain's start time, as 2027-01-31T18:00Z or in seconds since 1970",
     )
     agree.add_argument(
         "--node",
         type=Path,
         metavar="DIR",
-        help="your node (default: one here, or one folder below, that is in the lines)",
+        help="your node's directory (default: the founder's node in the working "
+        "directory or one level below it)",
     )
     agree.add_argument(
-        "--out", type=Path, metavar="FILE", help="write genesis.json here"
+        "--out", type=Path, metavar="FILE", help="also write genesis.json to this file"
     )
     agree.add_argument(
-        "--chain-id", type=int, default=7101, metavar="ID", help="(7101)"
+        "--chain-id",
+        type=int,
+        default=7101,
+        metavar="ID",
+        help="the chain id (default: 7101)",
     )
     agree.add_argument(
         "--fund",
         action="append",
         default=[],
         metavar="ADDRESS=ETHER",
-        help="an account that has money from the start; may be repeated",
+        help="give an account an initial balance (repeatable)",
     )
     agree.add_argument(
         "--open",
         action="store_true",
-        help="anybody may follow with a node of their own (default: who is invited)",
+        help="let anyone connect a follower node (default: only invited nodes)",
     )
-    agree.add_argument("--zero-base-fee", action="store_true", help="gas is free")
+    agree.add_argument(
+        "--zero-base-fee", action="store_true", help="make transactions free"
+    )
     for name in LIMITS:
         unit = "GAS" if name == "gas_limit" else "MS"
         flag = flag_of(name)
-        agree.add_argument(flag, type=int, metavar=unit, help="as in the genesis file")
+        agree.add_argument(
+            flag,
+            type=int,
+            metavar=unit,
+            help=f"{LIMIT_HELP[name]} (default: {getattr(defaults, name)})",
+        )
     add_json_flag(agree)
     agree.set_defaults(run=run_agree)
-    continuing.add(actions)
+    add(actions)
 
 
 def run_agree(arguments: argparse.Namespace) -> int:
@@ -127,15 +150,15 @@ def _print(
     groups = " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
     start = datetime.fromtimestamp(genesis.timestamp).astimezone()
     print(f"genesis 0x{digits}")
-    print(f"\nEverybody must have the same. To read aloud:\n  {groups}\n")
-    print(f"{len(founders)} validators found chain {genesis.chain_id}, which starts")
-    print(f"{start:%A, %d %B %Y, %H:%M:%S} ({start:%Z}) on this machine's clock.")
+    print(f"\nEvery operator must get the same hash. To read aloud:\n  {groups}\n")
+    print(f"Chain {genesis.chain_id} has {len(founders)} validators and starts on")
+    print(f"{start:%A, %d %B %Y, %H:%M:%S} ({start:%Z}), this machine's local time.")
     if node is not None:
         print(f"\nThen run `chandlery start {quote(str(node))}`.")
     elif out is None:
         print(
-            "\nNo node of yours is among the lines, so nothing was written: name it "
-            "with --node DIR, or a file with --out FILE.",
+            "\nNo node here matches any of the lines, so nothing was written: give "
+            "your node with --node DIR, or a file with --out FILE.",
             file=sys.stderr,
         )
 
@@ -150,12 +173,12 @@ def timestamp_of(text: str) -> int:
             given = datetime.fromisoformat(text.upper())
         except ValueError:
             raise CommandError(
-                "--time is a date such as 2027-01-31T18:00Z, or seconds since 1970"
+                "--time must be a date such as 2027-01-31T18:00Z, or seconds since 1970"
             ) from None
         if given.tzinfo is None:
             raise CommandError(
-                "--time needs its zone, since each founder may live in another: "
-                f"{text}Z is in UTC, {text}+01:00 an hour ahead of it"
+                "--time needs a time zone, because the founders may be in different "
+                f"ones: {text}Z is UTC, and {text}+01:00 is an hour ahead of UTC"
             )
         seconds = int(given.timestamp())
     if not 0 < seconds < time.time() + FARTHEST_S:
@@ -183,7 +206,7 @@ def _funded(text: str) -> "tuple[Address, int]":
     address, _, ether = text.partition("=")
     found = re.fullmatch(r"([0-9]{1,15})(?:\.([0-9]{1,18}))?", ether.strip())
     if found is None:
-        raise CommandError(f"--fund is ADDRESS=ETHER, such as {address[:42]}=100")
+        raise CommandError(f"--fund takes ADDRESS=ETHER, such as {address[:42]}=100")
     fraction = (found[2] or "").ljust(18, "0")
     return account(address), int(found[1]) * WEI + int(fraction)
 
@@ -227,40 +250,48 @@ def _write(path: Path, genesis: "Genesis") -> None:
 
 
 TRUST = """\
-Only for a chain that can never have a quorum again. What it means:
-- From the next block on those who are left decide alone. Nobody can check that the
-  others are gone: whoever follows or verifies this chain has to believe you, as at its
-  founding, and needs the new genesis.json or the record's hash from you.
-- If the others are merely out of reach, there will be two chains.
-- A block that only the lost machines had is gone; its transactions are sent again by
-  nodes that still have them.
-Stop this node, make sure that all of you have the same newest block, and run this again
-with --i-understand."""
+Use this only for a chain that can never reach a quorum again. The consequences:
+
+- From the next block, the remaining validators decide alone. Nobody can verify that the
+  others are gone, so everyone who follows or verifies the chain has to trust you, and
+  needs the new genesis.json or the record's hash from you.
+- If the other validators are only unreachable, the chain splits in two.
+- A block that only the lost machines had is gone. Nodes that still have its
+  transactions send them again.
+
+Stop this node, make sure that all remaining nodes have the same newest block, and run
+this command with --i-understand."""
 
 
 def add(actions: Any) -> None:
     """Add the subcommand `chandlery genesis continue`."""
     action = actions.add_parser(
         "continue",
-        help="go on without validators whose keys are lost for ever",
+        help="resume a chain without validators whose keys are permanently lost",
         description=TRUST,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    action.add_argument("--node", type=Path, required=True, metavar="DIR")
+    action.add_argument(
+        "--node", type=Path, required=True, metavar="DIR", help="your node's directory"
+    )
     action.add_argument(
         "--without",
         action="append",
         required=True,
         metavar="0x...",
-        help="a validator whose key is lost; may be repeated",
+        help="the address of a validator whose key is lost (repeatable)",
     )
-    action.add_argument("--i-understand", action="store_true", help="required")
+    action.add_argument(
+        "--i-understand",
+        action="store_true",
+        help="confirm that you accept these consequences; required",
+    )
     add_json_flag(action)
     action.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Write the continuation record, and print its hash for the operators to compare."""
+    """Write the continuation record, and print its hash for operators to compare."""
     from chandlery.node.networks.founding import continue_without
 
     lost = [account(text) for text in arguments.without]
@@ -275,14 +306,15 @@ def run(arguments: argparse.Namespace) -> int:
     members = ", ".join(f"0x{who.hex()}" for who in record.validators.addresses)
     where = quote(str(arguments.node))
     print(f"record 0x{digits}\n")
-    print(f"Everybody must have the same. To read aloud:\n  {groups}\n")
+    print(f"Every operator must get the same hash. To read aloud:\n  {groups}\n")
     print(
-        f"From block {record.height + 1} on these sign: {members}.\n"
-        "If yours differs, somebody named others or lacks a block: let the nodes run "
-        "until\nall have the same newest one, stop them, and run this again.\n\n"
-        f"Then run `chandlery start {where}`. Followers need {where}/genesis.json: "
-        "`chandlery join`\nwith it and with their folder goes on. "
-        "The shop's page, `chandlery gateway` and\n`chandlery verify` ask for the "
-        "record: tell it to your customers."
+        f"From block {record.height + 1}, the validators are: {members}.\n"
+        "If the hashes differ, someone named other validators or lacks a block. Run "
+        "the nodes\nuntil all have the same newest block, stop them, and run this "
+        f"command again.\n\nThen run `chandlery start {where}`. Followers need "
+        f"{where}/genesis.json, and resume\n"
+        "by running `chandlery join` with it and their directory. Give the record "
+        "hash to your\ncustomers: the storefront, `chandlery gateway` and `chandlery "
+        "verify` ask for it."
     )
     return 0

@@ -33,50 +33,55 @@ FORMER_DIRECTORY = "node"
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery join`."""
-    parser.description = "follow an existing chain with a node of your own"
+    parser.description = "Join an existing chain with a follower node."
     parser.add_argument(
         "genesis",
         metavar="GENESIS",
-        help="genesis.json of the network, its folder, or a node's URL",
+        help="the network's genesis.json, a directory that has it, or a node's URL",
     )
     parser.add_argument(
         "--dir",
         dest="directory",
         type=Path,
         metavar="DIR",
-        help=f"folder of the new node ({DEFAULT_DIRECTORY})",
+        help=f"the new node's directory (default: {DEFAULT_DIRECTORY})",
     )
     parser.add_argument(
         "--peer",
         action="append",
         metavar="LINE",
-        help="0x...@HOST:PORT of a node to follow; may be repeated (default: the nodes "
-        "of the network whose folder GENESIS is)",
+        help="a node to connect to, as 0x...@HOST:PORT (repeatable; default: the "
+        "nodes of the local network, if GENESIS is its directory)",
     )
     parser.add_argument(
         "--key",
         type=Path,
         metavar="FILE",
-        help="copy of the key of a node whose disk is lost, instead of a new key",
+        help="use this backup of a lost node's key instead of a new key",
     )
     parser.add_argument(
-        "--hash", metavar="0x...", help="the genesis hash, from somebody you believe"
+        "--hash",
+        metavar="0x...",
+        help="the expected genesis hash, from a source that you trust",
     )
     parser.add_argument(
         "--address",
         metavar="HOST:PORT",
-        help="where others reach this node (default: where they see it, port 30301; "
-        "needed behind a router)",
+        help="the address at which other nodes reach this one; needed behind NAT "
+        "(default: the address that peers see, with port 30301)",
     )
     parser.add_argument(
         "--snapshot",
         type=Path,
         metavar="FILE",
-        help="start from a file of `chandlery snapshot` instead of replaying the chain",
+        help="start from a file written by `chandlery snapshot` instead of replaying "
+        "the chain",
     )
     add_rpc_arguments(parser)
     parser.add_argument(
-        "--no-start", action="store_true", help="only make the folder, do not run"
+        "--no-start",
+        action="store_true",
+        help="create the node's directory, but do not run the node",
     )
     parser.set_defaults(run=run)
 
@@ -92,7 +97,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.directory or _default_directory()
     place = place_in(Path(arguments.genesis), directory)
     if place is None and not arguments.peer:
-        raise CommandError("name a node to follow: --peer 0x...@HOST:PORT")
+        raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
     peers = read_lines(arguments.peer or (place.peers if place else ()))
     genesis, shop = _genesis(arguments.genesis)
     _confirm(genesis, arguments.hash, is_file="://" not in arguments.genesis)
@@ -117,15 +122,19 @@ def run(arguments: argparse.Namespace) -> int:
     )
     if not genesis.consensus.open_to_followers and arguments.key is None:
         print(
-            "The network is by invitation: one of your peers' owners runs\n"
-            f"  chandlery peers allow NODE_DIR {address}",
+            "This network needs an invitation. Ask the operator of one of your peers "
+            f"to run:\n  chandlery peers allow NODE_DIR {address}",
             flush=True,
         )
     if arguments.no_start:
         return 0
     if place is not None and _is_started(Path(arguments.genesis), directory):
         return 0
-    print(f"Ctrl-C ends it; later: chandlery start {quote(str(directory))}", flush=True)
+    print(
+        "Ctrl-C stops the node. To start it again: chandlery start "
+        f"{quote(str(directory))}",
+        flush=True,
+    )
     return run_node(config)
 
 
@@ -163,7 +172,7 @@ def _is_started(network: Path, directory: Path) -> bool:
         return False
     if not start_in(network, directory):
         where = quote(str(network))
-        print(f"It is started with the others by: chandlery network up {where}")
+        print(f"To start it with the other nodes: chandlery network up {where}")
     return True
 
 
@@ -258,16 +267,18 @@ def _confirm(genesis: "Genesis", given: str | None, is_file: bool) -> None:
     digest = "0x" + genesis.digest.hex()
     if given is not None:
         if "".join(given.split()).lower().removeprefix("0x") != genesis.digest.hex():
-            raise CommandError(f"the genesis has another hash: {digest}")
+            raise CommandError(f"the genesis has a different hash: {digest}")
         return
     print(f"genesis {digest}")
     if is_file:
         return
     if not sys.stdin.isatty():
         raise CommandError(
-            "a node could answer for another chain: compare this hash with somebody "
-            f"whom you believe, and add --hash {digest}"
+            "the node could be serving another chain: compare this hash with one "
+            f"from a trusted source, and add --hash {digest}"
         )
-    answer = input("Is this what somebody told you whom you believe? [y/N] ")
+    answer = input(
+        "Does this genesis hash match the one you got from a trusted source? [y/N] "
+    )
     if answer.strip().lower() not in ("y", "yes"):
-        raise CommandError("nothing was made")
+        raise CommandError("the genesis was not confirmed, so no node was created")

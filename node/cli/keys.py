@@ -16,14 +16,29 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery keys`."""
-    parser.description = "make, import and show key files"
+    parser.description = "Create, import and inspect encrypted key files."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    new = actions.add_parser("new", help="make a key file")
-    importing = actions.add_parser("import", help="make a key file from a raw key")
-    importing.add_argument("--from", dest="source", type=Path, required=True)
+    new = actions.add_parser(
+        "new", help="generate a key and write it to an encrypted key file"
+    )
+    importing = actions.add_parser(
+        "import", help="encrypt an existing private key into a key file"
+    )
+    importing.add_argument(
+        "--from",
+        dest="source",
+        type=Path,
+        required=True,
+        help="a file with the private key as 64 hex digits",
+    )
     show = actions.add_parser("show", help="print the address of a key file")
     for action, run in ((new, run_new), (importing, run_import), (show, run_show)):
-        action.add_argument("file", type=Path)
+        action.add_argument(
+            "file",
+            type=Path,
+            help="the key file; its password is prompted for, or read from "
+            "CHANDLERY_PASSWORD",
+        )
         add_json_flag(action)
         action.set_defaults(run=run)
 
@@ -75,19 +90,19 @@ def _save(arguments: argparse.Namespace, key: "PrivateKey") -> int:
 
     path: Path = arguments.file
     if path.exists():
-        raise CommandError(f"{path} exists; it is never replaced")
+        raise CommandError(f"{path} exists; a key file is never overwritten")
     password = os.environ.get(VARIABLE)
     if not password:
         password = ask("password: ")
         # Ask twice, because a typo in the password would make the key unusable.
-        if password and sys.stdin.isatty() and ask("again: ") != password:
+        if password and sys.stdin.isatty() and ask("repeat the password: ") != password:
             raise CommandError("the two passwords differ: nothing was written")
     if not password:
-        raise CommandError("an empty password protects nothing: choose one")
+        raise CommandError("the password must not be empty")
     try:
         save_key(path, key, password, STRONG_SCRYPT_N)
     except FileExistsError:
-        raise CommandError(f"{path} exists; it is never replaced") from None
+        raise CommandError(f"{path} exists; a key file is never overwritten") from None
     return _print(arguments, key.address)
 
 

@@ -21,33 +21,33 @@ from chandlery.common.showing import shown_error, shown_traceback, shown_without
 GROUP = "chandlery.commands"
 PREFIX = "CHANDLERY_"
 FIRST = {
-    "shop demo": "a candle shop on four validators, to click through",
-    "story": "how a shop grows, told in the browser by servers that really run",
-    "compare": "both worlds under load, a part of each killed; five minutes",
-    "lab": "short lessons that break a shop and explain it",
-    "network up net": "four validators that stay, in the folder net",
-    "dev": "a chain for tests, which seals at once",
+    "shop demo": "start a candle shop on four validators, to click through",
+    "story": "take a guided tour in the browser, on real servers",
+    "compare": "benchmark PostgreSQL against the chain, with failures",
+    "lab": "list short lessons that break a shop and explain it",
+    "network up net": "start four validators in the directory net",
+    "dev": "run a dev chain for contract tests",
 }
 """The commands that the overview suggests to a new user, with their descriptions."""
 GROUPS = {
-    "a chain of your own": ("network", "dev", "shop", "fault", "init", "start"),
-    "a chain with others": (
+    "local networks": ("network", "dev", "shop", "fault", "init", "start"),
+    "operating a node": (
         *("node", "genesis", "join", "peers", "validators", "changes"),
         *("keys", "recover", "snapshot", "restore", "gateway", "compile"),
     ),
-    "what goes on": ("status", "doctor", "trace", "verify"),
-    "both worlds": ("compare", "arena", "story", "lab", "bench", "central"),
-    "in virtual time": ("simulate", "replay"),
+    "inspection": ("status", "doctor", "trace", "verify"),
+    "benchmarks and teaching": ("compare", "arena", "story", "lab", "bench", "central"),
+    "simulation": ("simulate", "replay"),
 }
 COMPILED = ("start", "simulate")
 """The commands that use the compiled node, unless another program calls `main`."""
-OTHERS = "of other packages"
+OTHERS = "commands from other packages"
 
 Run = Callable[[argparse.Namespace], int]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. Errors are printed without a traceback."""
+    """Run one command and return its exit code. Errors print no traceback."""
     words = list(sys.argv[1:] if argv is None else argv)
     try:
         if argv is None and words and words[0] in COMPILED:
@@ -149,7 +149,7 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
     """Print the suggested first commands, and then all commands by group."""
     known = {name for names in GROUPS.values() for name in names}
     groups = {**GROUPS, OTHERS: sorted(commands.keys() - known)}
-    print("usage: chandlery COMMAND [ARGUMENTS]\n\nto begin with:")
+    print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
     for words, purpose in FIRST.items():
         if words.split()[0] in commands:
             print(f"  chandlery {words:<16}{purpose}")
@@ -160,4 +160,4 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
             description = _parser(name, commands[name]).description or " "
             line = description.splitlines()[0].rstrip(".")
             print(f"  {name:<12}{line[:1].lower()}{line[1:]}")
-    print("\n`chandlery COMMAND --help` tells more of each.")
+    print("\nRun `chandlery COMMAND --help` for a command's arguments.")

@@ -34,8 +34,10 @@ ACCOUNTS_MAX = 100_000
 
 def configure_init(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery init`."""
-    parser.description = "make the directories of a new network"
-    parser.add_argument("directory", type=Path)
+    parser.description = "Create the directories of a new local network."
+    parser.add_argument(
+        "directory", type=Path, help="the directory in which to create the network"
+    )
     add_network_arguments(parser)
     add_json_flag(parser)
     parser.set_defaults(run=run_init)
@@ -46,49 +48,65 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
 
     An option that is not given is None, and takes NetworkPlan's default.
     """
-    parser.add_argument("--validators", type=int, metavar="N", help="(4)")
-    parser.add_argument("--chain-id", type=int, metavar="ID", help="(7101)")
-    parser.add_argument("--host", help="address to listen on (127.0.0.1)")
+    parser.add_argument(
+        "--validators", type=int, metavar="N", help="number of validators (default: 4)"
+    )
+    parser.add_argument(
+        "--chain-id", type=int, metavar="ID", help="the chain id (default: 7101)"
+    )
+    parser.add_argument("--host", help="address to listen on (default: 127.0.0.1)")
     parser.add_argument(
         "--rpc-port",
         type=int,
         metavar="PORT",
-        help="JSON-RPC of node1, the others follow (8545); 0 takes free ports",
+        help="JSON-RPC port of node1; the other nodes use the next ports, and 0 "
+        "selects free ports (default: 8545)",
     )
     parser.add_argument(
         "--p2p-port",
         type=int,
         metavar="PORT",
-        help="peer port of node1, the others follow (30301); 0 takes free ports",
+        help="peer port of node1; the other nodes use the next ports, and 0 selects "
+        "free ports (default: 30301)",
     )
     parser.add_argument(
-        "--accounts", type=int, metavar="N", help="funded demo accounts (10)"
+        "--accounts",
+        type=int,
+        metavar="N",
+        help="number of funded demo accounts (default: 10)",
     )
     parser.add_argument(
-        "--zero-base-fee", action="store_true", help="a network with free gas"
+        "--zero-base-fee", action="store_true", help="make transactions free"
     )
     parser.add_argument(
         "--allow-unprotected-txs",
         action="store_true",
-        help="take legacy transactions without a chain id, by which the ERC-1820 "
-        "registry and the EIP-2470 factory are deployed",
+        help="accept legacy transactions without a chain id, as needed to deploy the "
+        "ERC-1820 registry and the EIP-2470 factory",
     )
     parser.add_argument(
-        "--gas-limit", type=int, metavar="GAS", help="of a block (default: measured)"
+        "--gas-limit",
+        type=int,
+        metavar="GAS",
+        help="the block gas limit (default: chosen from this machine's speed)",
     )
     parser.add_argument(
         "--round-timeout-ms",
         type=int,
         metavar="MS",
-        help="of the first round (default: measured)",
+        help="timeout of the first consensus round (default: chosen from this "
+        "machine's speed)",
     )
     parser.add_argument(
-        "--executor", choices=("auto", "native", "pyevm"), help="for every node"
+        "--executor",
+        choices=("auto", "native", "pyevm"),
+        help="the nodes' EVM implementation (default: auto, which is native if "
+        "installed)",
     )
     parser.add_argument(
         "--no-peer-tls",
         action="store_true",
-        help="peers talk without TLS: only to measure what TLS costs",
+        help="disable TLS between peers; use this only to measure its cost",
     )
 
 
@@ -158,8 +176,8 @@ def _check(arguments: argparse.Namespace, plan: "NetworkPlan") -> None:
     apart = abs(plan.rpc_port - plan.p2p_port)
     if plan.rpc_port and plan.p2p_port and apart < plan.validators:
         raise CommandError(
-            f"--rpc-port and --p2p-port are only {apart} apart: {plan.validators} "
-            "nodes take as many ports from each on"
+            f"--rpc-port and --p2p-port are only {apart} apart, but {plan.validators} "
+            "nodes need that many consecutive ports from each"
         )
 
 
@@ -178,16 +196,20 @@ MADE_WITH = (
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery network`."""
-    parser.description = "run a local network: up, down, status"
+    parser.description = "Start, stop or inspect a local network of validators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
 
-    up = actions.add_parser("up", help="make the network if there is none, start it")
-    up.add_argument("directory", type=Path)
+    up = actions.add_parser(
+        "up", help="start the network, creating it first if it does not exist"
+    )
+    up.add_argument("directory", type=Path, help="the network's directory")
     up.add_argument(
-        "--foreground", action="store_true", help="stay until Ctrl-C ends all nodes"
+        "--foreground",
+        action="store_true",
+        help="run in the foreground; Ctrl-C stops all nodes",
     )
     up.add_argument(
-        "--keep-alive", action="store_true", help="restart nodes that were killed, too"
+        "--keep-alive", action="store_true", help="also restart nodes that were killed"
     )
     add_network_arguments(up)
     add_json_flag(up)
@@ -195,10 +217,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
     for name, run, text in (
         ("down", run_down, "stop all nodes and their supervisor"),
-        ("status", run_status, "processes, heights, peers"),
+        ("status", run_status, "show each node's process, height and peers"),
     ):
         action = actions.add_parser(name, help=text)
-        action.add_argument("directory", type=Path)
+        action.add_argument("directory", type=Path, help="the network's directory")
         add_json_flag(action)
         action.set_defaults(run=run)
 
@@ -258,9 +280,9 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
     has_shop = (directory / "shop.json").exists()
     shop = f"{url}/shop/" if has_shop else f"chandlery shop deploy --network {where}"
     print(
-        f"\n  explorer  {url}/explorer/\n  accounts  {directory / 'accounts.json'}, "
-        f"with money to play with\n  shop      {shop}\n"
-        f"  stop      chandlery network down {where}"
+        f"\n  explorer  {url}/explorer/\n"
+        f"  accounts  {directory / 'accounts.json'} (funded demo accounts)\n"
+        f"  shop      {shop}\n  stop      chandlery network down {where}"
     )
 
 
@@ -273,16 +295,17 @@ def _outlook(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
 
     silent = [row for row in rows if row["silent"]]
     for row in silent:
-        yield f"{row['name']} runs, and does not sign: {row['silent']}"
+        yield f"{row['name']} is running, but does not sign: {row['silent']}"
     running = [row for row in rows if row["height"] is not None]
     signing, needed = len(running) - len(silent), quorum(len(rows))
     if signing < needed:
         yield (
-            f"No quorum: {signing} of {len(rows)} sign, {needed} are needed, so no "
-            f"block is made: `chandlery doctor {quote(str(directory))}` says what to do"
+            f"No quorum: {signing} of {len(rows)} validators sign and {needed} are "
+            "needed, so no blocks are produced; run `chandlery doctor "
+            f"{quote(str(directory))}`"
         )
     elif signing < len(rows):
-        yield "The others are a quorum and go on."
+        yield "The other validators form a quorum, so the chain continues."
 
 
 def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> None:
@@ -312,8 +335,9 @@ def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> 
     if name := changed(asked, there):
         flag = flag_of(name)
         raise CommandError(
-            f"the network in {first.parent} was made with another {flag} "
-            f"({there[name]}) and stays so: leave out {flag}, or name a new directory"
+            f"the network in {first.parent} was created with another {flag} "
+            f"({there[name]}), which cannot be changed here: leave out {flag}, or use "
+            "a new directory"
         )
 
 
@@ -414,10 +438,10 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
 
 
 OPERATIONS = {
-    "kill": "kill -9; it stays down until `restart`",
-    "pause": "stop its processes without ending them (SIGSTOP)",
-    "resume": "let what is paused go on",
-    "restart": "start what is dead, or stop and start what runs",
+    "kill": "kill a component with SIGKILL; it stays down until `restart`",
+    "pause": "pause a component's processes with SIGSTOP",
+    "resume": "resume a paused component",
+    "restart": "start a stopped component, or restart a running one",
 }
 ANSWER_TIMEOUT_S = 120.0
 """Maximum wait for the supervisor. It is long because a database may need to recover.
@@ -426,15 +450,20 @@ ANSWER_TIMEOUT_S = 120.0
 
 def configure_fault(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery fault`."""
-    parser.description = "kill, pause, resume or restart a node, or a part of a rung"
-    parser.add_argument("directory", type=Path, help="of a network, or of a rung")
+    parser.description = "Kill, pause, resume or restart a node or server."
+    parser.add_argument(
+        "directory",
+        type=Path,
+        help="the directory of a local network or of a centralized topology",
+    )
     actions = parser.add_subparsers(metavar="OPERATION", required=True)
     for name, text in OPERATIONS.items():
         action = actions.add_parser(name, help=text)
         action.add_argument(
             "component",
             metavar="NAME",
-            help="as `network status` or `central status` lists it, e.g. node2 or db1",
+            help="a name from `network status` or `central status`, such as node2 or "
+            "db1",
         )
         add_json_flag(action)
         action.set_defaults(run=run_fault, op=name)

@@ -14,27 +14,37 @@ from chandlery.node.compiled import loading
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery node`."""
-    parser.description = "make a node of your own, for a network with others"
+    parser.description = "Create a node for a network with other operators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    new = actions.add_parser("new", help="make its key, and print its public line")
-    new.add_argument("directory", type=Path)
+    new = actions.add_parser(
+        "new", help="create a node with a new key, and print its peer line"
+    )
+    new.add_argument(
+        "directory", type=Path, help="the directory in which to create the node"
+    )
     new.add_argument(
         "--address",
         required=True,
         metavar="HOST:PORT",
-        help="where the other nodes reach this one (port 30301)",
+        help="the address at which other nodes reach this one (default port: 30301)",
     )
     add_rpc_arguments(new)
     add_json_flag(new)
     new.set_defaults(run=run_new)
-    manifests = actions.add_parser("manifests", help="print what runs it for good")
-    manifests.add_argument("directory", type=Path)
+    manifests = actions.add_parser(
+        "manifests",
+        help="print a systemd unit, Compose file or Kubernetes manifests for a node",
+    )
+    manifests.add_argument("directory", type=Path, help="the node's directory")
     manifests.add_argument(
-        "--format", choices=("systemd", "compose", "kubernetes"), default="systemd"
+        "--format",
+        choices=("systemd", "compose", "kubernetes"),
+        default="systemd",
+        help="the kind of manifest (default: systemd)",
     )
     manifests.set_defaults(run=run_manifests)
-    line = actions.add_parser("line", help="print the public line again")
-    line.add_argument("directory", type=Path)
+    line = actions.add_parser("line", help="print a node's peer line, 0x...@HOST:PORT")
+    line.add_argument("directory", type=Path, help="the node's directory")
     add_json_flag(line)
     line.set_defaults(run=run_line)
 
@@ -42,15 +52,20 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options for a new node's JSON-RPC address."""
     parser.add_argument(
-        "--rpc-port", type=int, metavar="PORT", help="of JSON-RPC and pages (8545)"
+        "--rpc-port",
+        type=int,
+        metavar="PORT",
+        help="port for JSON-RPC and the web pages (default: 8545)",
     )
     parser.add_argument(
-        "--rpc-host", metavar="HOST", help="where they listen (127.0.0.1)"
+        "--rpc-host",
+        metavar="HOST",
+        help="address on which that port listens (default: 127.0.0.1)",
     )
 
 
 def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the options of `add_rpc_arguments` that were given, as node.toml settings."""
+    """Return the given options of `add_rpc_arguments` as node.toml settings."""
     given = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
     return {key: value for key, value in given.items() if value is not None}
 
@@ -63,7 +78,8 @@ def run_new(arguments: argparse.Namespace) -> int:
     founder = create_node(directory, arguments.address, rpc_settings(arguments))
     _print(arguments, founder.line)
     print(
-        "Send this line to the others; the key stays here. When you have all lines:\n"
+        "Send this line to the other founders; the key stays here. Once you have all "
+        "lines:\n"
         f"  chandlery genesis agree LINES --time T --node {quote(str(directory))}",
         file=sys.stderr,
     )
@@ -95,16 +111,57 @@ def _print(arguments: argparse.Namespace, line: str) -> None:
 
 def configure_start(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery start`, which override node.toml."""
-    parser.description = "run one node in the foreground"
-    parser.add_argument("directory", type=Path, metavar="NODE_DIR")
-    parser.add_argument("--rpc-port", type=int, metavar="PORT")
-    parser.add_argument("--rpc-host", metavar="HOST")
-    parser.add_argument("--p2p-port", type=int, metavar="PORT")
-    parser.add_argument("--metrics-port", type=int, metavar="PORT")
-    parser.add_argument("--executor", choices=("auto", "native", "pyevm"))
-    parser.add_argument("--verify-with", choices=("native", "pyevm"))
-    parser.add_argument("--log-level", choices=("debug", "info", "warning", "error"))
-    parser.add_argument("--log-format", choices=("auto", "json", "plain"))
+    parser.description = "Run one node in the foreground."
+    parser.add_argument(
+        "directory",
+        type=Path,
+        metavar="NODE_DIR",
+        help="the node's directory, which holds node.toml",
+    )
+    parser.add_argument(
+        "--rpc-port",
+        type=int,
+        metavar="PORT",
+        help="JSON-RPC port; overrides [rpc] port",
+    )
+    parser.add_argument(
+        "--rpc-host",
+        metavar="HOST",
+        help="JSON-RPC listening address; overrides [rpc] host",
+    )
+    parser.add_argument(
+        "--p2p-port",
+        type=int,
+        metavar="PORT",
+        help="port for peers; overrides [p2p] port",
+    )
+    parser.add_argument(
+        "--metrics-port",
+        type=int,
+        metavar="PORT",
+        help="port for metrics and health checks; overrides [metrics] port",
+    )
+    parser.add_argument(
+        "--executor",
+        choices=("auto", "native", "pyevm"),
+        help="the EVM implementation; overrides [executor] kind",
+    )
+    parser.add_argument(
+        "--verify-with",
+        choices=("native", "pyevm"),
+        help="a second executor that checks every block; overrides [executor] "
+        "verify_with",
+    )
+    parser.add_argument(
+        "--log-level",
+        choices=("debug", "info", "warning", "error"),
+        help="lowest severity to log; overrides [log] level",
+    )
+    parser.add_argument(
+        "--log-format",
+        choices=("auto", "json", "plain"),
+        help="format of log lines; overrides [log] format",
+    )
     parser.set_defaults(run=run_start)
 
 
@@ -115,7 +172,7 @@ def run_start(arguments: argparse.Namespace) -> int:
     from chandlery.node.config import foreign_variables, load_config
 
     for name in foreign_variables(os.environ):
-        print(f"chandlery: {name} names no setting and is ignored", file=sys.stderr)
+        print(f"chandlery: {name} is not a setting and is ignored", file=sys.stderr)
     overrides = {
         "rpc.port": arguments.rpc_port,
         "rpc.host": arguments.rpc_host,
@@ -130,29 +187,41 @@ def run_start(arguments: argparse.Namespace) -> int:
     host, port = config.metrics.host, config.metrics.port
     if arguments.metrics_port is None and is_taken(host, port):
         # Running with metrics on an unexpected port is better than not running.
-        print(f"port {port} is taken: metrics get a free one", file=sys.stderr)
+        print(f"port {port} is taken, so metrics use a free port", file=sys.stderr)
         config = load_config(arguments.directory, {**overrides, "metrics.port": 0})
     return run_node(config)
 
 
 def configure_peers(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery peers`."""
-    parser.description = "invite nodes to follow the chain through yours"
+    parser.description = "Manage which followers may connect to your node."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    allow = actions.add_parser("allow", help="let a node connect, without a restart")
-    allow.add_argument("directory", type=Path, metavar="NODE_DIR")
-    allow.add_argument("line", help="its address, or its line 0x...@HOST:PORT")
+    allow = actions.add_parser(
+        "allow", help="invite a node to connect; takes effect without a restart"
+    )
+    allow.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="your node's directory"
+    )
+    allow.add_argument(
+        "line", help="the other node's address, or its peer line 0x...@HOST:PORT"
+    )
     add_json_flag(allow)
     allow.set_defaults(run=run_allow)
     remove = actions.add_parser(
-        "remove", help="disconnect a node and keep it out, without a restart"
+        "remove", help="disconnect and block a node; takes effect without a restart"
     )
-    remove.add_argument("directory", type=Path, metavar="NODE_DIR", help="your node")
-    remove.add_argument("line", help="the other node's address or 0x...@HOST:PORT")
+    remove.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="your node's directory"
+    )
+    remove.add_argument(
+        "line", help="the other node's address, or its peer line 0x...@HOST:PORT"
+    )
     add_json_flag(remove)
     remove.set_defaults(run=run_remove)
-    listing = actions.add_parser("list", help="who is invited")
-    listing.add_argument("directory", type=Path, metavar="NODE_DIR")
+    listing = actions.add_parser("list", help="list the invited nodes")
+    listing.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="your node's directory"
+    )
     add_json_flag(listing)
     listing.set_defaults(run=run_invited)
 
@@ -170,7 +239,9 @@ def run_allow(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
     else:
-        print(f"0x{address.hex()} {'may follow now' if is_new else 'was invited'}")
+        print(
+            f"0x{address.hex()} {'may follow now' if is_new else 'was already invited'}"
+        )
     return 0
 
 
@@ -209,14 +280,18 @@ def run_invited(arguments: argparse.Namespace) -> int:
 
 def _check_is_node(directory: Path) -> None:
     if not (directory / "node.toml").exists():
-        raise CommandError(f"{directory} is no node's folder: it has no node.toml")
+        raise CommandError(f"{directory} is not a node directory: it has no node.toml")
 
 
 def configure_compile(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery compile`."""
-    parser.description = "compile the node for this machine: blocks take less CPU"
+    parser.description = (
+        "Compile the node with mypyc, to reduce its CPU time per block."
+    )
     parser.add_argument(
-        "--quiet", action="store_true", help="say nothing if it is compiled already"
+        "--quiet",
+        action="store_true",
+        help="print nothing if the node is already compiled",
     )
     parser.set_defaults(run=run_compile)
 
@@ -231,8 +306,8 @@ def run_compile(arguments: argparse.Namespace) -> int:
         was_there = build(files, place, partial(print, flush=True))
     except (NotCompiled, OSError) as error:
         raise CommandError(
-            f"the node is not compiled: {error}. Python runs its sources: more CPU, "
-            "same results"
+            f"the node is not compiled: {error}. It runs from source instead, with "
+            "the same results but more CPU time"
         ) from error
     if not (was_there and arguments.quiet):
         print(f"the node is compiled, in {place}")

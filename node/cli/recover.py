@@ -27,25 +27,30 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery recover`."""
-    parser.description = "let a validator go on whose safety log or blocks are lost"
-    parser.add_argument("directory", type=Path, metavar="NODE_DIR")
+    parser.description = "Recover a validator whose safety log or blocks are lost."
+    parser.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="the stopped node's directory"
+    )
     parser.add_argument(
         "--above",
         type=int,
         metavar="HEIGHT",
-        help="sign only above this height (default: the one after the newest block "
-        "stored here; when more than f lost their logs: stop all nodes and name the "
-        "newest block that any of them holds)",
+        help="sign only above this height (default: the height after this node's "
+        "newest block); if the validators that still have their logs are not a "
+        "quorum, stop all nodes and give the height of the newest block that any of "
+        "them has",
     )
     parser.add_argument(
         "--i-understand",
         action="store_true",
-        help="required: the key signs nowhere else, and nothing above HEIGHT yet",
+        help="confirm that the key is used nowhere else and has signed nothing above "
+        "HEIGHT; required except with --blocks",
     )
     parser.add_argument(
         "--blocks",
         action="store_true",
-        help="put damaged blocks aside: the node fetches the chain from its peers",
+        help="move damaged blocks aside, so that the node fetches the chain from its "
+        "peers",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run)
@@ -64,14 +69,15 @@ def run(arguments: argparse.Namespace) -> int:
         return _begin_again(arguments)
     if not arguments.i_understand:
         raise CommandError(
-            "a validator that contradicts its lost log can split the chain. Stop every "
-            "copy of this node, then run again with --i-understand. If more than f "
-            "validators lost their logs, stop all nodes first and add --above HEIGHT, "
-            "the height of the newest block that any of them holds",
+            "a validator that contradicts its lost log can split the chain. Stop "
+            "every copy of this node, then run again with --i-understand. If the "
+            "validators that still have their logs are not a quorum, stop all nodes "
+            "first and add --above HEIGHT, the height of the newest block that any "
+            "of them holds",
             Exit.REFUSED_FOR_SAFETY,
         )
     if arguments.above is not None and arguments.above < 0:
-        raise CommandError("--above is a height: 0 or more")
+        raise CommandError("--above must be a height of 0 or more")
     genesis = load_genesis(directory)
     opened = StateDirectory.open(directory)
     try:
@@ -89,7 +95,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json({"signs_above": height, "old_log": str(kept) if kept else None})
         return 0
-    print(f"the node signs again, only above height {height}")
+    print(f"the node can sign again, but only above height {height}")
     if kept:
         print(f"the old log is kept as {kept}")
     return 0
@@ -108,7 +114,7 @@ def _begin_again(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.directory
     if not load_config(directory).p2p.peers:
         raise CommandError(
-            f"{directory} names no peers to fetch the chain from ([p2p] peers in "
+            f"{directory} has no peers to fetch the chain from ([p2p] peers in "
             "node.toml): restore `blocks` from a backup",
             Exit.STORAGE,
         )
@@ -125,7 +131,10 @@ def _begin_again(arguments: argparse.Namespace) -> int:
     if kept:
         print(f"the old blocks are kept as {kept} until you remove them")
     if is_returning(directory):
-        print("it signs again by itself, once the others have made blocks without it")
+        print(
+            "it resumes signing automatically once the other validators have "
+            "produced blocks without it"
+        )
     return 0
 
 
@@ -144,10 +153,10 @@ def _check_others_can_go_on(
         # Every block needs this node, so the others are at most one block ahead.
         if above is None or above > height + (len(members) > 1):
             raise CommandError(
-                f"no block is made without this validator ({len(members)} in "
-                "all), so it must sign the next one: stop all nodes, look which block "
-                "is the newest that any of them holds, and run again with --above its "
-                f"height (here it is {height})",
+                f"every block needs this validator ({len(members)} in all), so it "
+                "must sign the next one: stop all nodes, find the newest block that "
+                "any of them holds, and run again with --above and that height (this "
+                f"node is at {height})",
                 Exit.REFUSED_FOR_SAFETY,
             )
     elif above is None:
@@ -155,10 +164,10 @@ def _check_others_can_go_on(
         if len(others) + 1 > faulty_max(len(members)):
             names = ", ".join(other.name for other in others)
             raise CommandError(
-                f"{names} cannot sign block {height + 1} either, and the rest is no "
-                "quorum. Stop all nodes, look which block is the newest that any of "
-                "them holds, and run this with --above its height for each node that "
-                f"lost its log (here it is {height})",
+                f"{names} cannot sign block {height + 1} either, so there would be no "
+                "quorum. Stop all nodes, find the newest block that any of them "
+                "holds, and run this command with --above and that height for each "
+                f"node that lost its log (this node is at {height})",
                 Exit.REFUSED_FOR_SAFETY,
             )
 

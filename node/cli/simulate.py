@@ -18,30 +18,51 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery simulate`."""
-    parser.description = "whole networks in virtual time, with faults by seed"
-    parser.add_argument("--seed", type=int, required=True, help="the first seed")
-    parser.add_argument("--count", type=int, default=1, help="how many seeds (1)")
-    parser.add_argument("--size", type=int, help="so many validators, 1 to 13")
+    parser.description = "Simulate a network in virtual time, with faults from a seed."
+    parser.add_argument(
+        "--seed",
+        type=int,
+        required=True,
+        help="the first seed; it determines the network and its faults",
+    )
+    parser.add_argument(
+        "--count",
+        type=int,
+        default=1,
+        help="number of consecutive seeds to run (default: 1)",
+    )
+    parser.add_argument(
+        "--size",
+        type=int,
+        help="number of validators, 1 to 13 (default: chosen by the seed)",
+    )
     parser.add_argument(
         "--keep",
         metavar="N,N",
-        help="only the faults at these positions of the schedule",
+        help="inject only the faults at these positions in the schedule, counted "
+        "from 0",
     )
     parser.add_argument(
-        "--shrink", action="store_true", help="drop faults while the seed still fails"
+        "--shrink",
+        action="store_true",
+        help="reduce a failing seed to the faults that it needs to fail",
     )
     parser.add_argument(
         "--until-failure", action="store_true", help="stop at the first seed that fails"
     )
-    parser.add_argument("--log", metavar="FILE", help="write the event log (one seed)")
+    parser.add_argument(
+        "--log",
+        metavar="FILE",
+        help="write the event log to this file; needs a single seed",
+    )
     add_json_flag(parser)
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Simulate each seed. The exit code is 0 if all pass their checks, and 1 otherwise."""
+    """Simulate each seed. The exit code is 1 if any seed fails its checks."""
     if arguments.count < 1 or (arguments.log and arguments.count > 1):
-        raise CommandError("--count is 1 or more; with --log it is 1")
+        raise CommandError("--count must be 1 or more, and exactly 1 with --log")
     outcomes, failed = list["Outcome"](), False
     for seed in range(arguments.seed, arguments.seed + arguments.count):
         outcome = _simulate(_plan(arguments, seed), arguments.log)
@@ -61,7 +82,7 @@ def run(arguments: argparse.Namespace) -> int:
         rate = simulated_s / sum(o.cpu_s for o in outcomes)
         print(
             f"{len(outcomes) - len(bad)} of {len(outcomes)} seeds clean; "
-            f"{simulated_s:.0f} simulated seconds, {rate:.0f} a second"
+            f"{simulated_s:.0f} simulated seconds, {rate:.0f} per CPU second"
         )
     return int(Exit.CHECK_FAILED if bad else Exit.OK)
 
@@ -70,7 +91,7 @@ def _plan(arguments: argparse.Namespace, seed: int) -> "Plan":
     from chandlery.node.simulation.plan import plan_of
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
-        raise CommandError("--size is 1 to 13 validators")
+        raise CommandError("--size must be 1 to 13 validators")
     plan = plan_of(seed, arguments.size)
     if arguments.keep is None:
         return plan
@@ -143,18 +164,29 @@ SHORT_HEX = 16
 
 def configure_replay(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery replay`."""
-    parser.description = "step through the event log of a simulated network"
-    parser.add_argument("log", help="what `chandlery simulate --log` wrote")
-    parser.add_argument("--host", help="only this host's events and effects: A, B, ...")
-    parser.add_argument("--from", dest="first", type=int, default=1, metavar="STEP")
-    parser.add_argument("--steps", type=int, help="so many, without stopping")
+    parser.description = "Step through the event log of a simulated network."
+    parser.add_argument("log", help="a file written by `chandlery simulate --log`")
+    parser.add_argument(
+        "--host", help="show only the events and effects of this host, such as A"
+    )
+    parser.add_argument(
+        "--from",
+        dest="first",
+        type=int,
+        default=1,
+        metavar="STEP",
+        help="start at this step (default: 1)",
+    )
+    parser.add_argument(
+        "--steps", type=int, help="print at most this many steps, without paging"
+    )
     parser.set_defaults(run=run_replay)
 
 
 def run_replay(arguments: argparse.Namespace) -> int:
     """Print the log's steps. On a terminal, pause after each page."""
     if arguments.first < 1 or (arguments.steps is not None and arguments.steps < 1):
-        raise CommandError("--from and --steps are 1 or more")
+        raise CommandError("--from and --steps must be 1 or more")
     pauses = sys.stdin.isatty() and sys.stdout.isatty() and arguments.steps is None
     shown = 0
     for number, text in steps(arguments.log, arguments.host):
@@ -164,7 +196,11 @@ def run_replay(arguments: argparse.Namespace) -> int:
             break
         print(f"{number:>6}  {text}")
         shown += 1
-        if pauses and shown % PAGE == 0 and input("-- Enter or q: ") == "q":
+        if (
+            pauses
+            and shown % PAGE == 0
+            and input("-- Enter continues, q quits: ") == "q"
+        ):
             break
     if not shown:
         raise CommandError(f"{arguments.log} ends before step {arguments.first}")
@@ -194,8 +230,8 @@ def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
                     raise ValueError("it has neither a line nor an entry")
             except (ValueError, KeyError, TypeError, AttributeError) as error:
                 raise CommandError(
-                    f"{path}: line {number} is no step of an event log ({error}); "
-                    "`chandlery simulate --seed N --log FILE` writes one"
+                    f"{path}: line {number} is not a step of an event log ({error}); "
+                    "`chandlery simulate --seed N --log FILE` writes such a log"
                 ) from error
     if host is not None and host not in hosts:
         raise CommandError(f"{path} has no host '{host}'; {did_you_mean(host, hosts)}")

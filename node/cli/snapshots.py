@@ -16,17 +16,23 @@ from chandlery.common.commands import (
 
 PROGRESS_S = 5.0
 SIGNING = (
-    "A validator follows without signing until the others have made two blocks without "
-    "it.\nIf they cannot (fewer than four validators, or several restored), see "
-    "`chandlery recover --help`."
+    "A restored validator does not sign until the others have produced two blocks "
+    "without it.\nIf they cannot (fewer than four validators, or several restored), "
+    "see `chandlery recover --help`."
 )
 
 
 def configure_snapshot(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery snapshot`."""
-    parser.description = "write a node's state and blocks to a file, also while it runs"
-    parser.add_argument("directory", type=Path, metavar="NODE_DIR")
-    parser.add_argument("file", type=Path, metavar="FILE")
+    parser.description = (
+        "Back up a running or stopped node's state and blocks to a file."
+    )
+    parser.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="the node's directory"
+    )
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help="the snapshot file to write"
+    )
     parser.add_argument(
         "--blocks",
         type=whole_number,
@@ -82,14 +88,22 @@ def _check_target(path: Path) -> None:
 
 def configure_restore(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery restore`."""
-    parser.description = "replace a stopped node's state and blocks with a snapshot"
-    parser.add_argument("directory", type=Path, metavar="NODE_DIR")
-    parser.add_argument("file", type=Path, nargs="?", metavar="FILE")
+    parser.description = "Replace a stopped node's state and blocks with a snapshot."
+    parser.add_argument(
+        "directory", type=Path, metavar="NODE_DIR", help="the node's directory"
+    )
+    parser.add_argument(
+        "file",
+        type=Path,
+        nargs="?",
+        metavar="FILE",
+        help="a file written by `chandlery snapshot`",
+    )
     parser.add_argument(
         "--copied",
         action="store_true",
-        help="instead of FILE: the folder was copied back from a file-level backup, so "
-        "its safety log is out of date and must not be used",
+        help="instead of FILE: declare that the directory was restored from a "
+        "file-level backup, so that its outdated safety log is not used",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run_restore)
@@ -104,7 +118,7 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
     directory: Path = arguments.directory
     if arguments.copied == (arguments.file is not None):
-        raise CommandError("name either a snapshot file or --copied")
+        raise CommandError("give either a snapshot file or --copied")
     config, genesis = load_config(directory), load_genesis(directory)
     height = None
     if arguments.copied:

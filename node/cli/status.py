@@ -32,18 +32,20 @@ if TYPE_CHECKING:
 
 
 DEFAULT_URL = os.environ.get(VARIABLE) or "http://127.0.0.1:8545"
+URL_HELP = f"a node's JSON-RPC URL (default: {VARIABLE}, or http://127.0.0.1:8545)"
+"""The help text for DEFAULT_URL. It omits the URL itself, which may hold a secret."""
 PARTS = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery status`."""
-    parser.description = "where a node stands: height, round, peers, pool"
+    parser.description = "Show a node's height, consensus round, peers and pool."
     parser.add_argument(
         "url",
         nargs="?",
         default=DEFAULT_URL,
         metavar="URL|DIR",
-        help="a node's JSON-RPC address, or the folder of a network or node",
+        help=f"the directory of a local network or node, or {URL_HELP}",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run)
@@ -90,7 +92,9 @@ def folder_of(text: str) -> Path | None:
     if Path(text).is_dir():
         return Path(text)
     if text.startswith(("/", "./", "../", "~")) or ":" not in text:
-        raise CommandError("there is no such folder; a node's URL is http://HOST:PORT")
+        raise CommandError(
+            "there is no such folder; a node's URL has the form http://HOST:PORT"
+        )
     return None
 
 
@@ -100,14 +104,14 @@ def is_node(folder: Path) -> bool:
 
 
 def places_of(folder: Path) -> "list[NodePlace]":
-    """Return the nodes in a network's directory, or the one node in a node's directory."""
+    """Return the nodes of a network's directory, or the node of a node's directory."""
     from chandlery.node.networks.layout import read_network, read_node
 
     return [read_node(folder)] if is_node(folder) else read_network(folder)
 
 
 def status_of(url: str, node: Path | None = None) -> Any:
-    """Return a node's `qbft_status`, using the token in the directory `node` if given."""
+    """Return a node's `qbft_status`, using the token from its directory if given."""
     token = None
     if node is not None:
         from chandlery.node.config import load_config
@@ -122,10 +126,12 @@ def network_status(status: Any, url: str) -> dict[str, Any]:
     """
     if isinstance(status, dict):
         if status.get("dev"):
-            raise CommandError(f"{url} is a development chain: nobody else signs there")
+            raise CommandError(
+                f"{url} is a development chain, which has no validator network"
+            )
         if all(isinstance(status.get(name), kind) for name, kind in PARTS.items()):
             return status
-    raise CommandError(f"{url} says of itself nothing that this version understands")
+    raise CommandError(f"{url} returned a status that this version does not understand")
 
 
 def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
@@ -145,7 +151,11 @@ def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
         ("hard fork", status.get("settings", {}).get("fork", "-")),
         ("pool", f"{status['pool']['executable']} executable"),
         ("peers", str(len(status["peers"]))),
-        *([("an order", f"waits {ms:.0f} ms for distance alone")] if ms else []),
+        *(
+            [("min latency", f"{ms:.0f} ms per order, from network delay alone")]
+            if ms
+            else []
+        ),
     ]
 
 
@@ -162,22 +172,22 @@ def _yes(value: bool) -> str:
 def configure_doctor(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery doctor`."""
     parser.description = (
-        "what is wrong with a network, in sentences with their next step\n"
-        "(exit code 1 if anything is; `chandlery network status DIR` lists its nodes)"
+        "Diagnose a node or network, and suggest how to fix each problem.\n"
+        "The exit code is 1 if there is a problem."
     )
     parser.add_argument(
         "url",
         nargs="?",
         default=DEFAULT_URL,
         metavar="URL|DIR",
-        help="a node's JSON-RPC address, or the folder of a network or node",
+        help=f"the directory of a local network or node, or {URL_HELP}",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run_doctor)
 
 
 def run_doctor(arguments: argparse.Namespace) -> int:
-    """Print the diagnosis. The exit code is 1 if there is a problem, and 0 otherwise."""
+    """Print the diagnosis. The exit code is 1 if there is a problem."""
     folder = folder_of(arguments.url)
     if folder is not None:
         faults, notes = _examine(folder)
@@ -207,8 +217,9 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
             status = status_of(place.rpc_url, place.directory)
         except NoAnswer:
             faults.append(
-                f"{place.name} does not answer at {place.rpc_url}: `{_start(place)}` "
-                f"starts it; why it ended is in {place.directory / 'logs/node.log'}"
+                f"{place.name} does not answer at {place.rpc_url}: start it with "
+                f"`{_start(place)}`, and see {place.directory / 'logs/node.log'} for "
+                "why it stopped"
             )
         else:
             found.append((place, network_status(status, place.rpc_url)))
@@ -227,7 +238,7 @@ def _look(directory: Path) -> str:
     directory, the other nodes are assumed to belong to other operators.
     """
     if is_node(directory):
-        return "their owners see why by `chandlery doctor`"
+        return "their operators can find the cause with `chandlery doctor`"
     return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
 
 

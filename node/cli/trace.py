@@ -18,7 +18,7 @@ from typing import Any
 from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
 from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.showing import shown_url
-from chandlery.node.cli.status import DEFAULT_URL
+from chandlery.node.cli.status import DEFAULT_URL, URL_HELP
 
 HASH = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 TIMEOUT_S = 120.0
@@ -37,17 +37,19 @@ COLOURS = {"call": "1", "event": "36", "error": "31", "gas": "2", "tree": "2"}
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery trace`."""
-    parser.description = "what a transaction did: its calls, events and gas"
-    parser.add_argument("hash", metavar="HASH", help="of a transaction in a block")
-    parser.add_argument("--url", default=DEFAULT_URL, help=f"of a node ({DEFAULT_URL})")
+    parser.description = "Show a transaction's calls, events and gas."
+    parser.add_argument(
+        "hash", metavar="HASH", help="the hash of a transaction that is in a block"
+    )
+    parser.add_argument("--url", default=DEFAULT_URL, help=f"{URL_HELP}")
     parser.add_argument(
         "--sources",
         action="append",
         default=[],
         type=Path,
         metavar="FILE",
-        help="of a compiler (`vyper -f combined_json`, `solc --standard-json`, "
-        "build-info): names, arguments and failing lines; can be repeated",
+        help="compiler output (`vyper -f combined_json`, `solc --standard-json` or "
+        "build-info), to decode names, arguments and failing lines (repeatable)",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run)
@@ -60,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
     url, sources = arguments.url, Sources.read(arguments.sources)
     found = HASH.fullmatch(arguments.hash.strip())
     if found is None:
-        raise CommandError("a transaction's hash is 0x and 64 hexadecimal digits")
+        raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")
     transaction = f"0x{found[1].lower()}"
     receipt = _receipt(url, transaction)
     trace = _traced(url, transaction, CALL_TRACER)

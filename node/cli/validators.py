@@ -28,7 +28,7 @@ from chandlery.common.timing import wait_until
 from chandlery.node.app.reachability import hindrance, reaches_itself
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.cli.arguments import account
-from chandlery.node.cli.status import DEFAULT_URL
+from chandlery.node.cli.status import DEFAULT_URL, URL_HELP
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
@@ -142,15 +142,15 @@ def _wait(url: str, transaction: str, asked: dict[str, Any]) -> dict[str, Any]:
         )
     except TimeoutError:
         raise CommandError(
-            f"{transaction} is not final after {RECEIPT_TIMEOUT_S:.0f} s: is there a "
-            "quorum? `chandlery doctor` tells",
+            f"{transaction} is not final after {RECEIPT_TIMEOUT_S:.0f} s: run "
+            "`chandlery doctor` to check that there is a quorum",
             Exit.CHECK_FAILED,
         ) from None
     if receipt["status"] != "0x1":
         call(url, "eth_call", asked, "latest")  # This raises the revert reason, if any.
         raise CommandError(
-            "the contract refused it: another vote came first in this block; look at "
-            "the votes and try again",
+            "the contract rejected the vote, because another vote came first in the "
+            "same block; check the votes and try again",
             Exit.CHECK_FAILED,
         )
     return receipt
@@ -169,35 +169,44 @@ BLOCKS = ("latest", "earliest", "pending", "safe", "finalized")
 VOTES = {
     "propose": ("propose(address)", "propose a candidate, and vote for it"),
     "vote": ("vote_for(address)", "vote for a candidate"),
-    "remove": ("vote_against(address)", "vote for removing a validator"),
-    "retract": ("retract(address)", "take back the vote on an account"),
-    "drop": ("drop(address)", "forget a mistaken candidate, once nobody votes for it"),
+    "remove": ("vote_against(address)", "vote to remove a validator"),
+    "retract": ("retract(address)", "retract your vote on a candidate or validator"),
+    "drop": ("drop(address)", "drop a candidate for which no other validator votes"),
 }
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery validators`."""
-    parser.description = "list validators, propose, vote, accept, drop, remove"
+    parser.description = "List the validators, and vote to add or remove one."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    listing = actions.add_parser("list", help="who signs the next block")
-    listing.add_argument("url", nargs="?", default=DEFAULT_URL)
-    listing.add_argument("--block", default="latest", help="as of this block")
+    listing = actions.add_parser(
+        "list", help="list the validators and candidates, with their votes"
+    )
+    listing.add_argument("url", nargs="?", default=DEFAULT_URL, help=f"{URL_HELP}")
+    listing.add_argument(
+        "--block",
+        default="latest",
+        help="the block height or tag at which to read the list (default: latest)",
+    )
     add_json_flag(listing)
     listing.set_defaults(run=run_list)
     for name, (signature, text) in VOTES.items():
         action = actions.add_parser(name, help=text)
-        action.add_argument("address", help="the account that it is about")
+        action.add_argument("address", help="the address of the candidate or validator")
         add_sender(action)
         action.set_defaults(run=run_vote, signature=signature)
-    accept = actions.add_parser("accept", help="become a validator, after the votes")
+    accept = actions.add_parser(
+        "accept", help="become a validator after a quorum has voted for you"
+    )
     add_sender(accept)
     accept.add_argument(
         "--anyway",
         action="store_true",
-        help="also while the node is behind or badly connected: can stop the chain",
+        help="accept even if the node is behind or poorly connected, which can halt "
+        "the chain",
     )
     accept.set_defaults(run=run_accept)
-    leave = actions.add_parser("leave", help="vote for one's own removal")
+    leave = actions.add_parser("leave", help="vote to remove your own validator")
     add_sender(leave)
     leave.set_defaults(run=run_leave)
 
@@ -205,9 +214,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def add_sender(action: argparse.ArgumentParser) -> None:
     """Add the options that select the signing key and the node to send the vote to."""
     action.add_argument(
-        "--node", type=Path, required=True, help="node directory whose key signs"
+        "--node",
+        type=Path,
+        required=True,
+        help="the directory of the node whose key signs the transaction",
     )
-    action.add_argument("--rpc", default=DEFAULT_URL, metavar="URL")
+    action.add_argument("--rpc", default=DEFAULT_URL, metavar="URL", help=f"{URL_HELP}")
     add_json_flag(action)
 
 
@@ -274,7 +286,7 @@ def _print_candidate(row: dict[str, Any], needed: int) -> None:
     count = len(row["voted"])
     print(f"\ncandidate {row['address']}: {count} of {needed} votes")
     if count < needed:
-        print("  has no vote yet of " + ", ".join(row["missing"]))
+        print("  not yet voted: " + ", ".join(row["missing"]))
     else:
         print("  may accept: `chandlery validators accept --node DIR` on its machine")
     if not row["connected"]:
@@ -296,7 +308,7 @@ def run_accept(arguments: argparse.Namespace) -> int:
     while not arguments.anyway and (why := _unready(arguments)):
         if time.monotonic() > deadline:
             raise CommandError(
-                f"{why}: as a validator it could stop the chain. Mend that first, or "
+                f"{why}: as a validator it could stop the chain. Fix that first, or "
                 "add --anyway",
                 Exit.CHECK_FAILED,
             )
@@ -320,11 +332,11 @@ def _warn_if_closed(arguments: argparse.Namespace) -> None:
         return
     if not reaches_itself(own):
         print(
-            "Nobody has dialled this node yet, and it does not reach itself at "
-            f"{own['endpoint']}: is the port open, and passed on by your router? Some "
-            "routers hide a machine from itself: then ask a member what `chandlery "
-            "doctor` says there. The chain stops when others cannot dial a node that "
-            "they need.",
+            "No peer has dialled this node yet, and it cannot reach itself at "
+            f"{own['endpoint']}: is the port open, and forwarded by your router? Some "
+            "routers do not let a machine reach its own public address; in that "
+            "case, ask a validator's operator to run `chandlery doctor`. The chain "
+            "halts if the validators cannot reach a node that they need.",
             file=sys.stderr,
         )
 
@@ -352,7 +364,10 @@ def _unready(arguments: argparse.Namespace) -> str:
     reached = sum(row["connected"] for row in others)
     needed = quorum(len(others) + 1) - 1
     if reached < needed:
-        return f"the node reaches {reached} of {len(others)} validators, not {needed}"
+        return (
+            f"the node reaches {reached} of {len(others)} validators, but needs "
+            f"{needed}"
+        )
     return hindrance(own)
 
 
@@ -386,8 +401,8 @@ def run_vote(arguments: argparse.Namespace) -> int:
         if ONE_AT_A_TIME not in str(error):
             raise
         raise CommandError(
-            f"{error}: see `chandlery validators list`; a mistaken one goes by "
-            "`chandlery validators drop 0x... --node DIR`",
+            f"{error}: see `chandlery validators list`; remove a mistaken candidate "
+            "with `chandlery validators drop 0x... --node DIR`",
             Exit.CHECK_FAILED,
         ) from None
     if arguments.signature == VOTES["propose"][0] and address is not None:
@@ -421,12 +436,13 @@ def _take_back(arguments: argparse.Namespace, candidate: str) -> None:
 
 
 def _endow(arguments: argparse.Namespace, candidate: str) -> None:
-    """Send a candidate enough of the proposer's ether to pay for accepting and voting."""
+    """Fund a candidate from the proposer's account, so that it can accept and vote."""
     price = int(call(arguments.rpc, "eth_gasPrice"), 16)
     wei = ENDOWED_VOTES * GAS * price
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
         print(
-            f"{candidate} gets {wei / 10**18:g} ether of this node's for its votes",
+            f"sending {candidate} {wei / 10**18:g} ether from this node's account "
+            "to pay for its votes",
             file=sys.stderr,
         )
         to = Address(bytes.fromhex(candidate[2:]))
@@ -441,6 +457,6 @@ def _block(text: str) -> str:
     if text in BLOCKS or re.fullmatch("0x[0-9a-f]{1,64}", text):
         return text
     raise CommandError(
-        f"--block is a height, or one of {', '.join(BLOCKS)}; "
+        f"--block must be a height or one of {', '.join(BLOCKS)}; "
         f"{did_you_mean(text, BLOCKS)}"
     )

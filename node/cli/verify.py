@@ -17,16 +17,25 @@ if TYPE_CHECKING:
     from chandlery.node.chain.proofs import ProvenOrder
 
 
-LATER = "What happened after the last event here, a receipt cannot know."
+LATER = "A receipt does not show anything that happened after its last event."
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery verify`."""
-    parser.description = "check an order's receipt offline, from the genesis file alone"
-    parser.add_argument("receipt", type=Path, metavar="ORDER.json")
+    parser.description = (
+        "Verify an order's receipt offline, using only the genesis file."
+    )
+    parser.add_argument(
+        "receipt",
+        type=Path,
+        metavar="ORDER.json",
+        help="a receipt from `chandlery shop receipt` or the storefront",
+    )
     add_trust(parser)
     parser.add_argument(
-        "--shop", metavar="ADDRESS", help="also check that the receipt is of this shop"
+        "--shop",
+        metavar="ADDRESS",
+        help="also check that the receipt belongs to the shop with this address",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run)
@@ -47,7 +56,9 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         proven = verify_order(document, genesis)
         if shop not in (None, proven.shop):
-            raise ProofInvalid(f"shop: the receipt is of 0x{proven.shop.hex()}")
+            raise ProofInvalid(
+                f"shop: the receipt belongs to the shop at 0x{proven.shop.hex()}"
+            )
     except ProofInvalid as error:
         if arguments.json:
             print_json({"valid": False, "reason": str(error)})
@@ -99,16 +110,21 @@ DEFAULT_PORT = 8555
 
 def configure_gateway(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery gateway`."""
-    parser.description = "a JSON-RPC endpoint that verifies what nodes answer"
+    parser.description = "Run a local JSON-RPC endpoint that verifies nodes' responses."
     add_trust(parser)
     parser.add_argument(
         "--node",
         action="append",
         required=True,
         metavar="URL",
-        help="JSON-RPC of a node; may be repeated, the preferred one first",
+        help="an upstream node's JSON-RPC URL (repeatable; the first is preferred)",
     )
-    parser.add_argument("--port", type=int, default=DEFAULT_PORT, help="(8555)")
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=DEFAULT_PORT,
+        help="local port to listen on (default: 8555)",
+    )
     parser.set_defaults(run=run_gateway)
 
 

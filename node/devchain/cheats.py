@@ -125,7 +125,7 @@ class MiningMethods:
         await self._chain.mine(blocks, keep_distance, spacing_s=spacing_s)
 
     async def evm_mine(self, raw: Any) -> str:
-        """Mine blocks. Params: [timestamp] or [{timestamp, blocks}]."""
+        """Mine blocks and return 0x0. Params: [timestamp] or [{timestamp, blocks}]."""
         await self._mine_as_asked(Params(raw, 1))
         return "0x0"
 
@@ -152,10 +152,12 @@ class MiningMethods:
         await self._chain.mine(count)
 
     async def get_automine(self, raw: Any) -> bool:
+        """Return whether each transaction is mined immediately."""
         Params(raw, 0)
         return self._chain.automine
 
     async def set_automine(self, raw: Any) -> None:
+        """Turn immediate mining of transactions on or off. Params: [enabled]."""
         params = Params(raw, 1)
         params.required(0)
         self._chain.automine = params.flag(0)
@@ -165,21 +167,26 @@ class MiningMethods:
             await self._chain.seal_waiting()
 
     async def get_interval(self, raw: Any) -> int | None:
+        """Return the mining interval in seconds, or null if there is none."""
         Params(raw, 0)
         return int(self._sealer.interval_s) or None
 
     async def set_interval(self, raw: Any) -> None:
-        """Set the mining interval. Params: [seconds], where 0 disables it."""
+        """Set the mining interval. Params: [seconds], or milliseconds in Hardhat
+        compatibility mode; 0 disables interval mining.
+        """
         per_second = 1_000 if self._is_hardhat else 1
         seconds = Params(raw, 1).quantity(0, MAX_INTERVAL_S * per_second) / per_second
         self._sealer.set_interval(seconds)
         self._chain.automine &= self._is_hardhat
 
     async def snapshot(self, raw: Any) -> str:
+        """Save the chain's state, and return the snapshot's id."""
         Params(raw, 0)
         return hex(await self._snapshots.snapshot())
 
     async def revert(self, raw: Any) -> bool:
+        """Restore a snapshot, and return whether it existed. Params: [id]."""
         found = await self._snapshots.revert(Params(raw, 1).quantity(0))
         return found
 
@@ -191,6 +198,7 @@ class MiningMethods:
         return self._chain.clock.increase(seconds, self._chain.head.timestamp)
 
     async def set_next_timestamp(self, raw: Any) -> None:
+        """Set the next block's timestamp. Params: [Unix time in seconds]."""
         self._set_next(Params(raw, 1).quantity(0, MAX_TIME))
 
     def _set_next(self, timestamp_s: int) -> None:
@@ -209,9 +217,13 @@ class MiningMethods:
         return self._chain.clock.set_time(seconds)
 
     async def set_step(self, raw: Any) -> None:
+        """Make each block's timestamp a fixed time after its parent's. Params:
+        [seconds].
+        """
         self._chain.clock.set_step(Params(raw, 1).quantity(0, MAX_INTERVAL_S))
 
     async def remove_step(self, raw: Any) -> bool:
+        """Remove the fixed timestamp interval, and return whether there was one."""
         Params(raw, 0)
         return self._chain.clock.set_step(None)
 
@@ -335,16 +347,19 @@ class CheatMethods:
     # -- accounts
 
     async def set_balance(self, raw: Any) -> None:
+        """Set an account's balance. Params: [address, wei]."""
         params = Params(raw, 2)
         await self._edit(params.address(0), AccountOverride(balance=params.quantity(1)))
 
     async def add_balance(self, raw: Any) -> None:
+        """Add to an account's balance. Params: [address, wei]."""
         params = Params(raw, 2)
         at, more = params.address(0), params.quantity(1)
         balance = await self._chain.read_state(LATEST, lambda view: view.balance(at))
         await self._edit(at, AccountOverride(balance=min(balance + more, MAX_UINT256)))
 
     async def set_code(self, raw: Any) -> None:
+        """Replace an account's code. Params: [address, code]."""
         params = Params(raw, 2)
         code = params.data(1)
         if len(code) > MAX_DEV_CODE_BYTES:
@@ -352,11 +367,13 @@ class CheatMethods:
         await self._edit(params.address(0), AccountOverride(code=code))
 
     async def set_nonce(self, raw: Any) -> None:
+        """Set an account's nonce. Params: [address, nonce]."""
         params = Params(raw, 2)
         nonce = params.quantity(1, MAX_UINT64 - 1)
         await self._edit(params.address(0), AccountOverride(nonce=nonce))
 
     async def set_storage_at(self, raw: Any) -> bool:
+        """Write a storage slot and return true. Params: [address, slot, value]."""
         params = Params(raw, 3)
         slot = parse_slot(params.required(1), "slot")
         value = parse_slot(params.required(2), "value")
@@ -411,20 +428,25 @@ class CheatMethods:
     # -- block environment
 
     async def set_coinbase(self, raw: Any) -> None:
+        """Set the fee recipient of future blocks. Params: [address]."""
         self._set(coinbase=Params(raw, 1).address(0))
 
     async def set_chain_id(self, raw: Any) -> None:
+        """Change the chain id. Params: [id]."""
         chain_id = Params(raw, 1).quantity(0, MAX_CHAIN_ID)
         await self._chain.set_chain_id(chain_id)
 
     async def set_block_gas_limit(self, raw: Any) -> bool:
+        """Set the gas limit of future blocks and return true. Params: [gas]."""
         await self._chain.set_gas_limit(Params(raw, 1).quantity(0, MAX_GAS_LIMIT))
         return True
 
     async def set_next_base_fee(self, raw: Any) -> None:
+        """Set the next block's base fee. Params: [wei per gas]."""
         self._set(next_base_fee=Params(raw, 1).quantity(0, 2**128 - 1))
 
     async def set_prev_randao(self, raw: Any) -> None:
+        """Set the next block's prevRandao. Params: [32 bytes]."""
         number = parse_slot(Params(raw, 1).required(0), "prevRandao")
         self._set(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
@@ -437,6 +459,7 @@ class CheatMethods:
         )
 
     async def set_logging(self, raw: Any) -> None:
+        """Turn the logging of transactions on or off. Params: [enabled]."""
         params = Params(raw, 1)
         params.required(0)
         self.is_logging = params.flag(0)
@@ -447,18 +470,23 @@ class CheatMethods:
     # -- impersonation and the pool
 
     async def impersonate(self, raw: Any) -> None:
+        """Let an account send transactions without its key. Params: [address]."""
         self._chain.impersonated |= {Params(raw, 1).address(0)}
 
     async def stop_impersonating(self, raw: Any) -> None:
+        """Stop impersonating an account. Params: [address]."""
         self._chain.impersonated -= {Params(raw, 1).address(0)}
 
     async def auto_impersonate(self, raw: Any) -> None:
+        """Turn the impersonation of all accounts on or off. Params: [enabled]."""
         params = Params(raw, 1)
         params.required(0)
         self._chain.impersonates_all = params.flag(0)
 
     async def drop_transaction(self, raw: Any) -> str | None:
-        """Drop a pending transaction; return its hash, or null if it is not pending."""
+        """Drop a pending transaction, and return its hash, or null if it is not
+        pending. Params: [hash].
+        """
         dropped = self._chain.forget([Params(raw, 1).hash(0)])
         return hex_data(dropped[0]) if dropped else None
 
@@ -467,10 +495,12 @@ class CheatMethods:
         return await self.drop_transaction(raw) is not None
 
     async def drop_all(self, raw: Any) -> None:
+        """Drop all pending transactions."""
         Params(raw, 0)
         self._chain.forget([e.info.hash for e in self._chain.pool_content()])
 
     async def drop_of_sender(self, raw: Any) -> None:
+        """Drop one sender's pending transactions. Params: [address]."""
         sender = Params(raw, 1).address(0)
         content = self._chain.pool_content()
         self._chain.forget([e.info.hash for e in content if e.info.sender == sender])
@@ -486,7 +516,9 @@ class CheatMethods:
             raise server_error(str(error)) from None
 
     async def load_state(self, raw: Any) -> bool:
-        """Merge the accounts of a dump, ours or anvil's, into the latest state."""
+        """Merge the accounts of a dump, ours or anvil's, into the latest state, and
+        return true. Params: [dump].
+        """
         data = Params(raw, 1).data(0)
         try:
             dump = await asyncio.to_thread(load_state, data)
@@ -496,6 +528,9 @@ class CheatMethods:
         return True
 
     async def metadata(self, raw: Any) -> dict[str, Any]:
+        """Return {clientVersion, chainId, instanceId, latestBlockNumber,
+        latestBlockHash, forkedNetwork, snapshots}.
+        """
         Params(raw, 0)
         head = self._chain.head
         return {
@@ -526,6 +561,9 @@ class CheatMethods:
         return hex_data(sealed.block.digest) if sealed else "0x"
 
     async def node_info(self, raw: Any) -> dict[str, Any]:
+        """Return {currentBlockNumber, currentBlockTimestamp, currentBlockHash,
+        hardFork, transactionOrder, environment, forkConfig}.
+        """
         Params(raw, 0)
         head = self._chain.head
         base_fee = self._chain.rules.base_fee_after(head)
@@ -545,6 +583,7 @@ class CheatMethods:
         }
 
     async def genesis_time(self, raw: Any) -> int:
+        """Return the first block's timestamp as a JSON number."""
         Params(raw, 0)
         return self._chain.sealed[0].header.timestamp
 

@@ -26,6 +26,7 @@ class ForkSettings:
     """The chain and block to fork, and how to connect to the upstream node."""
 
     url: str = field(repr=False)
+    """The JSON-RPC URL of the upstream node. `URL@BLOCK` also selects the block."""
     block: int | None = None
     """The number of the block to fork; None selects the latest block."""
     transaction_hash: str | None = None
@@ -37,8 +38,11 @@ class ForkSettings:
     headers: tuple[str, ...] = field(default=(), repr=False)
     """HTTP headers in the form "Name: value", sent with each request."""
     timeout_ms: int = 45_000
+    """The timeout of each request to the upstream node."""
     retries: int = 5
+    """Maximum number of retries of a request that gets no response."""
     retry_backoff_ms: int = 1_000
+    """The delay before a retry."""
     compute_units_per_second: int = 330
     """The provider's rate limit, used to pace retries after a rate limit error. 0 means
     unlimited.

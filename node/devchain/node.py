@@ -95,7 +95,11 @@ class DevSettings:
     """The options of `chandlery dev`, `DevChain` and the pytest fixtures."""
 
     chain_id: int = CHAIN_ID
+    """The chain id. A fork keeps the upstream's id unless this is set."""
     executor: str = "auto"
+    """The EVM implementation: "native", "pyevm", or "auto" for native if it is
+    installed.
+    """
     block_time_s: float = 0.0
     """The seconds between blocks for interval mining; 0 disables interval mining."""
     automine: bool = True
@@ -107,6 +111,7 @@ class DevSettings:
     on a validator network.
     """
     gas_limit: int = GAS_LIMIT
+    """The block gas limit. By default, a fork keeps the upstream's limit."""
     hardfork: str | None = None
     """The hard fork's name. None selects osaka, or the forked block's rules on a fork.
     """
@@ -118,7 +123,9 @@ class DevSettings:
     version, which some tools check.
     """
     mnemonic: str = field(default=MNEMONIC, repr=False)
+    """The BIP-39 mnemonic from which the funded accounts are derived."""
     accounts: int = ACCOUNTS
+    """Number of funded accounts."""
     balance: int = BALANCE_WEI
     """The initial balance of each account, in wei."""
     timestamp: int | None = None
@@ -130,19 +137,24 @@ class DevSettings:
     gas_price: int = 0
     """The minimum price that `eth_gasPrice` suggests, in wei per gas."""
     auto_impersonate: bool = False
+    """Whether any account may send transactions without a key."""
     mixed_mining: bool = False
     """Whether transactions are mined immediately even though a block time is set."""
     slots_in_an_epoch: int = 0
     """Number of blocks by which `safe` lags the head; `finalized` lags by twice that.
     """
     print_traces: bool = False
+    """Whether to log the call tree of every transaction."""
     directory: Path | None = None
     """The directory in which the chain is persisted; None keeps it in memory only."""
     fork: ForkSettings | None = None
-    """The upstream chain to fork; None starts from a new genesis."""
+    """The upstream chain to fork, which the `fork_*` keywords describe; None starts
+    from a new genesis.
+    """
     sources: Sources = field(default_factory=Sources)
     """The contracts whose failures are logged with their source line."""
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc())
+    """The settings of the JSON-RPC server, as an RpcConfig."""
     enable_tx_gas_limit: bool = False
     """Whether to cap a transaction's gas (EIP-7825), as an explicit osaka also does."""
     derivation_path: str = ""

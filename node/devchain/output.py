@@ -12,6 +12,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import wraps
 from typing import Any, NamedTuple
 
 from chandlery.node.chain.block import Block, decode_receipt, gas_used_each
@@ -408,6 +409,7 @@ class ExplainedCalls:
     def _explained(self, name: str) -> Handler:
         handler, explainer = self._methods[name], self._report.explainer
 
+        @wraps(handler)
         async def run(raw: Any) -> Any:
             try:
                 answer = await handler(raw)

@@ -241,6 +241,7 @@ class WalletMethods:
         }
 
     async def accounts(self, raw: Any) -> list[str]:
+        """Return the addresses of the funded accounts."""
         Params(raw, 0)
         return [hex_data(address) for address in self._keys]
 
@@ -330,6 +331,7 @@ class WalletMethods:
         return self._personal(params.address(0), params.data(1))
 
     async def personal_sign(self, raw: Any) -> str:
+        """Return the EIP-191 signature of a message. Params: [data, address]."""
         params = Params(raw, 3)
         return self._personal(params.address(1), params.data(0))
 

@@ -85,7 +85,12 @@ READS = ("balance", "nonce", "code", "slot", "accounts")
 
 
 class Gateway:
-    """A running endpoint; create it with `open` on its event loop."""
+    """A running gateway; create it with `open` on its event loop.
+
+    It verifies what it returns, so it reports no peers, no evidence and an empty
+    transaction pool, and its `qbft_status` has only the height of the latest verified
+    block.
+    """
 
     def __init__(self, proven: ProvenChain, config: RpcConfig) -> None:
         self.chain = proven

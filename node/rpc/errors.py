@@ -1,7 +1,7 @@
 """JSON-RPC errors with the codes and messages that Ethereum clients expect.
 
-Codes: JSON-RPC 2.0 for invalid requests, 3 for reverts (geth), -32000 and others
-(EIP-1474) for the rest. Messages are geth's where libraries compare them.
+The codes follow JSON-RPC 2.0, EIP-1474 and geth. Where client libraries match on a
+message, such as `nonce too low`, it has geth's wording.
 """
 
 from typing import Any
@@ -12,17 +12,33 @@ from chandlery.node.chain.transaction import ACCESS_LIST, BLOB, DYNAMIC_FEE, SET
 from chandlery.node.execution.executor import ErrorKind, TxError
 
 PARSE_ERROR = -32700
+"""The request body is not valid JSON."""
 INVALID_REQUEST = -32600
+"""The message is not a valid JSON-RPC request, or it exceeds a size limit."""
 METHOD_NOT_FOUND = -32601
+"""The method does not exist, or this port does not serve it."""
 INVALID_PARAMS = -32602
+"""A parameter is missing or invalid."""
 INTERNAL_ERROR = -32603
+"""The node has a bug. Its log has the details."""
 SERVER_ERROR = -32000
+"""The request cannot be fulfilled: for example, a transaction is rejected or a state is
+pruned. The message gives the reason.
+"""
 BATCH_TIMED_OUT = -32002
+"""The batch ran out of time before this call was run."""
 BATCH_TOO_LARGE = -32003
+"""The responses of the batch exceeded their total size limit."""
 LIMIT_EXCEEDED = -32005
+"""The request exceeds a rate limit or another limit, or the node is overloaded."""
 UNAUTHORIZED = -32006
+"""The bearer token is missing or wrong."""
 EXECUTION_REVERTED = 3
-TIMEOUT = 4  # EIP-7966: no receipt in time
+"""The call reverted. The error's `data` is the revert data."""
+TIMEOUT = 4
+"""The transaction was accepted, but was not final within the timeout (EIP-7966). The
+error's `data` is its hash.
+"""
 
 
 class RpcError(Exception):

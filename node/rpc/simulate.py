@@ -555,8 +555,10 @@ class SimulationMethods:
         return {"eth_simulateV1": self.simulate}
 
     async def simulate(self, raw: Any) -> list[dict[str, Any]]:
-        """[{blockStateCalls, validation, traceTransfers, returnFullTransactions},
-        block]"""
+        """Execute a sequence of hypothetical blocks, and return them with the results
+        of their calls. Params: [{blockStateCalls, validation, traceTransfers,
+        returnFullTransactions}, block].
+        """
         params = Params(raw, 2)
         header, view = await self._chain.state_at(params.block(1))
         options = params.object(0)

@@ -167,6 +167,10 @@ class Subscriptions:
         return {"eth_subscribe": self.subscribe, "eth_unsubscribe": self.unsubscribe}
 
     async def subscribe(self, raw: Any) -> str:
+        """Start a subscription and return its id; WebSocket only. Params: [kind,
+        options], where kind is `newHeads`, `logs`, `newPendingTransactions`,
+        `transactionReceipts` or `syncing`.
+        """
         params = Params(raw, 2)
         kind = params.required(0)
         if sum(map(len, self._all())) >= self._most:
@@ -201,6 +205,9 @@ class Subscriptions:
         return self._heads, self._logs, self._pending, self._receipts, self._syncing
 
     async def unsubscribe(self, raw: Any) -> bool:
+        """End a subscription and return whether it existed; WebSocket only. Params:
+        [id].
+        """
         name = Params(raw, 1).required(0)
         if not isinstance(name, str):
             return False

@@ -92,7 +92,7 @@ def test_every_variable_that_the_sources_read_is_known() -> None:
         ("[rpc]\nport = 8545.0\n", "expected int, got 8545.0"),
         ("[rpc]\nport = true\n", "expected int, got True"),
         ('[rpc]\nhost = "127.0.0.1:8545"\n', "a host without its port"),
-        ("[rpc]\ncors_origins = [1]\n", "expected texts in quotes"),
+        ("[rpc]\ncors_origins = [1]\n", "expected quoted strings"),
         ("[rpc]\ntoken = 271828\n", "expected str, got another type"),
         ("[rpc]\nport = 1\nport = 2\n", "not valid TOML"),
         ("[rpc\n", "not valid TOML"),

@@ -165,7 +165,7 @@ def test_a_key_that_others_may_read_is_refused_for_safety(key: Path) -> None:
         (("--rpc", "127.0.0.1:8545"), "invalid endpoint"),
         ((), "--rpc URL"),
         (("--rpc", f"http://{CLOSED_PORT}"), "is the network up"),
-        (("--rpc", f"http://{CLOSED_PORT}", "--moulder", "0x12"), "is no address"),
+        (("--rpc", f"http://{CLOSED_PORT}", "--moulder", "0x12"), "is not an address"),
         (
             ("--rpc", f"http://{CLOSED_PORT}", "--moulder", STAFF[:-1] + "a"),
             "is mistyped",

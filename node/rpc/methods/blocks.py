@@ -157,7 +157,7 @@ class BlockMethods:
         return None if found is None else "0x0"
 
     async def no_uncle(self, raw: Any) -> None:
-        """There are no uncles on this chain."""
+        """Return null, because this chain has no uncles."""
         Params(raw, 2)
 
     async def get_transaction(self, raw: Any) -> dict[str, Any] | None:
@@ -188,10 +188,12 @@ class BlockMethods:
         return transaction_json(tx, sender, place_of(block.header, at), block.header)
 
     async def raw_by_number_and_index(self, raw: Any) -> str | None:
+        """Return an encoded transaction, or null. Params: [block, index]."""
         params = Params(raw, 2)
         return await self._raw_at(params.block(0, default=None), params.quantity(1))
 
     async def raw_by_hash_and_index(self, raw: Any) -> str | None:
+        """Return an encoded transaction, or null. Params: [block hash, index]."""
         params = Params(raw, 2)
         return await self._raw_at(BlockId(digest=params.hash(0)), params.quantity(1))
 
@@ -202,6 +204,7 @@ class BlockMethods:
         return hex_data(found.block.transactions[at])
 
     async def get_raw_transaction(self, raw: Any) -> str | None:
+        """Return an encoded transaction, or null if it is unknown. Params: [hash]."""
         wanted = Params(raw, 1).hash(0)
         found = await self._chain.block_with(wanted)
         if found is not None:
@@ -254,16 +257,19 @@ class BlockMethods:
         return self._chain.blob_base_fee(header.excess_blob_gas, header.number)
 
     async def raw_block(self, raw: Any) -> str:
+        """Return an RLP-encoded block. Params: [block]."""
         params = Params(raw, 1)
         found = await self._chain.require_head(params.block(0))
         return hex_data(found.block.encode())
 
     async def raw_header(self, raw: Any) -> str:
+        """Return an RLP-encoded block header. Params: [block]."""
         params = Params(raw, 1)
         found = await self._chain.require_head(params.block(0))
         return hex_data(found.block.header.encoded)
 
     async def raw_receipts(self, raw: Any) -> list[str]:
+        """Return the list of a block's encoded receipts. Params: [block]."""
         params = Params(raw, 1)
         found = await self._chain.require_head(params.block(0))
         return [hex_data(receipt) for receipt in found.receipts]

@@ -87,7 +87,9 @@ class ChainMethods:
         return self._chain.status().get("syncing") or False
 
     async def accounts(self, raw: Any) -> list[str]:
-        """Always empty: a node holds no user accounts."""
+        """Return an empty list, because a node holds no user keys. A dev chain returns
+        its funded accounts.
+        """
         Params(raw, 0)
         return []
 
@@ -122,19 +124,21 @@ class ChainMethods:
         return self._chain.rules.base_fee_after(self._chain.head)
 
     async def base_fee(self, raw: Any) -> str:
-        """The next block's base fee, in wei."""
+        """Return the next block's base fee, in wei."""
         Params(raw, 0)
         return hex(self._next_base_fee())
 
     async def blob_base_fee(self, raw: Any) -> str:
-        """The next block's, in wei."""
+        """Return the next block's blob base fee, in wei."""
         Params(raw, 0)
         chain = self._chain
         return hex(chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head)))
 
     async def capabilities(self, raw: Any) -> dict[str, Any]:
-        """Which history can be queried, for load balancers (execution-apis). The oldest
-        available state is not named, which the specification allows."""
+        """Return the history that can be queried, for load balancers: {head, blocks,
+        tx, receipts, logs, state, stateproofs}. The oldest available state is left out,
+        which the specification (execution-apis) allows.
+        """
         Params(raw, 0)
         head = self._chain.head
         earliest = self._chain.height_of(BlockId(tag="earliest")) or 0
@@ -148,16 +152,17 @@ class ChainMethods:
         }
 
     async def bad_blocks(self, raw: Any) -> list[Any]:
-        """Always empty: an invalid proposal is rejected and not stored."""
+        """Return an empty list, because invalid proposals are not stored."""
         Params(raw, 0)
         return []
 
     async def modules(self, raw: Any) -> dict[str, str]:
-        """The namespaces that a node serves."""
+        """Return the namespaces that the server offers, each with the version "1.0"."""
         Params(raw, 0)
         return dict.fromkeys(MODULES, "1.0")
 
     async def net_version(self, raw: Any) -> str:
+        """Return the chain id as a decimal string."""
         Params(raw, 0)
         return str(self._chain.chain_id)
 
@@ -177,8 +182,15 @@ class ChainMethods:
         return hex_data(keccak256(Params(raw, 1).data(0)))
 
     async def certificate(self, raw: Any) -> dict[str, Any] | None:
-        """The commit certificate of a block: fields, signers, encoding; None for
-        genesis."""
+        """Return the commit certificate that makes a block final. Params: [block].
+
+        The result is null for the genesis block and for an unknown block.
+
+        - `height`, `round`, `blockHash`: the block, and the round that committed it.
+        - `seals`: the commit signatures of a quorum of validators.
+        - `signers`: the addresses of those validators.
+        - `raw`: the encoded certificate.
+        """
         block_id = Params(raw, 1).block(0)
 
         def find() -> bytes | None:
@@ -204,7 +216,9 @@ class ChainMethods:
         return signers_of(certificate, domain, Secp256k1Verifier())
 
     async def validators(self, raw: Any) -> list[str]:
-        """The validators that sign the block after the given one."""
+        """Return the addresses of the validators that sign the block after the given
+        one. Params: [block].
+        """
         block_id = Params(raw, 1).block(0)
         if block_id.tag == "pending":
             voted = await self._chain.read_state(
@@ -227,8 +241,18 @@ class ChainMethods:
         return [hex_data(address) for address in found]
 
     async def signer_metrics(self, raw: Any) -> list[dict[str, str]]:
-        """Count proposed and missed blocks per validator. As in Besu, the range
-        excludes its last block and defaults to the 100 blocks before the head."""
+        """Return each validator's proposed and missed blocks. Params: [from, to].
+
+        As in Besu, the range excludes its last block and defaults to the 100 blocks
+        before the head. It may span at most 10,000 blocks. Each entry of the result
+        has:
+
+        - `address`: the validator.
+        - `proposedBlockCount`: the number of blocks in the range that it proposed.
+        - `missedBlockCount`: the number of its turns at which another validator's block
+          was committed.
+        - `lastProposedBlockNumber`: its newest block in the range, or 0.
+        """
         params, head = Params(raw, 2), self._chain.head.number
         # The oldest block's parent is needed to know whose turn it was.
         earliest = BlockId(
@@ -272,15 +296,63 @@ class ChainMethods:
         ]
 
     async def evidence(self, raw: Any) -> list[dict[str, Any]]:
+        """Return this node's evidence of equivocation (double signing).
+
+        Each entry of the result has:
+
+        - `validator`: the address that signed two conflicting messages.
+        - `height`, `round`: where the messages conflict, as JSON numbers.
+        - `kind`: the type of the messages, such as `prepare` or `commit`.
+        - `raw`: both signed messages, encoded.
+        """
         Params(raw, 0)
         return self._chain.evidence()
 
     async def status(self, raw: Any) -> dict[str, Any]:
+        """Return the node's status, on which `chandlery status` and `doctor` rely.
+
+        Numbers are JSON numbers. A dev chain returns only some of these fields, and
+        adds `dev`.
+
+        - `node`, `role`, `version`, `executor`, `compiled`: the node's address, its
+          role (`validator`, `follower` or `removed`) and its software.
+        - `chain_id`, `genesis_hash`: the chain.
+        - `ready`: whether the node has the latest block and the next one is not
+          overdue.
+        - `head`: the latest block's `height`, `hash`, `timestamp` and `age_s`, and
+          whether the next block is `overdue`.
+        - `syncing`: the result of `eth_syncing`, or null if the node is not syncing.
+        - `consensus`: the current `height`, `round`, `phase` and `proposer`. Its
+          `signing` is `yes`, `observer`, or the reason why the validator does not sign.
+        - `quorum`: the number of signatures that a block needs.
+        - `validators`: each validator's `address` and `version`, whether it is
+          `connected` and `signs`, the message types `heard` from it in this round, its
+          `round_trip_ms`, and its clock offset `clock_ahead_s`.
+        - `peers`: each connected peer's `address`, `endpoint`, `height` and `version`,
+          and whether the connection is `inbound`.
+        - `unreachable`: the reason why a peer cannot be dialled, by address.
+        - `pool`: the number of `executable` transactions, and of `gapped` ones, which
+          wait for an earlier nonce.
+        - `settings`, `next_settings`: the settings that `chandlery changes` controls,
+          and their scheduled change or null.
+        - `continued`: the records of `chandlery genesis continue`.
+        - `starts_in_s`: the time until the genesis time, or null once it has passed.
+        - `disk_full`, `evidence`, `foreign_signature_age_s`: signs of a full disk, of
+          equivocation, and of another process that signs with this node's key.
+        """
         Params(raw, 0)
         return self._chain.status()
 
     async def public_nodes(self, raw: Any) -> list[dict[str, Any]]:
-        """Where everybody may ask the network's nodes, each signed by its node."""
+        """Return the public JSON-RPC URLs that the network's nodes have announced.
+
+        Each entry of the result has:
+
+        - `address`, `role`: the node's address, and `validator` or `follower`.
+        - `url`: its `[public] url`.
+        - `at`: the Unix time of the announcement in milliseconds, as a JSON number.
+        - `signature`: the node's signature of the announcement.
+        """
         Params(raw, 0)
         return self._chain.public_nodes()
 
@@ -336,7 +408,9 @@ class FillingMethods:
         }
 
     async def fill_transaction(self, raw: Any) -> dict[str, Any]:
-        """The complete unsigned transaction: {raw: the bytes to sign, tx}."""
+        """Fill in a transaction's missing fields, and return {raw, tx}, where `raw` is
+        the payload to sign. Params: [transaction].
+        """
         call, tx = await fill(self._chain, Params(raw, 1).object(0), self._gas_cap)
         payload = signing_payload(tx)
         whole = replace(tx, hash=keccak256(payload))
@@ -344,8 +418,10 @@ class FillingMethods:
         return {"raw": hex_data(payload), "tx": shown}
 
     async def config(self, raw: Any) -> dict[str, Any]:
-        """The hard fork of the head, and those to come. They begin at a height: only of
-        one that has begun the time is known."""
+        """Return the hard fork schedule as {current, next, last} (EIP-7910). Forks
+        start at a block height, so a future fork has an `activationBlock` and a null
+        `activationTime`.
+        """
         Params(raw, 0)
         return await self._chain.read(self._config)
 
@@ -394,7 +470,9 @@ class FillingMethods:
         return found
 
     async def storage_values(self, raw: Any) -> dict[str, list[str]]:
-        """{address: [slot]} -> {address: [word]}, in one request."""
+        """Read many storage slots, and return {address: [value]}. Params: [{address:
+        [slot]}, block].
+        """
         params = Params(raw, 2)
         wanted = params.object(0)
         if not wanted:
@@ -433,8 +511,17 @@ class ProofMethods:
         return {"qbft_getReceiptProof": self.receipt_proof}
 
     async def receipt_proof(self, raw: Any) -> dict[str, Any] | None:
-        """Header, certificate, changes of the validator set since genesis, and the
-        receipt's nodes in the receipts trie; None if the transaction is in no block."""
+        """Return a proof of a transaction's receipt. Params: [transaction hash].
+
+        The proof can be verified with only the genesis file, as `chandlery verify`
+        does. The result is null if the transaction is not in a block.
+
+        - `header`, `certificate`: the block's encoded header and commit certificate.
+        - `changes`: the `header`, `certificate` and new `validators` of each block
+          since genesis that changed the validator set.
+        - `transactionIndex`: the transaction's position in the block.
+        - `proof`: the Merkle proof of the receipt in the block's receipts trie.
+        """
         found = await self._chain.block_with(Params(raw, 1).hash(0))
         if found is None:
             return None

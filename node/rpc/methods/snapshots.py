@@ -42,7 +42,9 @@ class SnapshotMethods:
         }
 
     async def begin(self, raw: Any) -> dict[str, str]:
-        """[] -> {id, number, hash} of the head, whose state is now pinned."""
+        """Pin the latest block's state for `chandlery snapshot`, and return {id,
+        number, hash}.
+        """
         Params(raw, 0)
         if len(self._exports) >= MAX_EXPORTS:
             message = f"{MAX_EXPORTS} snapshots are in progress; retry in a minute"
@@ -56,8 +58,10 @@ class SnapshotMethods:
         return {"id": name, "number": hex(head.number), "hash": hex_data(head.digest)}
 
     async def read(self, raw: Any) -> dict[str, Any]:
-        """[id, cursor] -> {accounts, codes, next}: a `node.execution.chunks.Chunk`,
-        with accounts and codes in base64. The last chunk ends the export."""
+        """Return the next chunk of a pinned state as {accounts, codes, next}, with
+        accounts and codes in base64. Params: [id, cursor]. `next` is the next cursor,
+        or null in the last chunk, which ends the export.
+        """
         params = Params(raw, 2)
         name, cursor = str(params.required(0)), parse_data(params.required(1), "cursor")
         if len(cursor) != len(START):

@@ -113,7 +113,7 @@ class StateMethods:
         return f"0x{word:064x}"
 
     async def get_account(self, raw: Any) -> dict[str, str]:
-        """The four fields of an account in the state trie."""
+        """Return {balance, nonce, codeHash, storageRoot}. Params: [address, block]."""
         params = Params(raw, 2)
         account = params.address(0)
         header, view = await self._chain.state_at(params.block(1))
@@ -137,7 +137,7 @@ class StateMethods:
         return self._chain.blocking(work) if is_recent else self._chain.scan(work)
 
     async def get_account_info(self, raw: Any) -> dict[str, str]:
-        """Balance, nonce and code in one request."""
+        """Return {balance, nonce, code}. Params: [address, block]."""
         params = Params(raw, 2)
         account = params.address(0)
         return await self._chain.read_state(
@@ -241,8 +241,10 @@ class StateMethods:
         return await self._prepare(params, params.block(1))
 
     async def estimate_gas(self, raw: Any) -> str:
-        """Without a block named: of a transaction in the next one, as anvil has it, for
-        what waits for a time, a fee or another transaction."""
+        """Return the gas that a transaction needs. Without a block, the estimate is for
+        the next block, as in anvil, because a transaction may depend on that block's
+        time or fee, or on a pending transaction.
+        """
         params = Params(raw, 4)
         block_id = None if params.raw(1) is None else params.block(1)
         asked = await self._prepare(params, block_id)

@@ -339,6 +339,9 @@ class TracingMethods:
         }
 
     async def trace_transaction(self, raw: Any) -> Any:
+        """Return a transaction's trace in geth's format. Params: [hash, {tracer,
+        tracerConfig}].
+        """
         params = Params(raw, 2)
         wanted = params.hash(0)
         tracer = parse_tracer(params.object(1, optional=True))
@@ -353,7 +356,9 @@ class TracingMethods:
         return found[0].block, found[1]
 
     async def rows_of_transaction(self, raw: Any) -> list[dict[str, Any]]:
-        """Parity's rows; empty for a transaction that is in no block."""
+        """Return a transaction's call traces in Parity's format, or an empty list if it
+        is not in a block. Params: [hash].
+        """
         found = await self._chain.block_with(Params(raw, 1).hash(0))
         if found is None:
             return []
@@ -362,7 +367,7 @@ class TracingMethods:
         return placed(rows, block, position)
 
     async def rows_of_block(self, raw: Any) -> list[dict[str, Any]]:
-        """The rows of all its transactions, in order."""
+        """Return the call traces of all transactions in a block. Params: [block]."""
         found = await self._chain.head_at(Params(raw, 1).block(0, default=None))
         if found is None or not found.block.transactions:
             return []
@@ -373,7 +378,9 @@ class TracingMethods:
         ]
 
     async def one_row(self, raw: Any) -> dict[str, Any] | None:
-        """[hash, position in the call tree]"""
+        """Return one call trace of a transaction, or null. Params: [hash,
+        traceAddress].
+        """
         params = Params(raw, 2)
         path = params.required(1)
         if not isinstance(path, list):
@@ -383,7 +390,9 @@ class TracingMethods:
         return next((row for row in rows if row["traceAddress"] == wanted), None)
 
     async def filter_rows(self, raw: Any) -> list[dict[str, Any]]:
-        """[{fromBlock, toBlock, fromAddress, toAddress, mode, after, count}]"""
+        """Return the call traces that match a filter. Params: [{fromBlock, toBlock,
+        fromAddress, toAddress, mode, after, count}].
+        """
         request = Params(raw, 1).object(0)
         is_wanted, page = _row_filter(request), page_of(request)
         first = await self._bound(request.get("fromBlock"), "earliest")
@@ -418,7 +427,9 @@ class TracingMethods:
         return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
-        """[hash, ["trace", "stateDiff"]]"""
+        """Re-execute a transaction, and return its call traces, its state changes or
+        both. Params: [hash, ["trace", "stateDiff"]].
+        """
         params = Params(raw, 2)
         kinds = _kinds_of_replay(params.required(1))
         block, position = await self._block_with(params.hash(0))
@@ -426,7 +437,9 @@ class TracingMethods:
         return replayed(rows, touched, kinds)
 
     async def replay_block(self, raw: Any) -> list[dict[str, Any]]:
-        """[block, ["trace", "stateDiff"]]; one answer for each transaction."""
+        """Re-execute a block, and return the call traces, the state changes or both for
+        each transaction. Params: [block, ["trace", "stateDiff"]].
+        """
         params = Params(raw, 2)
         kinds = _kinds_of_replay(params.required(1))
         block_id = params.block(0, default=None)
@@ -459,10 +472,16 @@ class TracingMethods:
         return list(zip(traces, touched, strict=True))
 
     async def trace_by_number(self, raw: Any) -> list[dict[str, Any]]:
+        """Return the trace of each transaction in a block. Params: [block, {tracer,
+        tracerConfig}].
+        """
         params = Params(raw, 2)
         return await self._trace_block(params, params.block(0, default=None))
 
     async def trace_by_hash(self, raw: Any) -> list[dict[str, Any]]:
+        """Return the trace of each transaction in a block. Params: [block hash,
+        {tracer, tracerConfig}].
+        """
         params = Params(raw, 2)
         return await self._trace_block(params, BlockId(digest=params.hash(0)))
 
@@ -505,7 +524,9 @@ class TracingMethods:
         return [placed(rows, block, at) for at, rows in enumerate(shown, only or 0)]
 
     async def trace_call(self, raw: Any) -> Any:
-        """[call, block, {tracer, tracerConfig, stateOverrides, blockOverrides}]"""
+        """Run a call and return its trace. Params: [call, block, {tracer, tracerConfig,
+        stateOverrides, blockOverrides}].
+        """
         params = Params(raw, 3)
         options = params.object(2, optional=True)
         tracer = parse_tracer(options)

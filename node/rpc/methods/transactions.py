@@ -87,7 +87,10 @@ class TransactionMethods:
         ]
 
     async def send_raw_sync(self, raw: Any) -> dict[str, Any]:
-        """EIP-7966: returns the final receipt, or error 4 with the hash."""
+        """Send a signed transaction, and return its receipt once it is final
+        (EIP-7966). Params: [transaction, timeout in milliseconds]. A timeout gives
+        error 4.
+        """
         params = Params(raw, 2)
         timeout_ms = receipt_timeout_ms(params)
         if len(self._waiters) >= MAX_RECEIPT_WAITERS:
@@ -130,8 +133,14 @@ class TransactionMethods:
             del self._waiters[wanted]
 
     async def transaction_status(self, raw: Any) -> dict[str, Any]:
-        """Return whether a transaction is included, pending, queued, dropped or unknown
-        on this node, and why it is not included."""
+        """Return what this node knows about a transaction. Params: [hash].
+
+        - `status`: `included`, `pending`, `queued` (not executable yet), `dropped` or
+          `unknown`.
+        - `blockNumber`: the block that includes the transaction, or null.
+        - `reason`: a short code for why it was dropped, or null.
+        - `message`: a sentence that explains why it is not included, or null.
+        """
         return await self._status_of(Params(raw, 1).hash(0))
 
     async def _status_of(self, wanted: Hash32) -> dict[str, Any]:
@@ -156,25 +165,37 @@ class TransactionMethods:
         } | found
 
     async def status(self, raw: Any) -> dict[str, str]:
+        """Return the number of executable and other pooled transactions as {pending,
+        queued}.
+        """
         Params(raw, 0)
         content = self._chain.pool_content()
         executable = sum(1 for entry in content if entry.executable)
         return {"pending": hex(executable), "queued": hex(len(content) - executable)}
 
     async def content(self, raw: Any) -> dict[str, Any]:
+        """Return the pooled transactions as {pending, queued}, each by sender and
+        nonce.
+        """
         Params(raw, 0)
         return self._grouped(self._chain.pool_content(), waiting_json)
 
     async def waiting(self, raw: Any) -> list[dict[str, Any]]:
-        """The executable transactions."""
+        """Return the list of executable transactions in the pool."""
         Params(raw, 0)
         return [waiting_json(e) for e in self._chain.pool_content() if e.executable]
 
     async def inspect(self, raw: Any) -> dict[str, Any]:
+        """Return what `txpool_content` does, with a one-line summary for each
+        transaction.
+        """
         Params(raw, 0)
         return self._grouped(self._chain.pool_content(), _summary)
 
     async def content_from(self, raw: Any) -> dict[str, Any]:
+        """Return one sender's pooled transactions as {pending, queued}, each by nonce.
+        Params: [address].
+        """
         sender = Params(raw, 1).address(0)
         entries = [e for e in self._chain.pool_content() if e.info.sender == sender]
         grouped = self._grouped(entries, waiting_json)

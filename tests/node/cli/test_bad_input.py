@@ -171,7 +171,7 @@ def test_recover_needs_consent_and_then_signs_above_a_height(node: Path) -> None
     (node / "safety.log").unlink()
     assert_refused(called("recover", str(node)), 3, "--i-understand")
     without = called("recover", str(node), "--i-understand")
-    assert_refused(without, 3, "without this validator", "--above")
+    assert_refused(without, 3, "needs this validator", "--above")
     words = ("--above", "0", "--i-understand", "--json")
     answer = called("recover", str(node), *words)
     assert json.loads(answer.stdout) == {"signs_above": 0, "old_log": None}

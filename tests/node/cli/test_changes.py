@@ -58,8 +58,8 @@ def test_a_proposal_keeps_what_it_does_not_name(sent: list[bytes]) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--at", "50"), "name a setting that changes"),
-        (("--at", "50", "--gas-limit", "30000000"), "name a setting that changes"),
+        (("--at", "50"), "one setting that changes"),
+        (("--at", "50", "--gas-limit", "30000000"), "one setting that changes"),
         (("--at", "29", "--gas-limit", "60000000"), "block 29 is too soon"),
         (("--at", "50", "--gas-limit", "-1"), "at most 40 bits"),
         (("--at", "50", "--gas-limit", str(1 << 40)), "at most 40 bits"),
@@ -109,7 +109,7 @@ def test_one_of_several_proposals_is_named_by_its_height(
     wishes = {WORD: ["0xaa"], other: ["0xbb"], over: ["0xcc"], 0: ["0xdd"]}
     show(monkeypatch, well(), wishes)
     assert run("vote") == 1
-    assert "There are: block 50, block 60;" in capsys.readouterr().err
+    assert "open: block 50, block 60" in capsys.readouterr().err
     assert run("vote", "60") == 0
     assert int.from_bytes(sent[0][4:], "big") == other
 
@@ -218,7 +218,7 @@ def test_no_hard_fork_is_taken_back(
 ) -> None:
     show(monkeypatch, well(settings={"fork": "osaka"}, rows=NEW), {})
     assert run("propose", "--at", "50", "--hardfork", "prague") == 2
-    assert mentions(capsys.readouterr().err, "osaka", "never")
+    assert mentions(capsys.readouterr().err, "osaka", "cannot go back")
     assert run("propose", "--at", "50", "--gas-limit", "60000000") == 0
     assert Change.decode(int.from_bytes(sent[0][4:], "big")).fork_name == "osaka"
 

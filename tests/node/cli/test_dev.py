@@ -170,7 +170,7 @@ def test_a_real_network_has_the_same_accounts(tmp_path: Path) -> None:
         (["--validators", "2", "--no-mining"], "--no-mining is for the dev chain"),
         (["--block-time", "0"], "above 0"),
         (["--validators", "2", "--allow-host", "x"], "--allow-host is for the dev"),
-        (["--validators", "2", "--hardfork", "Merge"], "networks run prague"),
+        (["--validators", "2", "--hardfork", "Merge"], "must start with prague"),
         (["--code-size-limit", "200000"], "between 1 and 131072"),
     ],
 )
@@ -246,9 +246,9 @@ def test_a_url_may_name_the_block(text: str, url: str, block: int | None) -> Non
 def test_what_belongs_to_a_fork_wants_one() -> None:
     assert parsed() is None
     for word in ("--retries=1", "--fork-header=a: b", "--no-storage-caching"):
-        with pytest.raises(CommandError, match="belongs to a fork"):
+        with pytest.raises(CommandError, match="needs --fork-url"):
             parsed(word)
-    with pytest.raises(CommandError, match="--timeout is a whole number"):
+    with pytest.raises(CommandError, match="--timeout must be a whole number"):
         parsed("--fork-url", URL, "--timeout", "-1")
 
 

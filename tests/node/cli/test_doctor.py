@@ -117,8 +117,8 @@ def test_a_folder_that_is_not_there_is_no_address(
     ("status", "words"),
     [
         ({"dev": True, "consensus": None}, "is a development chain"),
-        ({"head": [], "consensus": {}}, "nothing that this version understands"),
-        (None, "nothing that this version understands"),
+        ({"head": [], "consensus": {}}, "does not understand"),
+        (None, "does not understand"),
     ],
 )
 def test_what_is_no_node_of_a_network_is_told_so(status: Any, words: str) -> None:

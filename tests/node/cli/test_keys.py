@@ -59,7 +59,7 @@ def test_a_file_that_exists_is_kept(
     made = tmp_path / "key.json"
     made.write_text("mine")
     assert main(["keys", "new", str(made)]) == 2
-    assert "never replaced" in capsys.readouterr().err
+    assert "never overwritten" in capsys.readouterr().err
     assert made.read_text() == "mine"
 
 

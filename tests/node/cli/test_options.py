@@ -56,7 +56,7 @@ def test_a_network_that_is_there_is_not_started_as_another(
     network: Path, capsys: pytest.CaptureFixture[str], words: str
 ) -> None:
     said = refused(capsys, "network", "up", network, *words.split())
-    assert f"was made with another {words.split()[0]}" in said
+    assert f"was created with another {words.split()[0]}" in said
 
 
 @pytest.fixture(params=["network", "rung"])

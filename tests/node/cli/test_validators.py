@@ -31,7 +31,7 @@ def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
     ("own", "said"),
     [
         (status(40, 4), "40 of 100 blocks"),
-        (status(99, 2), "2 of 4 validators, not 3"),
+        (status(99, 2), "2 of 4 validators, but needs 3"),
         (None, "does not answer"),
         (status(99, 3), ""),
     ],

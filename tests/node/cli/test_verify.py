@@ -48,7 +48,7 @@ def test_a_receipt_that_holds_tells_the_story(
     assert mentions(said, f"order {ORDER}", f"0x{SHOP.hex()}")
     assert "block 2: moulding" in said
     assert "3 of 4 validators" in said
-    assert "a receipt cannot know" in said
+    assert "after its last event" in said
 
 
 def test_the_verdict_as_json(
@@ -85,7 +85,7 @@ def test_a_shop_that_is_no_address_is_no_verdict(
     receipt, genesis = files
     code, said = verify(capsys, receipt, "--trust", genesis, "--shop", shop)
     assert code == 2
-    assert "is no address" in said
+    assert "is not an address" in said
     code, said = verify(
         capsys, receipt, "--trust", genesis, "--shop", SHOP.hex().upper()
     )

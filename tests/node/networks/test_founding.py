@@ -145,9 +145,9 @@ def test_lines_that_contradict_or_are_none_are_refused(
 @pytest.mark.parametrize(
     ("time", "said"),
     [
-        ("2027-01-31T18:00", "needs its zone"),
+        ("2027-01-31T18:00", "needs a time zone"),
         ("1900000000000", "milliseconds"),
-        ("tomorrow", "is a date such as"),
+        ("tomorrow", "be a date such as"),
     ],
 )
 def test_a_time_that_founders_would_read_differently_is_refused(

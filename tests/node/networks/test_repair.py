@@ -240,7 +240,7 @@ def test_nodes_that_run_and_do_not_sign_are_no_quorum(tmp_path: Path) -> None:
     assert mentions(said[-1], "no quorum", "2 of 4", "3")
     assert f"`chandlery doctor {tmp_path}`" in said[-1]
     rows[0]["silent"] = None
-    assert mentions(list(_outlook(tmp_path, rows))[-1], "are a quorum")
+    assert mentions(list(_outlook(tmp_path, rows))[-1], "form a quorum")
     assert not list(_outlook(tmp_path, [{**row, "silent": None} for row in rows]))
 
 
