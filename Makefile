@@ -26,7 +26,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install native programs picture reference republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -86,6 +86,9 @@ simulate: $(VENV)/.installed ## simulate a network with the faults that SEED gen
 
 picture: $(VENV)/.tools .provided ## regenerate the README's picture and the recorded story; needs Chromium and ten minutes
 	$(BIN)/python -m tools.story_picture
+
+reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
+	$(BIN)/python -m tools.reference
 
 republish: $(VENV)/.installed ## regenerate the pages in docs/results from their stored data
 	$(BIN)/python -m tools.republish

@@ -1,12 +1,11 @@
-"""The bench on the command line: the arguments of `chandlery compare`, `arena`, `lab`
-and `bench`, and the progress that they print.
+"""Defines the arguments of `chandlery compare`, `arena`, `lab` and `bench`, and prints
+their progress.
 
-What a command does is a function of its own module, imported when it is called, since
-some need packages that not everybody has.
+Each command's implementation is imported only when it runs, because some need optional
+packages.
 
-Exit codes: 0 measured and every check passed; 1 a check failed, or a target missed the
-objective; 5 a measurement is invalid or a target is missing; 2 the command was not
-understood.
+The exit code is 0 if every check passed, 1 if a check failed or a target missed the
+SLO, 2 for a usage error, and 5 if a measurement is invalid or a target is missing.
 """
 
 import argparse
@@ -24,7 +23,7 @@ HOLD_S_MAX = 30.0
 
 
 def _by(module: str, function: str = "run") -> Callable[[argparse.Namespace], int]:
-    """What a command does, imported when it is called."""
+    """Return a function that imports a command's module and runs the command."""
 
     def run(arguments: argparse.Namespace) -> int:
         found = import_module(f"chandlery.bench.{module}")
@@ -36,114 +35,185 @@ def _by(module: str, function: str = "run") -> Callable[[argparse.Namespace], in
 def configure_compare(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery compare`."""
     parser.description = (
-        "Compare throughput, latency and failure tolerance of the same shop on "
-        "PostgreSQL and on a chain, and write a report."
+        "Benchmark the shop on PostgreSQL and on a chain, and write a report."
     )
     parser.add_argument(
-        "--scenario", help=f"name or TOML file ({DEFAULT_SCENARIO})", metavar="SCENARIO"
+        "--scenario",
+        help="the name of a shipped scenario, or a TOML file (default: "
+        f"{DEFAULT_SCENARIO})",
+        metavar="SCENARIO",
     )
     _run_arguments(parser)
     parser.add_argument(
-        "--resume", type=Path, metavar="DIR", help="go on with a run that was stopped"
+        "--resume",
+        type=Path,
+        metavar="DIR",
+        help="resume the interrupted run in this directory",
     )
     parser.add_argument(
         "--beside",
         type=int,
         default=0,
         metavar="PID",
-        help="process group of an installation that still runs: frozen while a target "
-        "is measured, waited for before a chain is started",
+        help="the process group of an installation that is still running; it is "
+        "paused during measurements, and must finish before a chain starts",
     )
     parser.set_defaults(run=_by("compare"), extras=EXTRAS)
 
 
 def configure_arena(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery arena`."""
-    parser.description = (
-        "Both worlds side by side on a live page, to watch and to break."
-    )
+    parser.description = "Watch and break both backends side by side on a live page."
     parser.add_argument(
         "--target",
         action="append",
         metavar="NAME",
-        help=f"a rung or validators-N; may be repeated ({' and '.join(ARENA_TARGETS)})",
+        help="a topology or validators-N (repeatable; default: "
+        f"{' and '.join(ARENA_TARGETS)})",
     )
     parser.add_argument(
-        "--visits", type=float, default=4.0, metavar="N", help="a second, at first (4)"
+        "--visits",
+        type=float,
+        default=4.0,
+        metavar="N",
+        help="initial number of client sessions per second (default: 4)",
     )
     parser.add_argument(
-        "--minutes", type=int, default=30, metavar="N", help="at most (30)"
+        "--minutes",
+        type=int,
+        default=30,
+        metavar="N",
+        help="stop after N minutes (default: 30)",
     )
     _sites_argument(parser)
-    parser.add_argument("--out", default="runs", help="folder for its files (runs)")
+    parser.add_argument(
+        "--out",
+        default="runs",
+        help="parent directory for the run's files (default: runs)",
+    )
     parser.set_defaults(run=_by("arena"), extras=EXTRAS)
 
 
 def configure_lab(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery lab`."""
-    parser.description = "Short lessons for a class: break a shop, see and explain it."
-    parser.add_argument("lesson", nargs="?", help="its name (none: list all)")
-    parser.add_argument("--out", default="runs", help="folder for its files (runs)")
-    parser.add_argument("--json", action="store_true", help="print figures, not words")
+    parser.description = (
+        "Run a short lesson that breaks a shop and explains what happens."
+    )
+    parser.add_argument(
+        "lesson",
+        nargs="?",
+        help="the lesson's name; without it, all lessons are listed",
+    )
+    parser.add_argument(
+        "--out",
+        default="runs",
+        help="parent directory for the run's files (default: runs)",
+    )
+    parser.add_argument(
+        "--json",
+        action="store_true",
+        help="print the measurements as JSON instead of the narration",
+    )
     parser.set_defaults(run=_by("lab.lessons"), extras=EXTRAS)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery bench`."""
-    parser.description = "Measure targets under a scenario; make reports of runs."
+    parser.description = "Run benchmarks, and report, compare or publish their results."
     parser.set_defaults(extras=EXTRAS)
     commands = parser.add_subparsers(metavar="COMMAND")
-    run = commands.add_parser("run", help="measure targets under a scenario")
-    run.add_argument("scenario", help="a shipped scenario's name, or a TOML file")
+    run = commands.add_parser("run", help="benchmark targets under a scenario")
+    run.add_argument("scenario", help="the name of a shipped scenario, or a TOML file")
     _run_arguments(run)
     run.set_defaults(run=_by("compare"))
     configure_sustained(
         commands.add_parser(
-            "sustained", help="orders a second that a running network sustains"
+            "sustained", help="measure the order throughput of a running network"
         )
     )
     _run_commands(commands)
-    report = commands.add_parser("report", help="make a run's report again")
+    report = commands.add_parser("report", help="regenerate a run's report")
     report.add_argument(
-        "folder", nargs="?", default="runs/latest", help="default: runs/latest"
+        "folder",
+        nargs="?",
+        default="runs/latest",
+        help="the run's directory (default: runs/latest)",
     )
-    report.add_argument("--json", action="store_true", help="print the results")
+    report.add_argument("--json", action="store_true", help="print the results as JSON")
     report.set_defaults(run=_by("runs", "report"))
-    configure_cost(commands.add_parser("cost", help="what an order takes and costs"))
-    configure_faults(commands.add_parser("faults", help="which faults can be had here"))
+    configure_cost(
+        commands.add_parser("cost", help="measure and price the resources per order")
+    )
+    configure_faults(
+        commands.add_parser(
+            "faults", help="list the faults that this machine can inject"
+        )
+    )
     configure_spof(
-        commands.add_parser("spof", help="which component stops what, by trying")
+        commands.add_parser(
+            "spof", help="find single points of failure by breaking each component"
+        )
     )
 
 
 def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
     """Arguments of the subcommands that work on existing runs."""
-    diff = commands.add_parser("diff", help="two runs beside each other")
-    diff.add_argument("a", type=Path, help="a run's folder, the earlier one")
-    diff.add_argument("b", type=Path, help="another run's folder")
+    diff = commands.add_parser("diff", help="compare two runs")
+    diff.add_argument("a", type=Path, help="the earlier run's directory")
+    diff.add_argument("b", type=Path, help="the later run's directory")
     diff.add_argument("--json", action="store_true", help="print one JSON document")
     diff.set_defaults(run=_by("runs", "diff"))
-    gate = commands.add_parser("gate", help="exit code 0 if a run is good enough")
-    gate.add_argument("folder", type=Path, nargs="?", default=Path("runs/latest"))
+    gate = commands.add_parser(
+        "gate", help="exit with code 0 only if a run is valid and meets its SLO, for CI"
+    )
     gate.add_argument(
-        "--against", type=Path, metavar="DIR", help="an earlier run it may not be worse"
+        "folder",
+        type=Path,
+        nargs="?",
+        default=Path("runs/latest"),
+        help="the run's directory (default: runs/latest)",
+    )
+    gate.add_argument(
+        "--against",
+        type=Path,
+        metavar="DIR",
+        help="also fail if the results are worse than those of this earlier run",
     )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
     gate.set_defaults(run=_by("runs", "gate"))
-    page = commands.add_parser("publish", help="a run as a page of documentation")
-    page.add_argument("folder", type=Path, nargs="?", default=Path("runs/latest"))
-    page.add_argument("--to", type=Path, required=True, metavar="DIR")
+    page = commands.add_parser(
+        "publish", help="write a run's results as a Markdown page"
+    )
+    page.add_argument(
+        "folder",
+        type=Path,
+        nargs="?",
+        default=Path("runs/latest"),
+        help="the run's directory (default: runs/latest)",
+    )
+    page.add_argument(
+        "--to",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="output directory for the page and its data",
+    )
     page.set_defaults(run=_by("runs", "publish"))
-    again = commands.add_parser("reproduce", help="do a run again by its manifest")
-    again.add_argument("manifest", type=Path, help="manifest.json, or a run's folder")
-    again.add_argument("--out", default="runs", help="folder of runs (runs)")
+    again = commands.add_parser("reproduce", help="repeat a run from its manifest")
+    again.add_argument(
+        "manifest", type=Path, help="a run's manifest.json, or its directory"
+    )
+    again.add_argument(
+        "--out", default="runs", help="parent directory for the new run (default: runs)"
+    )
     again.add_argument(
         "--workers",
         default="",
         metavar="ADDRESS",
-        help="scheduler of the generators, if the run had some elsewhere",
+        help="the dask.distributed scheduler to use, if the run had remote load "
+        "generators",
     )
-    again.add_argument("--json", action="store_true", help="print the results")
+    again.add_argument("--json", action="store_true", help="print the results as JSON")
     again.set_defaults(run=_by("compare", "reproduce"))
 
 
@@ -152,32 +222,38 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         "--target",
         action="append",
         metavar="NAME",
-        help="a rung, validators-N[-pyevm|-native][-plain], chain=URL, "
-        "chain=DESCRIPTOR, central=DESCRIPTOR; may be repeated (default: the "
-        "scenario's)",
+        help="a topology, validators-N[-pyevm|-native][-plain], chain=URL, "
+        "chain=DESCRIPTOR or central=DESCRIPTOR (repeatable; default: the scenario's "
+        "targets)",
     )
-    parser.add_argument("--out", default="runs", help="folder of runs (runs)")
-    parser.add_argument("--seed", type=int, help="instead of the scenario's")
+    parser.add_argument(
+        "--out", default="runs", help="parent directory for the run (default: runs)"
+    )
+    parser.add_argument(
+        "--seed", type=int, help="use this random seed instead of the scenario's"
+    )
     parser.add_argument(
         "--accounts",
         default="",
         metavar="FILE",
-        help="funded accounts for chain=URL (default: those of development chains)",
+        help="a file of funded accounts for chain=URL (default: the well-known "
+        "accounts of dev chains)",
     )
     parser.add_argument(
         "--generators",
         type=int,
         metavar="N",
-        help="load from N processes of this machine (default: from this one)",
+        help="generate load from N local processes (default: from this process)",
     )
     parser.add_argument(
         "--workers",
         default="",
         metavar="ADDRESS",
-        help="load from the workers of a dask.distributed scheduler, tcp://HOST:8786",
+        help="generate load on the workers of this dask.distributed scheduler, such "
+        "as tcp://HOST:8786",
     )
     _sites_argument(parser)
-    parser.add_argument("--json", action="store_true", help="print the results")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
 def _sites_argument(parser: argparse.ArgumentParser) -> None:
@@ -185,31 +261,38 @@ def _sites_argument(parser: argparse.ArgumentParser) -> None:
         "--sites",
         default="",
         metavar="CITIES",
-        help="customers and machines in several places, with the time between them: "
-        "frankfurt,virginia,tokyo,sydney",
+        help="spread clients and servers over these cities, with emulated network "
+        "latency, such as frankfurt,virginia,tokyo,sydney",
     )
 
 
 def configure_spof(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery bench spof`."""
     parser.description = (
-        "Break each component of each target in turn and say what every operation does."
+        "Find single points of failure: break each component in turn, and report "
+        "which operations still work."
     )
-    parser.add_argument("targets", nargs="+", metavar="TARGET", help="single, ...")
+    parser.add_argument(
+        "targets",
+        nargs="+",
+        metavar="TARGET",
+        help="the targets to measure, such as single or validators-4",
+    )
     parser.add_argument(
         "--fault",
         action="append",
         metavar="KIND",
-        help="kill, pause, partition, one-way, loss, delay, disk-full, fsync-error or "
-        "clock-offset; may be repeated (default: kill, pause and partition)",
+        help="kill, pause, partition, one-way, loss, delay, disk-full, fsync-error "
+        "or clock-offset (repeatable; default: kill, pause and partition)",
     )
     parser.add_argument(
         "--component",
         action="append",
         default=[],
         metavar="NAME",
-        help="only this one, or `primary`, whoever that is then; may be repeated "
-        "(default: all, and the primary where there is one)",
+        help="break only this component, or `primary` for the current primary "
+        "database (repeatable; default: every component, and the primary if there is "
+        "one)",
     )
     _sites_argument(parser)
     parser.add_argument(
@@ -217,84 +300,120 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         type=float,
         default=HOLD_S_MAX,
         metavar="SECONDS",
-        help=f"the longest a fault is held ({HOLD_S_MAX:g}); it ends sooner when "
-        "everything works again",
+        help="maximum duration of a fault; it ends earlier if the target recovers "
+        f"(default: {HOLD_S_MAX:g})",
     )
     parser.add_argument(
         "--shopper",
         choices=("program", "browser"),
         default="program",
-        help="browser: people at the shop's page come, too, and it is told how long "
-        "they could not buy or look (Chromium; default: programs alone)",
+        help="browser also drives the storefront in Chromium, and reports how long "
+        "buying and browsing were unavailable (default: program, which sends only "
+        "API requests)",
     )
-    _place_arguments(parser, "print the matrices")
+    _place_arguments(parser, "print the results as JSON")
     parser.set_defaults(run=_by("spof"))
 
 
 def _place_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
-    """Where to write what a report may show, and whether to print it."""
+    """Add the options that choose where results are stored, and `--json`."""
     parser.add_argument(
         "--into",
         type=Path,
         metavar="DIR",
-        help="put it into this run's folder, so that its report shows it",
+        help="add the results to the run in this directory, so that its report shows "
+        "them",
     )
-    parser.add_argument("--out", default="runs", help="else: folder of runs (runs)")
+    parser.add_argument(
+        "--out",
+        default="runs",
+        help="without --into: parent directory for the results (default: runs)",
+    )
     parser.add_argument("--json", action="store_true", help=as_json)
 
 
 def configure_cost(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery bench cost`."""
     parser.description = (
-        "CPU, bytes sent, fsyncs and disk of an order by component, priced by a list."
-    )
-    parser.add_argument("targets", nargs="+", metavar="TARGET", help="single, ...")
-    parser.add_argument("--seconds", type=float, default=20.0, help="under load (20)")
-    parser.add_argument(
-        "--rate", type=float, default=20.0, help="sessions/s offered (20)"
+        "Measure the CPU time, network traffic, fsyncs and disk space per order for "
+        "each component, and price them."
     )
     parser.add_argument(
-        "--prices", type=Path, metavar="FILE", help="price list (default: an example)"
+        "targets",
+        nargs="+",
+        metavar="TARGET",
+        help="the targets to measure, such as single or validators-4",
     )
-    _place_arguments(parser, "print the figures")
+    parser.add_argument(
+        "--seconds", type=float, default=20.0, help="duration of the load (default: 20)"
+    )
+    parser.add_argument(
+        "--rate",
+        type=float,
+        default=20.0,
+        help="offered load in sessions per second (default: 20)",
+    )
+    parser.add_argument(
+        "--prices",
+        type=Path,
+        metavar="FILE",
+        help="a price list in TOML (default: the shipped example prices)",
+    )
+    _place_arguments(parser, "print the results as JSON")
     parser.set_defaults(run=_by("cost"))
 
 
 def configure_sustained(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery bench sustained`."""
     parser.description = (
-        "Offer signed orders to a running network at a constant rate; print one JSON "
-        "document of figures."
+        "Send signed orders to a running network at a constant rate, and print the "
+        "measurements as JSON."
     )
-    parser.add_argument("directory", type=Path, help="a running network's folder")
-    parser.add_argument("--shop", required=True, help="the contract's address")
-    parser.add_argument("--rate", type=float, default=80.0, help="orders/s offered")
-    parser.add_argument("--seconds", type=float, default=30.0)
+    parser.add_argument(
+        "directory", type=Path, help="the directory of a running local network"
+    )
+    parser.add_argument(
+        "--shop", required=True, help="the address of the shop's contract"
+    )
+    parser.add_argument(
+        "--rate",
+        type=float,
+        default=80.0,
+        help="offered load in orders per second (default: 80)",
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=30.0, help="duration of the load (default: 30)"
+    )
     parser.add_argument(
         "--batch",
         type=int,
         default=1,
-        help="orders a request; above 1,000, several requests",
+        help="number of orders per JSON-RPC batch; more than 1,000 are split into "
+        "several requests (default: 1)",
     )
     what = parser.add_mutually_exclusive_group()
     what.add_argument(
         "--profile",
         action="store_true",
-        help="also where the CPU goes: by thread and phase, with page faults",
+        help="also report CPU time by thread and phase, and page faults",
     )
     what.add_argument(
         "--overload",
         type=float,
         metavar="FACTOR",
-        help="then offer FACTOR times the rate, by customers who try again; exit code "
-        "1 if less than four fifths of the orders/s remain, or an accepted one is lost",
+        help="afterwards offer FACTOR times the rate, from clients that retry; exit "
+        "with code 1 if throughput falls below 80 percent or an accepted order is "
+        "lost",
     )
     parser.set_defaults(run=_by("sustained"))
 
 
 def configure_faults(parser: argparse.ArgumentParser) -> None:
     """Arguments of `chandlery bench faults`."""
-    parser.description = "Which faults can be made on this machine, how, and why not."
+    parser.description = (
+        "List the faults that this machine can inject, with the method or the reason "
+        "why it cannot."
+    )
     parser.add_argument("--json", action="store_true", help="print as JSON")
     parser.set_defaults(run=_by("faults.injector"))
 

@@ -31,15 +31,25 @@ MOVES = "primary"  # a role that some database has, no component
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A place with machines and customers. `share` is its weight among all customers;
-    `round_trips_ms` goes to every site of the run, in their order; `holds` names the
-    components or roles that stand there by wish."""
+    """A region with clients and machines. A scenario has no sites, or 2 to 12."""
 
     name: str
+    """A unique name. A city in `bench/cities.toml` comes with its time zone and
+    round-trip times. Required.
+    """
     share: float
+    """The site's share of the clients, relative to the other sites. The default is 1.
+    """
     utc_offset_h: float
+    """The time zone, from -12 to 14, by which a daily curve is shifted. The default is
+    the city's, or 0.
+    """
     round_trips_ms: tuple[float, ...]
+    """The round-trip time to each site. A scenario gives it by site name, such as `{
+    tokyo = 230 }`, with at most 1,000 ms.
+    """
     holds: tuple[str, ...] = ()
+    """The components or roles to place at this site instead of automatically."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,6 +193,7 @@ RUNGS = {
         MULTI_REGION,
     )
 }
+"""The centralized topologies by name."""
 
 
 def rung_named(name: str) -> Rung:

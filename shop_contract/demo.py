@@ -101,7 +101,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _wait(stop: threading.Event) -> None:
     try:
-        print("Press Ctrl-C to stop everything.", flush=True)
+        print("Ctrl-C stops all nodes.", flush=True)
         stop.wait()
     except KeyboardInterrupt:
         print()

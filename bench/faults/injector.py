@@ -51,6 +51,7 @@ DISK_FULL = "disk-full"
 FSYNC_ERROR = "fsync-error"
 CLOCK_OFFSET = "clock-offset"
 KINDS = (*PROCESS_FAULTS, *LINK_FAULTS, DISK_FULL, FSYNC_ERROR, CLOCK_OFFSET)
+"""The kinds of faults that `chandlery bench spof` may inject."""
 DELAY_S = 0.1
 CLOCK_OFFSET_S = 60.0  # ahead: more than any validator tolerates
 LOSS_SHARE = 0.2
@@ -187,8 +188,11 @@ class Equipment:
 
 
 class FaultInjector:
-    """Injects one fault at a time and undoes it. `no_links` is the reason given where
-    nothing was put into the links."""
+    """Injects one fault at a time, and undoes it.
+
+    `no_links` is the reason to report if the target's links were not prepared for
+    faults.
+    """
 
     def __init__(
         self,
@@ -433,7 +437,9 @@ class Capability:
 
 
 def capabilities() -> list[Capability]:
-    """Every kind of fault, and every measurement that depends on the machine."""
+    """Return each kind of fault and machine-dependent measurement, with whether this
+    machine supports it.
+    """
     kernel = no_cgroups()
     by_kernel = "kernel: packets of the component's cgroup are dropped"
     chain_relay = "relay: every link between validators leads through one"

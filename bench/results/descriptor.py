@@ -73,53 +73,85 @@ def _kind_of(descriptor: Mapping[str, Any], name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An address for clients, and the component that serves it."""
+    """An address to which clients send their requests."""
 
-    url: str = field(repr=False)  # it may hold a password or a provider's key
+    url: str = field(repr=False)
+    """The `http://` or `https://` URL. It may contain a password or an API key, which
+    reports leave out.
+    """
     protocol: str
+    """`jsonrpc` for a chain, or `http` for the centralized shop's API."""
     component: str
+    """The name of the component that serves the URL."""
 
 
 @dataclass(frozen=True, slots=True)
 class Component:
-    """One component that can fail on its own, as the supervisor names it."""
+    """A part of the target that can fail independently."""
 
     name: str
+    """The unique name by which the supervisor knows the component."""
     role: str
-    address: str | None = None  # a validator's account, where it has one
+    """The role by which faults select it, such as `validator`, `server`, `web`,
+    `database`, `balancer`, `cache`, `edge` or `dns`.
+    """
+    address: str | None = None
+    """A validator's account address. Optional."""
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A connection between two components, by the address that is dialled."""
+    """A network connection between two components."""
 
     source: str
+    """The component that dials."""
     target: str
+    """The component that accepts the connection."""
     address: str
+    """The `HOST:PORT` that is dialled."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChainFacts:
-    """The chain id and genesis, by which clients verify a chain."""
+    """The identity of a chain, against which clients verify it."""
 
     chain_id: Annotated[int, Within(0, 2**63)]
+    """The chain id."""
     genesis_hash: str
+    """The hash of the genesis block."""
     genesis: str
+    """The path of `genesis.json`. Optional."""
 
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """A running target. `control` is None if it is only known by URL."""
+    """A running target, as its `descriptor.json` describes it.
+
+    `chandlery network up` and `chandlery central up` write this file. To measure your
+    own servers, write one and pass `--target chain=FILE` or `--target central=FILE`.
+    The file needs `"schema": 1` and these keys, and may have no others.
+    """
 
     world: str
+    """The backend: `chain` or `central`."""
     rung: str
+    """The name of the topology, such as `replicated`."""
     endpoints: tuple[Endpoint, ...]
+    """The addresses for clients. At least one is required."""
     control: str | None
+    """The absolute path of the supervisor's control socket. Optional, but faults and
+    CPU measurements need it.
+    """
     components: tuple[Component, ...]
+    """The components of the target. The list may be empty."""
     links: tuple[Link, ...]
+    """The connections between components, which network faults can affect. Optional."""
     chain: ChainFacts | None
+    """The identity of the chain, present only if `world` is `chain`."""
     durability: str
+    """A description of when a write is acknowledged, which reports show."""
     software: dict[str, str]
+    """The versions of the target's programs by name, which reports show. Optional."""
 
     def as_json(self) -> dict[str, Any]:
         """The descriptor in its own schema, for the run's folder: without the secrets

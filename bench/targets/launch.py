@@ -97,9 +97,12 @@ class Running:
 
 
 class Launcher:
-    """Starts one target, prepared for these kinds of faults, and stops it again, also
-    after errors. `has_cgroups` puts its components into cgroups; by default links that
-    are to be cut decide. With `sites` its components stand in several places."""
+    """Starts one target, prepared for the given kinds of faults, and stops it again,
+    even after an error.
+
+    `has_cgroups` puts the components into cgroups; by default, that depends on whether
+    links will be cut. `sites` spreads the components over several sites.
+    """
 
     def __init__(
         self,
@@ -274,7 +277,7 @@ def short_folder(prefix: str) -> Path:
 
 
 def up_command(spec: TargetSpec, home: Path) -> list[str]:
-    """The command that starts a target in the foreground."""
+    """Return the command that starts a target in the foreground."""
     if spec.kind == "synthetic":
         return [*PYTHON_MODULE, "chandlery.bench.targets.synthetic_target", str(home)]
     if spec.kind == "central":

@@ -51,6 +51,7 @@ CENTRAL_RUNGS = (
     "redundant",
     "multi-region",
 )
+"""The names of the centralized topologies that can be benchmark targets."""
 VALIDATORS = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
@@ -69,10 +70,13 @@ ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")  # a URL without its http://
 
 @dataclass(frozen=True, slots=True)
 class TargetSpec:
-    """One target: `text` as it was given, `name` as reports call it. `kind` is
-    "synthetic", "central" or "validators" for local targets, "url" or "descriptor" for
-    remote ones at `where` (URLs separated by commas). `detection_s` is the time after
-    which a silent failure is to be detected; 0: the default."""
+    """One benchmark target, as `--target` selects it.
+
+    `text` is the argument as given, and `name` is the target's name in reports. `kind`
+    is "synthetic", "central" or "validators" for a local target. It is "url" or
+    "descriptor" for a remote one, whose file or comma-separated URLs are in `where`.
+    `detection_s` is the failure detection timeout, or 0 for the default.
+    """
 
     text: str
     name: str

@@ -50,6 +50,7 @@ FAULT_KINDS = (
     *LINK_FAULTS,
     *("disk-full", "fsync-error", "clock-offset"),
 )
+"""The kinds of faults that a scenario may inject."""
 OF_SITES = ("kill", "pause", *LINK_FAULTS)
 ENDED_TOGETHER = ("delay", "clock-offset")
 FAULTS_OF_VALIDATORS = ("delay", "disk-full")  # not supported for central components
@@ -111,17 +112,24 @@ CURVES = {
 
 @dataclass(frozen=True, slots=True)
 class Phases:
-    """Seconds of each phase; load is held at the declared rate through all of them.
-
-    warmup is kept apart from every figure; baseline is the undisturbed measurement; the
-    guard keeps operations that a fault may still touch out of the baseline; the fault
-    is injected at its end; after_fault runs from the injection on.
-    """
+    """The durations of a trial's phases. The load continues through all of them."""
 
     warmup_s: Seconds
+    """The warm-up, which is excluded from all results. With a daily curve, the default
+    is 0.
+    """
     baseline_s: SomeSeconds
+    """The steady-state measurement, without faults. With a daily curve, the default is
+    `day_s`.
+    """
     guard_s: Seconds
+    """The gap between the baseline and the faults, which keeps operations that a fault
+    could affect out of the baseline. A trial without faults skips it.
+    """
     after_fault_s: Seconds
+    """The time for which the load continues after the guard. A trial without faults
+    skips it.
+    """
 
     @property
     def load_s(self) -> float:
@@ -161,74 +169,107 @@ class Phases:
 
 @dataclass(frozen=True, slots=True)
 class RatePoint:
-    """Sessions per second at a moment; between points the rate is linear."""
+    """One point of a piecewise linear arrival rate. Times must increase."""
 
     at_s: Seconds
+    """The time since the start of the load. Required."""
     sessions_per_s: Annotated[float, Within(0, RATE_MAX)]
+    """The arrival rate at that time. Required."""
 
 
 @dataclass(frozen=True, slots=True)
 class ThinkTime:
-    """Exponential think time before each step but the first, cut off at a maximum."""
+    """The exponentially distributed pause between the steps of a session."""
 
     mean_ms: float
+    """The mean of the distribution; 0 disables the pause."""
     max_ms: float
+    """The longest pause."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetryRule:
-    """How a client retries one operation under the same key, within the customer's
-    patience. `jitter` is the share of the backoff that is random, so that those whom
-    one failure hit do not come back as one."""
+    """How a client retries an operation, with the same idempotency key, until
+    `patience_ms` has passed.
+    """
 
     attempts_max: Annotated[int, Within(1, 1000)]
+    """Maximum number of attempts, including the first."""
     attempt_timeout_ms: Annotated[float, Within(1)]
+    """The timeout of one attempt."""
     backoff_ms: float
+    """The delay before the next attempt."""
     jitter: Annotated[float, Within(0, 1)] = 0.0
+    """The fraction of the delay that is random, so that clients do not all retry at the
+    same time. A file that needs no other default gets 0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SessionKind:
-    """One type of session: its weight, and its steps."""
+    """One type of client session. By default, half of the sessions buy, 40 % only
+    browse, and 10 % change their address.
+    """
 
     name: str
+    """A unique name for the type. Required."""
     weight: Annotated[float, Within(1e-6)]
+    """The frequency of this type, relative to the others. Required."""
     steps: tuple[str, ...]
+    """The operations, in order: `browse`, `place_order`, `track`, `read_profile` or
+    `change_address`. `track` needs an earlier `place_order`. Required.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault of one component, `at_s` seconds after the baseline's end.
-
-    `roles` is an order of preference: the first component of the target that has the
-    earliest role is hit; "primary" is whichever database is it at the moment.
-    A `kill` takes the component's whole machine, a `crash` its process alone, which
-    whatever watches it there starts again. `duration_s` is the time until the fault is
-    undone; None: not before the last shopper has left, since the dead stay dead.
-    `targets` names whom it is for (empty: every target that no other fault names);
-    `hold_s` is how long load is held from the injection on (None: as the phases say).
-    With `times`, that many components are hit, at moments drawn from the `within_s`
-    seconds that begin with `at_s`. With `site`, everything that stands there is hit,
-    whatever its role; links are those to other places. In a run with sites it comes,
-    and load is held, `later_with_sites_s` longer: there a fault before it heals slowly.
-
-    A fault with a `trial` name gets a separate trial at the rate of [arrivals], on each
-    target that has one of its roles. `detection_s` sets the target's failure detection
-    timeout for that trial.
-    """
+    """A fault to inject into a component or a site."""
 
     kind: Annotated[str, OneOf(*FAULT_KINDS)]
+    """The kind of fault. `kill` takes down the component's whole machine. `crash` ends
+    only its process, which the supervisor restarts. Required.
+    """
     roles: tuple[str, ...]
+    """The roles that the fault may hit, in order of preference. It hits the target's
+    first component with the earliest of them. `primary` and `standby` select a database
+    by its current role. The default is `primary`, `validator`, `server`, `database`.
+    """
     at_s: Seconds
+    """The start of the fault, counted from the end of the guard phase. The default is
+    0.
+    """
     duration_s: SomeSeconds | None = None
+    """The time until the fault is undone. By default, it lasts until the last client
+    has finished.
+    """
     targets: tuple[str, ...] = ()
+    """The targets that get this fault. An empty list means every target that no other
+    fault names.
+    """
     hold_s: SomeSeconds | None = None
+    """A replacement for `phases.after_fault_s` in trials with this fault."""
     times: Annotated[int, Within(1, DEATHS_MAX)] = 1
+    """Number of components to hit. More than one needs `within_s`."""
     within_s: Seconds = 0.0
+    """The length of the window, starting at `at_s`, from which the injection times are
+    drawn.
+    """
     site: str = ""
+    """A site whose components are all hit, whatever their roles. A network fault
+    affects the site's links to other sites.
+    """
     later_with_sites_s: Seconds = 0.0
+    """The time that is added to `at_s` and `hold_s` in a run with sites, where recovery
+    from an earlier fault is slower.
+    """
     trial: str = ""
+    """The name of a separate trial for this fault. It runs at the rate of `[arrivals]`,
+    on each target that has one of the fault's roles.
+    """
     detection_s: Annotated[int, Within(0, 600)] = 0
+    """The target's failure detection timeout in the separate trial; 0 keeps the
+    target's own.
+    """
 
     @property
     def last_s(self) -> float:
@@ -238,11 +279,14 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Objective:
-    """What a shopper should get; sustainable means within it."""
+    """The service level objective (SLO). A load is sustainable if it meets the SLO."""
 
     success_share: Annotated[float, Within(0.5, 1)]
+    """Minimum fraction of orders, and of sessions, that must succeed."""
     order_latency_ms: Annotated[float, Within(1)]
+    """Maximum order latency at `order_quantile`."""
     order_quantile: Annotated[float, Within(0.5, 0.99999)]
+    """The quantile to which the latency limit applies, such as 0.99 for p99."""
 
     def is_met(self, is_served: bool, waited_ns: int) -> bool:
         """True for an order that was acknowledged in time."""
@@ -251,65 +295,98 @@ class Objective:
 
 @dataclass(frozen=True, slots=True)
 class Validity:
-    """Validity gates: a trial outside any of them is INVALID, and is repeated at most
-    `reruns_max` times within the run's time budget."""
+    """Limits on the load generator. A trial that exceeds any of them is invalid."""
 
     lag_p99_ms: Annotated[float, Within(0.1)]
+    """Maximum p99 of the delay with which the generator sends its requests."""
     lag_share_of_p99: Annotated[float, Within(0, 1)]
+    """The same limit as a fraction of the measured p99 latency. The larger of the two
+    limits applies.
+    """
     generator_cpu_share: Annotated[float, Within(0.01, 1)]
+    """Maximum CPU use of a generator process, as a fraction of one core."""
     dropped_share: Annotated[float, Within(0, 1)]
+    """Maximum fraction of arrivals that the generator fails to send. More than 0.01 is
+    never allowed.
+    """
     reruns_max: Annotated[int, Within(0, 2)]
+    """Maximum number of times that an invalid trial is repeated, within the time
+    budget.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """One fixed load of the trials: a rate that is the same for every target, or a
-    share of the target's own knee. `with_fault` loads include the scenario's faults in
-    as many trials as `Trials.with_fault` says. `steps` replaces the scenario's sessions
-    with a single kind, and `trials` replaces `Trials.count`."""
+    """One load level at which every target is measured. It needs either
+    `sessions_per_s` or `of_knee`. A scenario without any uses `[arrivals]`.
+    """
 
     name: str
+    """A unique name for the load. Required."""
     sessions_per_s: Rate | None
+    """The arrival rate, which is the same for every target."""
     of_knee: Annotated[float, Within(0.01, 1)] | None
+    """The arrival rate as a fraction of the target's own maximum sustained rate, which
+    `[knee]` searches for.
+    """
     with_fault: bool
+    """Whether the scenario's faults are injected at this load. The default is false."""
     steps: tuple[str, ...] = ()
+    """The steps of a single session type that replaces `[[session]]` at this load."""
     trials: Annotated[int, Within(1, 100)] | None = None
+    """A replacement for `trials.count` at this load."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trials:
-    """How often each load is measured on each target, from fresh processes; how many of
-    these include faults; and the margin within which two figures are equivalent: a
-    ratio of at most this, either way."""
+    """How often each load is measured."""
 
     count: Annotated[int, Within(1, 100)] = 1
+    """Number of trials per load and target. Each trial starts new processes."""
     with_fault: Annotated[int, Within(0, 100)] = 1
+    """Number of those trials that include the faults."""
     equivalence_ratio: Annotated[float, Within(1, 2)] = 1.1
+    """The largest ratio, in either direction, at which two results count as equivalent.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class KneeSearch:
-    """The load sweep. The rate rises by `factor` until the target misses the SLO; the
-    gap is then halved until its ends are within `resolution` of each other. If the
-    first rate fails, it falls by `factor` to `sessions_per_s_min` (default: 1/16).
-
-    A probe holds a rate for `measured_s`, or until the percentile has enough orders;
-    `orders` sets a lower number for a smoke run. The majority of `repeats` probes
-    decides a rate, and at most `probes_max` rates are tried. `order_quantile` replaces
-    the SLO's percentile during the sweep.
+    """The load sweep, which finds each target's maximum sustained throughput (the
+    knee). It raises the rate until the target misses the SLO, and then bisects. If the
+    first rate fails, the sweep halves it. A scenario without this table has no sweep.
     """
 
     start_sessions_per_s: Annotated[float, Within(0.1, RATE_MAX)] = 100.0
+    """The first rate."""
     sessions_per_s_max: Annotated[float, Within(0.1, RATE_MAX)] = 3200.0
+    """The highest rate to try."""
     resolution: Annotated[float, Within(1.01, 2)] = 1.25
+    """The ratio between the lowest failed rate and the highest sustained rate at which
+    the search ends.
+    """
     warmup_s: Seconds = 3.0
+    """The warm-up of each probe."""
     measured_s: SomeSeconds = 30.0
+    """Minimum measurement time of a probe. A probe runs longer if the SLO's quantile
+    needs more orders.
+    """
     probes_max: Annotated[int, Within(1, 40)] = 12
+    """Maximum number of rates to try."""
     factor: Annotated[float, Within(1.01, 10)] = 2.0
+    """The factor by which the rate rises."""
     repeats: Annotated[int, Within(1, 9)] = 1
+    """The odd number of probes whose majority decides whether a rate is sustained. The
+    default is 3 unless `size` is `quick`.
+    """
     sessions_per_s_min: Rate | None = None
+    """The lowest rate to try. The default is a sixteenth of the first rate."""
     order_quantile: Annotated[float, Within(0.5, 0.99999)] | None = None
+    """A replacement for `objective.order_quantile` during the sweep."""
     orders: Annotated[int, Within(20, 1_000_000)] | None = None
+    """Number of orders that a probe needs. Set it below what the quantile needs only
+    for a smoke run.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,26 +584,58 @@ def parse_scenario(text: str, where: str) -> Scenario:
 
 
 @dataclass(frozen=True, slots=True)
-class _General:
+class GeneralSettings:
     """The settings outside any table."""
 
     name: str
+    """The name of the scenario and of its runs' directories. It defaults to the file's
+    name.
+    """
     size: Annotated[str, OneOf(*SIZES)]
+    """The size class that reports show. It also sets the default of `knee.repeats`."""
     summary: str
+    """A one-sentence description for reports."""
     seed: Annotated[int, Within(0, SEED_MAX)]
+    """The seed of the arrival times and of the clients' choices, which are the same for
+    every target.
+    """
     time_budget_s: Annotated[float, Within(1)]
+    """The time budget of the whole run. The first trial of each load and target always
+    runs; further trials are skipped if they would exceed the budget.
+    """
     customers: Annotated[int, Within(1, 1_000_000)]
+    """Number of customer accounts, which the sessions use in turn."""
     patience_ms: Annotated[float, Within(1, 600_000)]
+    """The time after which a client gives up on an operation, including its retries."""
     primary: tuple[str, ...]
+    """The metrics that are declared primary before the measurement. `bench gate
+    --against` requires evidence that they are no worse. Choose from
+    `place_order_latency_ms`, `browse_latency_ms`, `goodput_orders_per_s`,
+    `cpu_ms_per_order`, `availability_rto_s` or `orders_lost`.
+    """
     targets: tuple[str, ...]
+    """The targets to measure, unless `--target` is given."""
     client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
+    """The load generator's HTTP client. A file that needs no other default gets
+    `aiohttp`.
+    """
     past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
+    """Number of orders that are placed before the load starts, to give the shop a
+    history.
+    """
 
 
 @dataclass(frozen=True, slots=True)
-class _Designs:
+class Designs:
+    """How clients choose products from the catalogue."""
+
     zipf_exponent: Annotated[float, Within(0, 5)]
+    """The exponent of the Zipf distribution of product popularity; 0 makes all products
+    equally popular.
+    """
     quantity_max: Annotated[int, Within(1, 1000)]
+    """Maximum number of candles in an order. The quantity is drawn uniformly from 1 up.
+    """
 
 
 def _read(text: str, where: str) -> tuple[Scenario, Problems]:
@@ -540,7 +649,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
         text = tomlkit.dumps(tables)
     fields = LenientFields.of(tables, where, problems, "")
     fields.expect((*TABLES, "extends"))
-    general = fields.record(_General)
+    general = fields.record(GeneralSettings)
 
     def table(name: str, kind: type, **defaults: object) -> Any:
         return fields.read(name, lambda: fields.inner(name).record(kind, **defaults))
@@ -562,7 +671,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
     repeats = 1 if general.size == "quick" else 3
     scenario = Scenario(
         **asdict(general),
-        **asdict(table("designs", _Designs) or _Designs(0, 1)),
+        **asdict(table("designs", Designs) or Designs(0, 1)),
         phases=table("phases", Phases),
         arrivals=arrivals[0],
         think=table("think", ThinkTime),
@@ -593,8 +702,18 @@ def _read_sites(fields: Fields) -> "tuple[Site, ...]":
 def _read_arrivals(
     fields: Fields, requests_per_session: float, sites: "Sequence[Site]"
 ) -> tuple[tuple[RatePoint, ...], tuple[tuple[RatePoint, ...], ...]]:
-    """A constant rate, points of a piecewise linear curve, or a daily curve; and those
-    of each site, where each has its own time of day."""
+    """Return the total arrival rate as points, and each site's rate if it follows a
+    daily curve.
+
+    Sessions arrive as a Poisson process, whatever the target does (an open-loop load).
+    Give the rate in exactly one of three forms:
+
+    - `sessions_per_s`: a constant rate, 0.001 to 100,000. The default is 24.
+    - `curve`, `requests_per_day` and `day_s`: a daily pattern (`constant`, `ramp`,
+      `day`, `holiday` or `burst`), the number of requests in that day, and the time
+      into which the day is compressed, 24 to 86,400 seconds.
+    - `points`: a piecewise linear curve.
+    """
     forms = [name for name in ("sessions_per_s", "curve", "points") if fields.has(name)]
     if len(forms) > 1:
         raise BenchError(f"{fields.where}: {' and '.join(forms)} exclude each other")

@@ -1,9 +1,10 @@
 """Completes the tables of a scenario file, and collects every error in them.
 
-A scenario takes what it leaves out from the shipped scenario that it `extends`, and
-then from `defaults.toml`. Tables are merged key by key, lists are replaced, and `false`
-removes an inherited table. A run stores the completed scenario, so changing a default
-never changes what a stored run means.
+A scenario is a TOML file. With `extends = "NAME"`, it inherits the keys that it leaves
+out from that shipped scenario; any others get their defaults. Tables are merged key by
+key, lists are replaced, and `false` removes an inherited table. Unknown keys are
+errors. A run stores the completed scenario, so changing a default never changes what a
+stored run means.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,0 +1,69 @@
+"""The generated pages in docs/reference are current and complete."""
+
+import re
+from dataclasses import dataclass
+from typing import Annotated
+
+import pytest
+
+from chandlery.bench.workload.scenario import TABLES
+from chandlery.common.commands import Parser
+from chandlery.common.settings import OneOf, Within
+from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
+from chandlery.node.primitives.types import Address
+from tools.reference import cli
+from tools.reference.__main__ import FOLDER, PAGES, render
+from tools.reference.markdown import field_table, table, undescribed
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("name", PAGES)
+def test_a_page_is_current_and_describes_everything(name, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "20")
+    text = render(name)
+    assert undescribed(text) == [], "add a help text or a docstring in the code"
+    assert text == (FOLDER / name).read_text("utf-8"), "run `make reference`"
+
+
+@pytest.mark.lint
+def test_the_configuration_page_has_every_key_of_a_genesis_file():
+    written = make_genesis(7, [Address(b"\1" * 20)], {}, ConsensusConfig(), 1).to_json()
+    keys = {*written, *(f"config.{key}" for key in written["config"])} - {"config"}
+    page = (FOLDER / "configuration.md").read_text("utf-8")
+    assert keys <= set(re.findall(r"^- `([\w.]+)`:", page, re.MULTILINE))
+
+
+def test_an_argument_without_help_or_with_only_a_default_is_reported():
+    parser = Parser(prog="chandlery x", description="Do it.")
+    parser.add_argument("file")
+    parser.add_argument("--port", help="(8545)")
+    parser.add_argument("--mode", required=True, choices="xz", help="how to do it")
+    page = "\n".join(cli.command(parser, parser.prog, parser.prog))
+    assert [line.split("`")[1] for line in undescribed(page)] == ["FILE", "--port PORT"]
+    assert "`chandlery x FILE --mode MODE [OPTIONS]`" in page
+    assert "how to do it; one of `x`, `z`" in page
+
+
+@dataclass
+class Example:
+    share: Annotated[float, Within(0.5, 1)] | None = None
+    """A fraction."""
+    kind: Annotated[str, OneOf("a", "b")] = "a"
+
+
+def test_a_field_shows_its_limits_and_default_and_needs_a_docstring():
+    page = field_table(Example)
+    assert "| `share` | number, 0.5 to 1 |  | A fraction. |" in page
+    [missing] = undescribed(page)
+    assert missing.startswith('| `kind` | `"a"`, `"b"` | `"a"` |')
+
+
+def test_a_cell_cannot_break_its_table():
+    last = table(["Title"], [["a|b\n<c> `<d>`"]]).splitlines()[-1]
+    assert last == r"| a\|b &lt;c> `<d>` |"
+
+
+@pytest.mark.lint
+def test_the_scenario_page_has_every_top_level_key_and_table():
+    page = (FOLDER / "scenario.md").read_text("utf-8")
+    assert set(TABLES) <= set(re.findall(r"^(?:\||###) `\[*(\w+)", page, re.MULTILINE))

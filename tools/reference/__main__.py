@@ -1,0 +1,41 @@
+"""Writes the reference pages, and exits with code 1 if a description is missing."""
+
+import sys
+from collections.abc import Callable, Iterable
+
+from tools.reference import cli, configuration, json_rpc, python, scenario
+from tools.reference.markdown import undescribed
+from tools.reference.source import ROOT
+
+FOLDER = ROOT / "docs" / "reference"
+NOTICE = "This page is generated from the code by `make reference`. Do not edit it."
+PAGES: dict[str, tuple[str, Callable[[], Iterable[str]]]] = {
+    "cli.md": ("Command-line reference", cli.blocks),
+    "configuration.md": ("Configuration reference", configuration.blocks),
+    "scenario.md": ("Scenario and descriptor reference", scenario.blocks),
+    "json-rpc.md": ("JSON-RPC reference", json_rpc.blocks),
+    "python.md": ("Python API reference", python.blocks),
+}
+"""Each page's title, and the function that yields its blocks of Markdown."""
+
+
+def render(name: str) -> str:
+    """Return the text of the page with this file name."""
+    title, blocks = PAGES[name]
+    return "\n\n".join([f"# {title}", NOTICE, *filter(None, blocks())]) + "\n"
+
+
+def main() -> int:
+    FOLDER.mkdir(exist_ok=True)
+    missing = []
+    for name in PAGES:
+        text = render(name)
+        (FOLDER / name).write_text(text, encoding="utf-8", newline="\n")
+        missing += [f"{name}: {line}" for line in undescribed(text)]
+    for line in missing:
+        print(line, file=sys.stderr)
+    return 1 if missing else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,121 @@
+"""Arranges the help texts of all commands."""
+
+import argparse
+import pkgutil
+import re
+import tomllib
+from collections.abc import Iterator
+
+from chandlery.common.commands import Exit, Parser
+from chandlery.node.cli.main import GROUP, GROUPS
+from tools.reference.markdown import codes, table
+from tools.reference.source import ROOT, UNDESCRIBED, descriptions
+
+
+def parsers() -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each command in pyproject.toml.
+
+    The installed entry points are not used, because other packages can add to them.
+    """
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    found: dict[str, argparse.ArgumentParser] = {}
+    for name, configure in project["project"]["entry-points"][GROUP].items():
+        found[name] = Parser(prog=f"chandlery {name}")
+        pkgutil.resolve_name(configure)(found[name])
+    return found
+
+
+def blocks() -> Iterator[str]:
+    """Yield the list of commands, the exit codes, and a section for each command."""
+    commands = parsers()
+    yield (
+        "`chandlery --help` lists the commands, `chandlery COMMAND --help` describes "
+        "one, and `chandlery --version` prints the version. Environment variables are "
+        "in the [configuration reference](configuration.md)."
+    )
+    groups = {name: title for title, names in GROUPS.items() for name in names}
+    order = sorted(commands, key=list(groups).index)
+    yield table(
+        ("Command", "Group", "Purpose"),
+        (
+            (
+                f"[`{name}`](#chandlery-{name})",
+                groups[name],
+                (commands[name].description or UNDESCRIBED).splitlines()[0],
+            )
+            for name in order
+        ),
+    )
+    yield "## Exit codes"
+    meanings = descriptions(Exit)
+    yield table(("Code", "Meaning"), ((str(c.value), meanings[c.name]) for c in Exit))
+    for name in order:
+        yield from command(commands[name], f"chandlery {name}", f"chandlery {name}")
+
+
+def command(
+    parser: argparse.ArgumentParser, title: str, usage: str, listed_as: str = ""
+) -> Iterator[str]:
+    """Yield the section of a command, and those of its subcommands.
+
+    `usage` is what precedes the command's own arguments on a command line, and
+    `listed_as` is its help text in the parent's list of subcommands.
+    """
+    arguments, subcommands = [], []
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            subcommands.append(action)
+        elif action.dest != "help" and action.help != argparse.SUPPRESS:
+            arguments.append(action)
+    usage = " ".join([usage, *map(_usage, filter(_is_in_usage, arguments))])
+    yield f"{'#' * len(title.split())} {title}"
+    sentence = listed_as and f"{listed_as[0].upper()}{listed_as[1:]}."
+    yield parser.description or sentence or f"{title}: {UNDESCRIBED}"
+    if not subcommands:
+        has_options = not all(map(_is_in_usage, arguments))
+        yield f"Usage: `{usage}{' [OPTIONS]' * has_options}`"
+    yield table(
+        ("Argument", "Description"),
+        ((_names(action), _description(parser, action)) for action in arguments),
+    )
+    yield parser.epilog or ""
+    for action in subcommands:
+        helps = {choice.dest: choice.help for choice in action._choices_actions}
+        for name, inner in action.choices.items():
+            words = f"{title} {name}", f"{usage} {name}", helps.get(name) or ""
+            yield from command(inner, *words)
+
+
+def _is_in_usage(action: argparse.Action) -> bool:
+    return action.required or not action.option_strings
+
+
+def _placeholder(action: argparse.Action) -> str:
+    return "" if action.nargs == 0 else str(action.metavar or action.dest.upper())
+
+
+def _usage(action: argparse.Action) -> str:
+    shapes: dict[object, str] = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
+    word = shapes.get(action.nargs, "{}").format(_placeholder(action))
+    return " ".join([*action.option_strings[:1], word]).strip()
+
+
+def _names(action: argparse.Action) -> str:
+    names = [f"{flag} {_placeholder(action)}".strip() for flag in action.option_strings]
+    return codes(names or [_placeholder(action)])
+
+
+def _description(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
+    """Return an argument's help text, its choices, and the options that it excludes."""
+    if not action.help or re.fullmatch(r"\(.*\)", action.help):  # only a default
+        return f"{parser.prog}: {UNDESCRIBED}"
+    parts = [action.help % vars(action)]
+    if action.choices and not all(str(one) in parts[0] for one in action.choices):
+        parts.append(f"one of {codes(action.choices)}")
+    for group in parser._mutually_exclusive_groups:
+        if action in group._group_actions:
+            others = [a for a in group._group_actions if a is not action]
+            flags = codes(max(other.option_strings, key=len) for other in others)
+            required = f"required unless one of {flags} is given"
+            parts.append(required if group.required else f"not with {flags}")
+    return "; ".join(parts)

@@ -1,0 +1,121 @@
+"""Arranges the JSON-RPC methods and error codes.
+
+The methods come from the real method tables, which are built around a dev chain. A
+method's description is the docstring of its handler.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+from unittest.mock import sentinel
+
+from chandlery.node.app.admin_methods import private_methods
+from chandlery.node.config import RpcConfig
+from chandlery.node.devchain.cheats import PREFIXES
+from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.node.gateway.gateway import Gateway
+from chandlery.node.rpc import errors
+from chandlery.node.rpc.access import public_methods
+from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.service import RpcService
+from chandlery.node.rpc.websocket import Subscriptions
+from tools.reference.markdown import codes, table
+from tools.reference.source import descriptions, details, docstring, summary
+
+STANDARD = ("eth_", "net_", "web3_")
+"""The namespaces whose methods need a description only if they are not standard."""
+SERVERS = ("Node", "Public port", "Dev chain", "Gateway")
+CHEATS = "cheats"
+INTRODUCTION = """\
+Every server speaks JSON-RPC 2.0 over HTTP and WebSocket on one port, and accepts
+batches. Parameters are positional. Quantities are hex strings unless a description says
+otherwise, and a `block` is a number, a hash or a tag such as `latest`. A method that is
+marked "Standard" follows the usual Ethereum JSON-RPC API.
+
+- **Node** is a node's private port, `[rpc]` in the [configuration](configuration.md).
+- **Public port** is the optional `[public]` port for untrusted clients.
+- **Dev chain** is `chandlery dev`, or `DevChain` in the [Python API](python.md).
+- **Gateway** is `chandlery gateway`."""
+
+
+class Method(NamedTuple):
+    """A handler, with all its names and whether each of SERVERS offers it."""
+
+    names: list[str]
+    offered: tuple[bool, ...]
+    text: str
+
+
+def blocks() -> Iterator[str]:
+    """Yield a section for each namespace, and the error codes."""
+    yield INTRODUCTION + " " + " ".join(details(docstring(Gateway)).split())
+    namespaces = defaultdict[str, list[Method]](list)
+    for method in asyncio.run(_methods()):
+        prefix = method.names[0].split("_")[0] + "_"
+        namespaces[CHEATS if prefix in PREFIXES else prefix].append(method)
+    cheats = namespaces.pop(CHEATS)
+    for namespace in sorted(namespaces, key=lambda n: (n not in STANDARD, n)):
+        yield f"## `{namespace}*`"
+        yield from _section(namespaces[namespace], SERVERS)
+    yield "## Cheat methods of the dev chain"
+    yield (
+        f"A leading `*_` stands for any of {codes(PREFIXES)}. The result is null "
+        "unless a description names one."
+    )
+    yield from _section(cheats, ())
+    yield "## Error codes"
+    yield details(docstring(errors))
+    texts = descriptions(errors)
+    names = [name for name in texts if type(getattr(errors, name)) is int]
+    names.remove("LEGACY_LIST")  # It is the module's only other integer.
+    rows = ((str(getattr(errors, name)), texts[name]) for name in names)
+    yield table(("Code", "Meaning"), rows)
+
+
+async def _methods() -> list[Method]:
+    """Return the methods of all servers, sorted by name."""
+    dev = await DevNode.open(DevSettings())
+    try:
+        common = _table_of(RpcService(dev.chain, RpcConfig()))
+        sockets = Subscriptions(dev.chain, sentinel.send, 0).table()
+        node = {**common, **private_methods(dev.chain, sentinel.mesh)}
+        servers = node, public_methods(node), _table_of(dev.rpc), common
+    finally:
+        await dev.close()
+    found: dict[Any, Method] = {}
+    for name, handler in sorted({**servers[2], **node, **sockets}.items()):
+        offered = tuple(name in server or name in sockets for server in servers)
+        is_plain = name.startswith(STANDARD) and not handler.__doc__
+        text = "Standard." if is_plain else docstring(handler)
+        found.setdefault((handler, offered), Method([], offered, text)).names.append(
+            name
+        )
+    return list(found.values())
+
+
+def _table_of(service: RpcService) -> Methods:
+    return service.dispatcher.handlers(service.dispatcher.methods)
+
+
+def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
+    """Yield a table of methods, and a subsection for each that has a long text."""
+    rows, long = [], []
+    for names, offered, text in methods:
+        if "\n- " in text or "\n    " in text:
+            long += [f"### `{names[0]}`", text]
+            text = f"{summary(text)} [Details](#{names[0].lower()})."
+        marks = ["yes" if is_offered else "no" for is_offered in offered]
+        rows.append((codes(_abbreviated(names)), *marks[: len(servers)], text))
+    yield table(("Method", *servers, "Description"), rows)
+    yield from long
+
+
+def _abbreviated(names: list[str]) -> list[str]:
+    """Write a name that exists under every cheat prefix once, as `*_name`."""
+
+    def short(name: str) -> str:
+        rest = name.partition("_")[2]
+        return f"*_{rest}" if all(p + rest in names for p in PREFIXES) else name
+
+    return list(dict.fromkeys(map(short, names)))

@@ -1,0 +1,93 @@
+"""Formats tables, values and dataclass fields as Markdown."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import MISSING, fields
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+
+from chandlery.common.settings import OneOf, Within
+from tools.reference.source import UNDESCRIBED, descriptions
+
+TYPE_NAMES: dict[object, str] = {
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "string",
+    bytes: "hex string",
+}
+
+
+def undescribed(page: str) -> list[str]:
+    """Return the lines of a page on which a description is missing."""
+    return [line for line in page.splitlines() if UNDESCRIBED in line]
+
+
+def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table, or "" if there are no rows."""
+    body = [_row(row) for row in rows]
+    return "\n".join([_row(titles), "|---" * len(titles) + "|", *body]) if body else ""
+
+
+def _row(cells: Iterable[str]) -> str:
+    texts = (" ".join(cell.split()).replace("|", r"\|") for cell in cells)
+    # Outside code spans, Markdown would read <name> as an HTML tag.
+    escaped = (re.sub(r"(`[^`]*`)|<", lambda m: m[1] or "&lt;", text) for text in texts)
+    return f"| {' | '.join(escaped)} |"
+
+
+def codes(names: Iterable[object]) -> str:
+    """Return names as a comma-separated list of code spans."""
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def value(given: object) -> str:
+    """Return a default value as TOML and JSON write it, or "" if there is none."""
+    return "" if given is MISSING or given is None else f"`{json.dumps(given)}`"
+
+
+def type_name(hint: Any) -> str:
+    """Return the values that an annotation allows, such as "integer, 1 to 100"."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin in (Union, UnionType):
+        return " or ".join(type_name(one) for one in arguments if one is not NoneType)
+    if origin is Annotated:
+        base, rule = arguments
+        if isinstance(rule, OneOf):
+            return ", ".join(map(value, rule))
+        high = "or more" if rule.high == Within().high else f"to {_number(rule.high)}"
+        return f"{type_name(base)}, {_number(rule.low)} {high}"
+    if origin is tuple:
+        return f"list of {type_name(arguments[0])}s"
+    return TYPE_NAMES.get(hint, "object")
+
+
+def _number(limit: float) -> str:
+    return f"{int(limit):,}" if limit == int(limit) else f"{limit:f}".rstrip("0")
+
+
+def field_table(
+    record: type,
+    *,
+    defaults: Mapping[str, object] | None = None,
+    types: Mapping[str, str] | None = None,
+    keys: Mapping[str, str] | None = None,
+) -> str:
+    """Return a table of a dataclass's fields, as a TOML or JSON file has them.
+
+    The optional mappings override a field's default, its type and its key in the file.
+    """
+    hints, texts = get_type_hints(record, include_extras=True), descriptions(record)
+    return table(
+        ("Key", "Type", "Default", "Description"),
+        (
+            (
+                f"`{(keys or {}).get(field.name, field.name)}`",
+                (types or {}).get(field.name) or type_name(hints[field.name]),
+                value((defaults or {}).get(field.name, field.default)),
+                texts[field.name],
+            )
+            for field in fields(record)
+        ),
+    )

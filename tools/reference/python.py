@@ -1,0 +1,168 @@
+"""Arranges the public Python API. The lists in this module define what is public."""
+
+import importlib
+from collections.abc import Iterator
+from dataclasses import MISSING, fields
+from typing import Any, Self, cast
+
+from chandlery import testing
+from chandlery.node.cli import main
+from chandlery.node.devchain.fork_settings import ForkSettings
+from chandlery.node.devchain.node import DevSettings
+from chandlery.node.testing import (
+    abi,
+    contracts,
+    events,
+    network,
+    plugin,
+    reverts,
+    simulated,
+)
+from tools.reference.markdown import table
+from tools.reference.source import (
+    Function,
+    body_of,
+    decorators,
+    descriptions,
+    details,
+    docstring,
+    signature,
+    summary,
+)
+
+CLASSES: tuple[type, ...] = (
+    testing.DevChain,
+    testing.Contract,
+    contracts.Function,
+    testing.Receipt,
+    events.Events,
+    events.Event,
+    abi.Struct,
+    testing.Address,
+    reverts.CaughtRevert,
+    network.QbftNetwork,
+    network.Validator,
+    simulated.QbftSimulation,
+    testing.Reverted,
+    testing.DevChainError,
+    testing.ArgumentError,
+    testing.HardforkWarning,
+    network.NetworkFailed,
+    simulated.SimulationFailed,
+)
+INTERNAL = {
+    *("ask_to_end", "bring_back", "decode_with", "default_sender", "end"),
+    *("explanation_of", "failed_since", "failure_of", "is_at", "is_for", "keep"),
+    *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
+    "view_overrides",
+}
+"""Members of CLASSES that only the plugin itself uses."""
+EXTENSION_POINTS = {
+    "chandlery.central_baseline.rungs": ("RUNGS",),
+    "chandlery.bench.targets.spec": ("CENTRAL_RUNGS", "TargetSpec"),
+    "chandlery.bench.targets.launch": ("up_command", "Launcher"),
+    "chandlery.bench.workload.scenario": ("FAULT_KINDS",),
+    "chandlery.bench.faults.injector": ("KINDS", "FaultInjector", "capabilities"),
+}
+"""The names that the guide to adding a topology, target or fault refers to."""
+INTRODUCTION = """\
+This page defines chandlery's public Python API. Anything that it does not list is
+internal. The [testing guide](../testing.md) has examples. `DevChain` can also be
+imported from `chandlery` itself."""
+
+
+def blocks() -> Iterator[str]:
+    """Yield the sections of the page."""
+    yield INTRODUCTION
+    yield from _plugin()
+    yield "## Dev chain settings"
+    yield "These are the keywords of `DevChain` and of the `devchain` mark."
+    settings = [*_settings(DevSettings, ""), *_settings(ForkSettings, "fork_")]
+    yield table(("Keyword", "Default", "Description"), settings)
+    yield "## Classes"
+    for class_ in CLASSES:
+        yield from _class(class_)
+    yield "## Extension points"
+    yield details(docstring(main))
+    yield "To add a topology, a kind of target or a fault, change these in a checkout."
+    rows = []
+    for path, names in EXTENSION_POINTS.items():
+        texts = descriptions(importlib.import_module(path))
+        rows += [(f"`{path}.{name}`", summary(texts[name])) for name in names]
+    yield table(("Name", "Description"), rows)
+
+
+class _OptionRecorder:
+    """Stands in for pytest's parser, plugin manager and configuration, and records the
+    options that the plugin adds.
+    """
+
+    def __init__(self) -> None:
+        self.flags: list[tuple[str, str]] = []
+        self.ini_keys: list[tuple[str, str]] = []
+
+    def getgroup(self, name: str) -> Self:
+        return self
+
+    get_plugin = getgroup
+
+    def list_name_plugin(self) -> list[object]:
+        return []
+
+    def getini(self, name: str) -> None:
+        raise ValueError(name)
+
+    def addoption(self, flag: str, help: str, metavar: str = "", **_: object) -> None:
+        self.flags.append((f"`{f'{flag} {metavar}'.strip()}`", help))
+
+    def addini(self, name: str, help: str, **_: object) -> None:
+        self.ini_keys.append((f"`{name}`", help))
+
+
+def _plugin() -> Iterator[str]:
+    yield "## pytest plugin"
+    texts = descriptions(plugin)
+    yield table(
+        ("Fixture", "Description"),
+        (
+            (f"`{node.name}`", texts[node.name])
+            for node in body_of(plugin)
+            if isinstance(node, Function) and _is_public(node.name)
+            if "pytest.fixture" in decorators(node)
+        ),
+    )
+    marks = (mark.split(": ", 1) for mark in plugin.MARKS)
+    yield table(("Mark", "Description"), ((f"`{m}`", text) for m, text in marks))
+    recorder = _OptionRecorder()
+    plugin.pytest_addoption(cast("Any", recorder), cast("Any", recorder))
+    yield table(("Command-line option", "Description"), recorder.flags)
+    yield table(("Ini option", "Description"), recorder.ini_keys)
+
+
+def _settings(record: type, prefix: str) -> Iterator[tuple[str, str, str]]:
+    texts = descriptions(record)
+    for field in fields(record):
+        default = "" if field.default is MISSING else f"`{field.default!r}`"
+        yield f"`{prefix}{field.name}`", default, texts[field.name]
+
+
+def _class(class_: type) -> Iterator[str]:
+    """Yield a class's section, with the public methods that it defines or inherits."""
+    name = class_.__name__
+    module = testing.__name__ if name in testing.__all__ else class_.__module__
+    yield f"### {name}"
+    yield f"`{module}.{name}`"
+    yield docstring(class_)
+    members: dict[str, tuple[str, str]] = {}
+    for base in reversed(class_.__mro__):
+        if not base.__module__.startswith("chandlery."):
+            continue
+        texts = descriptions(base)
+        for node in body_of(base):
+            if isinstance(node, Function) and _is_public(node.name):
+                members[node.name] = f"`{node.name}{signature(node)}`", texts[node.name]
+    yield table(("Member", "Description"), sorted(members.values()))
+
+
+def _is_public(name: str) -> bool:
+    return not name.startswith("_") and name not in INTERNAL

@@ -1,0 +1,68 @@
+"""Arranges the fields of scenario files and of target descriptors."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from chandlery.bench.results import descriptor
+from chandlery.bench.sites import Site
+from chandlery.bench.workload import scenario, settings
+from chandlery.common.documents import read_toml
+from tools.reference.markdown import field_table, table
+from tools.reference.source import details, docstring
+
+TABLES: dict[str, type] = {
+    "[phases]": scenario.Phases,
+    "[[arrivals.points]]": scenario.RatePoint,
+    "[designs]": scenario.Designs,
+    "[think]": scenario.ThinkTime,
+    "[retry]": scenario.RetryRule,
+    "[[session]]": scenario.SessionKind,
+    "[[fault]]": scenario.Fault,
+    "[objective]": scenario.Objective,
+    "[validity]": scenario.Validity,
+    "[trials]": scenario.Trials,
+    "[[load]]": scenario.Load,
+    "[knee]": scenario.KneeSearch,
+    "[[site]]": Site,
+}
+DESCRIPTOR_PARTS: dict[str, type] = {
+    "endpoints": descriptor.Endpoint,
+    "components": descriptor.Component,
+    "links": descriptor.Link,
+    "chain": descriptor.ChainFacts,
+}
+
+
+def blocks() -> Iterator[str]:
+    """Yield the sections of the page."""
+    yield "## Scenario files"
+    yield details(docstring(settings))
+    shipped = sorted(settings.SHIPPED.glob("*.toml"))
+    yield table(
+        ("Shipped scenario", "Summary"),
+        ((f"`{path.stem}`", read_toml(path)["summary"]) for path in shipped),
+    )
+    yield "### Top-level keys"
+    yield field_table(scenario.GeneralSettings, defaults=_defaults(""))
+    for title, record in TABLES.items():
+        if record is scenario.RatePoint:
+            yield "### `[arrivals]`"
+            yield details(docstring(scenario._read_arrivals))
+        yield f"### `{title}`"
+        yield docstring(record)
+        defaults = _defaults(title.strip("[]"))
+        yield field_table(record, defaults=defaults, types={"round_trips_ms": "table"})
+    yield "## Target descriptors"
+    yield docstring(descriptor.Descriptor)
+    yield field_table(descriptor.Descriptor)
+    for key, record in DESCRIPTOR_PARTS.items():
+        yield f"### `{key}`"
+        yield docstring(record)
+        yield field_table(record, keys={"source": "from", "target": "to"})
+
+
+def _defaults(name: str) -> dict[str, Any]:
+    """Return the values that a scenario gets if it leaves out the keys of a table."""
+    sources = read_toml(settings.DEFAULTS), settings.PREFERRED
+    tables = (source.get(name) if name else source for source in sources)
+    return {k: v for each in tables if isinstance(each, dict) for k, v in each.items()}

@@ -1,0 +1,84 @@
+"""Reads docstrings and signatures from the source code.
+
+Python discards the docstrings of fields and constants, and its versions format
+signatures differently, so both are taken from the syntax tree.
+"""
+
+import ast
+import inspect
+import re
+import sys
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+UNDESCRIBED = "**No description.**"
+"""The text that stands in for a missing description."""
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+@cache
+def body_of(owner: type | ModuleType) -> list[ast.stmt]:
+    """Return the statements of a module or of a top-level class."""
+    if isinstance(owner, ModuleType):
+        return ast.parse(inspect.getsource(owner)).body
+    module = sys.modules[owner.__module__]
+    classes = (node for node in body_of(module) if isinstance(node, ast.ClassDef))
+    return next(node for node in classes if node.name == owner.__name__).body
+
+
+def docstring(owner: Any) -> str:
+    """Return the docstring of a module, class or function, without its indentation."""
+    if isinstance(owner, type):
+        # A dataclass without a docstring has a generated `__doc__`.
+        return _text_of(body_of(owner)[0])
+    return inspect.cleandoc(owner.__doc__ or UNDESCRIBED).strip()
+
+
+def descriptions(owner: type | ModuleType) -> dict[str, str]:
+    """Return the docstring of each name that a module or class defines."""
+    found = {}
+    for node, following in pairwise([*body_of(owner), ast.Pass()]):
+        match node:
+            case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
+                found[name] = _text_of(following)
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                found[node.name] = _text_of(node.body[0])
+    return found
+
+
+def _text_of(node: ast.stmt) -> str:
+    match node:
+        case ast.Expr(ast.Constant(str(text))):
+            return inspect.cleandoc(text).strip()
+    return UNDESCRIBED
+
+
+def summary(text: str) -> str:
+    """Return the first paragraph of a docstring."""
+    return text.partition("\n\n")[0]
+
+
+def details(text: str) -> str:
+    """Return a docstring without its first paragraph."""
+    return text.partition("\n\n")[2].strip("\n")
+
+
+def decorators(function: Function) -> str:
+    """Return a function's decorators as source text."""
+    return " ".join(map(ast.unparse, function.decorator_list))
+
+
+def signature(function: Function) -> str:
+    """Return a method's parameters and result type, or only the type of a property."""
+    result = ast.unparse(function.returns) if function.returns else "None"
+    if "property" in decorators(function):
+        return ": " + result.replace("'", "")
+    parameters = re.sub(r"^self(, /)?(, )?", "", ast.unparse(function.args))
+    parameters = parameters.replace("=", " = ")
+    ending = "" if result == "None" else " -> " + result.replace("'", "")
+    return f"({parameters}){ending}"
