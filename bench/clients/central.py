@@ -397,21 +397,30 @@ class CentralAdapter:
         }
 
     async def audit(self) -> Audit:
-        """Every order from the primary, the ledger's escrow, and the stock."""
+        """Read every order from the primary, the ledger's escrow, and the stock.
+
+        An overloaded shop may still commit orders whose clients have timed out. Raises
+        BenchError if the escrow changed during the reads, so that the caller retries.
+        """
+        escrow = await self._escrow()
         orders = [
             self._fact(order)
             async for page in self._orders_after(self._orders_before)
             for order in page
         ]
-        ledger = _body(await self._as_admin("GET", "/admin/ledger"))
         stock, lowest = _stock(await self._settled_catalogue())
+        if await self._escrow() != escrow:
+            raise BenchError("the shop still commits orders after the load has ended")
         return Audit(
             tuple(orders),
-            held=int(ledger["escrow"]) - self._escrow_before,
+            held=escrow - self._escrow_before,
             stock_taken=self._stock_before - stock,
             stock_lowest=lowest,
             witnesses=await read_copies(self._copies, self._databases),
         )
+
+    async def _escrow(self) -> int:
+        return int(_body(await self._as_admin("GET", "/admin/ledger"))["escrow"])
 
     async def _copies(self) -> Any:
         reply = await self._as_admin("GET", "/admin/copies")

@@ -65,6 +65,16 @@ async def test_an_old_stock_is_no_evidence() -> None:
             assert await shop._settled_catalogue() == shelf
 
 
+async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
+    shop = object.__new__(CentralAdapter)
+    shop._orders_before, shop._is_cached = 0, False
+    shop._http = AsyncMock(**{"request.return_value": Reply(200, {"skus": []}, {})})
+    bodies = [{"escrow": "5"}, {"orders": [], "next_after": None}, {"escrow": "7"}]
+    shop._as_admin = AsyncMock(side_effect=[Reply(200, body, {}) for body in bodies])
+    with pytest.raises(BenchError, match="still commits"):
+        await shop.audit()
+
+
 def test_a_broken_connection_counts_by_how_far_the_request_got() -> None:
     refused = RequestFailed(ConnectionRefusedError("no"), sent=False)
     reset = RequestFailed(ConnectionResetError("gone"), sent=True)
