@@ -218,7 +218,8 @@ class TimeEstimate:
             for step in range(min(PROBES_EXPECTED, knee.probes_max))
         }
         once_s = sum(probe_scenario(scenario, r).phases.load_s + DRAIN_S for r in rates)
-        return OVERHEAD_S / 2 + once_s * (knee.repeats // 2 + 1)
+        start_s = 0.0 if knee.after_trial else OVERHEAD_S / 2
+        return start_s + once_s * (knee.repeats // 2 + 1)
 
 
 def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
@@ -436,8 +437,7 @@ class Campaign:
         self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
             async with self._up(state) as running:
-                while (rate := rate_after(self._scenario, state.probes)) is not None:
-                    await self._probe(state, running, rate)
+                await self._sweep(state, running)
         except StorageError:
             raise
         except (BenchError, OSError) as error:
@@ -445,6 +445,19 @@ class Campaign:
         knee = knee_of(settled_rates(state.probes))
         state.facts["knee_sessions_per_s"] = knee
         save_target(self._folder, state)
+
+    async def _sweep(self, state: TargetState, running: Running) -> None:
+        while (rate := rate_after(self._scenario, state.probes)) is not None:
+            await self._probe(state, running, rate)
+
+    def _sweeps_after(self, cell: Cell, result: TrialResult) -> bool:
+        """Whether the target's sweep reuses the instance of this trial. Its audit has
+        shown that every component is back and has caught up."""
+        knee = self._scenario.knee
+        if knee is None or not knee.after_trial or cell.target in self._swept:
+            return False
+        is_separate = cell.load.name in self._scenario.fault_trials
+        return result.is_valid and result.passes and not is_separate
 
     async def _probe(self, state: TargetState, running: Running, rate: float) -> None:
         state.last_probe += 1
@@ -512,15 +525,17 @@ class Campaign:
             )
             with self.beside.frozen():
                 await run_trial(plan)
-        seconds = time.monotonic() - began_s
-        self._pace.took(cell.target, scenario.phases.load_s, seconds)
-        result = analyse_trial(read_trial(folder), scenario, state.last_trial)
-        state.note(result)
-        if result.is_valid:
-            self._terminal.say(trial_line(result))
-            return
-        why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
-        self._terminal.say(f"INVALID: {why}")
+            seconds = time.monotonic() - began_s
+            self._pace.took(cell.target, scenario.phases.load_s, seconds)
+            result = analyse_trial(read_trial(folder), scenario, state.last_trial)
+            state.note(result)
+            why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
+            self._terminal.say(f"INVALID: {why}" if why else trial_line(result))
+            if self._sweeps_after(cell, result):
+                self._say_pace(f"{cell.target}, load sweep", self._left_s())
+                with self.beside.frozen():
+                    await self._sweep(state, running)
+                self._swept.add(cell.target)
 
     async def _let_install(self) -> None:
         """Wait for an installation in the background."""

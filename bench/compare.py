@@ -451,7 +451,8 @@ def _fault_problems(
         place = f"{where}.fault[{number}]"
         with problems.collected("fault"):
             for spec in specs:
-                if fault in faults_for(scenario, spec.name, fault.trial):
+                is_hit = fault.site or {*fault.roles} & {*roles_of([parts[spec.name]])}
+                if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
                     with_detection(spec, fault.detection_s)
             # Every site has components or clients. A separate trial is skipped where
             # it does not apply, so that --target works with any shipped scenario.
@@ -459,9 +460,10 @@ def _fault_problems(
                 _check_names(fault, parts, place)
             if is_whole and not fault.site and not fault.trial:
                 _check_reach(scenario, fault, parts, place)
-    is_hit = fault_cells(scenario, specs, 0) if not problems.lines else True
-    is_hit = is_hit or any(faults_for(scenario, name) for name in parts)
-    if is_whole and any(parts.values()) and not is_hit:
+    if problems.lines or not is_whole or not any(parts.values()):
+        return problems
+    is_shared = any(faults_for(scenario, name) for name in parts)
+    if not is_shared and not fault_cells(scenario, specs, 0):
         named = dict.fromkeys(n for f in scenario.faults for n in f.targets or f.roles)
         problems.add(
             "fault",

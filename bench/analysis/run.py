@@ -566,7 +566,9 @@ def _additional_cpu(trial: TrialResult) -> float | None:
     cost, idle = trial.cost, _idle(trial)
     if cost is None or idle is None or not cost.orders:
         return None
-    return max(0.0, cost.cpu_s - idle * cost.seconds) * 1000 / cost.orders
+    additional_s = cost.cpu_s - idle * cost.seconds
+    # At a very low load, the variation of idle CPU can exceed what the orders add.
+    return additional_s * 1000 / cost.orders if additional_s > 0 else None
 
 
 def _disk(trial: TrialResult) -> float | None:

@@ -207,6 +207,7 @@ def _steady_state(result: RunResult) -> list[Row]:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
     all_kept_up = result.shared_loads and all(map(kept_up, trials))
     additional = row("cpu_ms_per_additional_order")
+    is_split = additional is not None and NOT_AVAILABLE not in additional
     return _group(
         title,
         _row(result, "Valid trials", count) if len(counts) > 1 else None,
@@ -214,7 +215,8 @@ def _steady_state(result: RunResult) -> list[Row]:
         row("order_latency_ms_p50") or row("browse_latency_ms_p50"),
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
         row("idle_cores"),
-        additional or row("cpu_ms_per_order"),
+        additional,
+        None if is_split else row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
     )
 

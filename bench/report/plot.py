@@ -163,7 +163,7 @@ class Plot:
                 labels.append(_text(text, self._x.at(value), 100, "middle", dy=16))
             labels.append(_text(self._x.title, 50, 100, "middle", dy=34))
         return (
-            '<svg viewBox="0 0 100 100" preserveAspectRatio="none" overflow="visible">'
+            '<svg viewBox="0 0 100 100" preserveAspectRatio="none">'
             f"{grid}{''.join(self._shapes)}</svg>{''.join(labels)}"
         )
 

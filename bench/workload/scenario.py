@@ -387,6 +387,9 @@ class KneeSearch:
     """Number of orders that a probe needs. Set it below what the quantile needs only
     for a smoke run.
     """
+    after_trial: bool = False
+    """Sweep the instance of the first valid trial once it is whole again, and so save
+    starting a fresh one."""
 
 
 @dataclass(frozen=True, slots=True)

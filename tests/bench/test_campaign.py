@@ -122,6 +122,15 @@ def test_a_campaign_from_its_knee_to_its_report(tmp_path: Path) -> None:
     assert "Maximum sustained throughput" in page
 
 
+def test_a_sweep_can_reuse_the_instance_of_the_trial(tmp_path: Path) -> None:
+    sweep = HALF[HALF.index("[knee]") :].replace("80", "40") + "after_trial = true\n"
+    stream = io.StringIO()
+    request = Request(tiny(sweep, steps=ORDER_FIRST), ("synthetic",), tmp_path, 5)
+    result = analyse_run(run_loop(run_all(request, Terminal(stream))))
+    assert result.targets[0].probes
+    assert stream.getvalue().count("ready after") == len(result.targets[0].trials)
+
+
 def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
     tmp_path: Path,
 ) -> None:

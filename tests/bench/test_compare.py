@@ -148,6 +148,7 @@ def test_errors_in_targets_faults_and_fields_are_reported_together(tmp_path) -> 
 def test_a_detection_timeout_that_a_target_rejects_is_refused() -> None:
     fault = "[[fault]]\nkind = 'kill'\ntrial = 'fast'\ndetection_s = 5\n"
     check(fault, "validators-4")
+    check(f"{fault}roles = ['validator']\n", "validators-4 redundant")
     with pytest.raises(BenchError, match="20 to 600"):
         check(fault, "validators-4 redundant")
     with pytest.raises(BenchError, match="nothing would be broken"):
