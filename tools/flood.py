@@ -1,17 +1,17 @@
-"""Floods against four real validators under load: what they cost the honest.
+"""Measures how floods affect four real validators under load.
 
     python -m tools.flood [SECONDS [WORD ...]]  (or: make flood SECONDS=12)
 
-For each kind of flood (`flooder.FLOODS`; words select some by name) the p99 of finality
-is measured for so many seconds without it and then with it, from its first byte on, and
-the nodes' memory is watched. The flooder runs in a process of its own, on the time that
-nobody else wants: its own work is not what is measured.
+For each kind of flood (`flooder.FLOODS`; WORD selects kinds by name), p99 finality
+latency and node memory are measured for SECONDS without the flood and then with it. The
+flooder runs in a separate process at idle priority, so that its own CPU use does not
+distort the result.
 
-The run fails on a transfer that is not final within ANSWER_S, on a node that grows by
-more than GROWTH_MIB (STRANGERS_MIB where no flooder authenticates), and on a flooding
-connection that is not cut. The latency ratio is printed but fails nothing, because one
-delay of the disk or the host decides a p99. Each row therefore also shows the slowest
-flush of a bystander and the share of time that a hypervisor took during the flood.
+The run fails if a transfer is not final within ANSWER_S, if a node grows by more than
+GROWTH_MIB (STRANGERS_MIB for unauthenticated floods), or if a flooding connection is
+not closed. The latency ratio is only reported, because a single disk or host stall
+determines a p99. Each row therefore also shows the slowest fsync of an unrelated file
+and the CPU steal time during the flood.
 """
 
 import argparse
@@ -49,11 +49,13 @@ RATE_PER_S = 40.0
 ANSWER_S = 10.0
 FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
-"""Two messages of the largest size in each of four stages, and some more."""
+"""Allowed memory growth: two maximum-size messages in each of four stages, plus a
+margin.
+"""
 STRANGERS_MIB = 32.0
-"""Half a megabyte for each connection that a node takes of strangers."""
+"""Allowed memory growth in an unauthenticated flood: half a megabyte per connection."""
 LONGEST_S = 9.0
-"""A connection that floods or does nothing lives no longer."""
+"""Maximum lifetime of a flooding or idle connection."""
 SETTLING_S = 2.0
 LOWEST_PRIORITY = 19
 LONGEST_SLICE_NS = 100_000_000
@@ -62,7 +64,7 @@ SLOWEST = 10_000.0
 
 @dataclass(frozen=True)
 class Measured:
-    """One stretch of load."""
+    """The measurements of one period of load."""
 
     p99_ms: float
     unanswered: int
@@ -75,7 +77,7 @@ class Measured:
 
 @dataclass(frozen=True)
 class Row:
-    """One kind of flood."""
+    """The results for one kind of flood."""
 
     kind: str
     before: Measured
@@ -84,7 +86,7 @@ class Row:
 
     @property
     def ratio(self) -> float:
-        """How many times the usual p99 finality takes."""
+        """The p99 finality latency during the flood, relative to the baseline."""
         return self.during.p99_ms / self.before.p99_ms
 
     @property
@@ -95,11 +97,11 @@ class Row:
 
     @property
     def growth_limit_mib(self) -> float:
-        """How much a node may grow."""
+        """The maximum allowed memory growth of a node."""
         return STRANGERS_MIB if FLOODS[self.kind].key == "none" else GROWTH_MIB
 
     def complaints(self) -> list[str]:
-        """What the flood cost that it may not."""
+        """Return the limits that were violated during this flood."""
         found = []
         if self.during.unanswered:
             found.append(f"{self.during.unanswered} transfers unanswered")
@@ -113,7 +115,7 @@ class Row:
         return [f"{self.kind}: {complaint}" for complaint in found]
 
     def line(self) -> str:
-        """The figures."""
+        """Format the row for the results table."""
         tally = self.tally
         return (
             f"{self.kind:<28}{self.before.p50_ms:>8.0f}{self.during.p50_ms:>8.0f}"
@@ -134,12 +136,12 @@ HEADER = (
 
 
 def complaints(rows: Sequence[Row]) -> list[str]:
-    """What the floods cost that they may not."""
+    """Return the limits that were violated during any of the floods."""
     return [complaint for row in rows for complaint in row.complaints()]
 
 
 def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
-    """Flush a file now and then, until it is told to end."""
+    """Fsync a file periodically until `ended` is set; return the longest delay."""
     slowest_s = 0.0
     with tempfile.TemporaryFile(dir=folder) as file:
         while not ended.is_set():
@@ -152,7 +154,7 @@ def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
 
 
 def stolen_s() -> float:
-    """Of an average core since the machine's start; 0 where the system does not say."""
+    """Return the CPU steal time per core since boot, or 0 if it is not reported."""
     return float(getattr(psutil.cpu_times(), "steal", 0)) / (os.cpu_count() or 1)
 
 
@@ -163,23 +165,28 @@ class Load:
         self.cluster = cluster
         self.http = http
         self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
-        """They sign in native code: `eth_account` would take a third of a core."""
+        """These accounts sign in native code; `eth_account` would use a third of a
+        core.
+        """
         self.nonces = [0] * len(cluster.accounts)
         self.nodes = list(range(len(cluster.urls)))
-        """Those that are offered transfers."""
+        """The indexes of the nodes that receive transfers."""
 
     async def without_last(self) -> None:
-        """Its key floods: it is dead, and no ban of its last flood stands."""
+        """Free the last validator's key for a flood: kill the validator or, if it is
+        already down, wait until the ban from the previous flood expires.
+        """
         last = len(self.cluster.urls) - 1
         if last in self.nodes:
             self.nodes.remove(last)
             await asyncio.to_thread(self.cluster.fault, "kill", self.cluster.names[-1])
-            await self.stretch(SETTLING_S)  # its first missed turn is not the usual
+            # Its first missed proposal would distort the baseline.
+            await self.stretch(SETTLING_S)
         else:
             await asyncio.sleep(BAN_MS / 1000)
 
     async def stretch(self, seconds: float) -> Measured:
-        """Load for so long; every transfer is waited for."""
+        """Send transfers for `seconds`, wait for all of them and return the results."""
         sent: list[asyncio.Task[float]] = []
         peaks: dict[str, float] = {}
         watch = asyncio.create_task(self._watch(peaks))
@@ -202,7 +209,7 @@ class Load:
         return Measured(p99_ms, lost, peaks, await flush, stolen, median(took_ms))
 
     async def _transfer(self, number: int, due_s: float) -> float:
-        """Milliseconds from when it was due to its receipt."""
+        """Send a transfer; return the milliseconds from its due time to its receipt."""
         client = number % len(self.nonces)
         url = self.cluster.urls[self.nodes[client % len(self.nodes)]]
         account, nonce = self.accounts[client], self.nonces[client]
@@ -235,7 +242,7 @@ class Load:
 
 
 async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tally]":
-    """Return when the flood begins; its tally when it ends."""
+    """Start a flooder. Once it is running, return a task that resolves to its tally."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tools.flooder"),
         *(str(directory), kind, str(seconds)),
@@ -253,23 +260,24 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
 
 
 def _be_last() -> None:
-    """Linux shares processors among sessions first, and nodes have their own: a nice
-    value alone would put the flooder behind this process only (sched(7), autogroup).
+    """Give this process the lowest scheduling priority.
 
-    And a node that wakes waits for the end of the flooder's slice, unless its own is
-    shorter: with nice values alone a busy loop that sent nothing tripled the p99.
+    Linux divides CPU time among sessions first, and each node has its own session, so a
+    nice value alone is not enough (sched(7), autogroup). A waking node also waits for
+    the flooder's time slice to end unless its own slice is shorter: with nice values
+    alone, a busy loop that sends nothing triples the p99.
     """
     os.nice(LOWEST_PRIORITY)
     os.setsid()
     if sys.platform == "linux":
         set_slice(LONGEST_SLICE_NS)
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        with suppress(OSError):  # a kernel without such groups
+        with suppress(OSError):  # The kernel may lack autogroups.
             Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
 
 
 async def measure(load: Load, kind: str, seconds: float) -> Row:
-    """Without the flood, then with it."""
+    """Measure the load without the flood, then with it."""
     directory = load.cluster.directory
     if FLOODS[kind].key == "validator":
         await load.without_last()
@@ -282,7 +290,7 @@ async def measure(load: Load, kind: str, seconds: float) -> Row:
 
 
 async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
-    """All these floods, one after the other; prints each row as it is known."""
+    """Run the floods in sequence, and print each row as soon as it is measured."""
     words = ("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(CHAIN_ID))
     await asyncio.to_thread(
         chandlery, "init", str(directory), "--validators", "4", *words
@@ -294,7 +302,8 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
         async with aiohttp.ClientSession() as http:
             load = Load(cluster, http)
             await load.stretch(3)
-            gc.freeze()  # or this process stands for 50 ms now and then, and counts it
+            # Otherwise 50 ms garbage collection pauses would count as latency.
+            gc.freeze()
             print(HEADER, flush=True)
             for kind in kinds:
                 rows.append(await measure(load, kind, seconds))
@@ -310,7 +319,7 @@ def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[Row]:
 
 
 def _make_flooders(directory: Path, kinds: list[str]) -> None:
-    """Keys for each kind: one that is banned for its flood must not spoil the next."""
+    """Create separate keys per flood, so that a ban does not affect the next flood."""
     (directory / "flooders").mkdir()
     allowed = []
     for kind in kinds:
@@ -323,8 +332,8 @@ def _make_flooders(directory: Path, kinds: list[str]) -> None:
 
 
 def main(words: list[str]) -> int:
-    """1 when something did not hold."""
-    # Ended from outside it takes its nodes along, as with Ctrl-C.
+    """Run the selected floods; return 1 if any limit was violated."""
+    # Handle SIGTERM like Ctrl-C, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("seconds", type=float, nargs="?", default=12.0)

@@ -1,11 +1,11 @@
-"""What a flooder sends to validators, before and after a handshake; see `flood`.
+"""Generates flood traffic for `tools.flood`, before and after the peer handshake.
 
     python -m tools.flooder DIR KIND SECONDS
 
-runs one kind of flood against every node of a running network, from a process of its
-own. It prints an empty line when it begins, and at the end what became of its
-connections, as JSON. Admitted flooders hold the keys in DIR/flooders/KIND, one for each
-worker, which the nodes allow as observers'.
+This runs one kind of flood against every node of a running network. It prints an empty
+line when it starts, and its connection statistics as JSON when it ends. Authenticated
+flooders use the keys in DIR/flooders/KIND, one per worker, which the nodes admit as
+observers.
 """
 
 import asyncio
@@ -67,7 +67,7 @@ from tools.cluster import MAX_FEE_WEI
 RETRY_S = 0.05
 DRIP_S = 1.0
 LOOK_S = 0.001
-"""Between two looks for room in a socket."""
+"""Interval at which a socket is polled for free space in its write buffer."""
 CHUNK = 262_144
 HEARD = 200
 TRANSFER = Call(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
@@ -77,7 +77,7 @@ TLS = client_context()
 
 @dataclass
 class Tally:
-    """What became of the flooder's connections to all nodes."""
+    """Statistics of the flooder's connections to all nodes."""
 
     made: int = 0
     refused: int = 0
@@ -88,10 +88,10 @@ class Tally:
 
 
 class Blind:
-    """A verifier that believes everything: a flooder saves its time."""
+    """A verifier that skips signature recovery, to save the flooder's CPU time."""
 
     def recover(self, _: Hash32, __: bytes) -> Address:
-        """Nobody."""
+        """Return the zero address for any signature."""
         return ZERO_ADDRESS
 
 
@@ -107,7 +107,7 @@ class NotingConnector(aiohttp.TCPConnector):
 
 
 class Flooder:
-    """One flooder and one node that it floods."""
+    """A client that floods one node."""
 
     def __init__(self, place: NodePlace, genesis: Genesis, tally: Tally) -> None:
         self.place = place
@@ -121,12 +121,12 @@ class Flooder:
         self.connector: NotingConnector
         self.height = 1
         self.heard: deque[bytes] = deque(maxlen=HEARD)
-        """Consensus messages of the node, as they came."""
+        """The most recent votes received from the node, as encoded frames."""
         self.has_heard = asyncio.Event()
 
     @contextlib.contextmanager
     def life(self) -> Iterator[None]:
-        """Count a connection from here to its end, which the node makes."""
+        """Count a connection and measure its lifetime until the node closes it."""
         self.tally.made += 1
         began_s = time.monotonic()
         try:
@@ -140,7 +140,7 @@ class Flooder:
     async def stranger(
         self, data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
     ) -> None:
-        """A connection that says this over and over, and nothing of who it is."""
+        """Send `data` repeatedly on an unauthenticated connection."""
         context = TLS if tls else None
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
@@ -162,13 +162,13 @@ class Flooder:
 
     @contextlib.asynccontextmanager
     async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
-        """For one connection after the other."""
+        """Yield an HTTP session that opens a new connection for each request."""
         self.connector = NotingConnector(ssl=TLS, force_close=True)
         async with aiohttp.ClientSession(connector=self.connector) as made:
             yield made
 
     async def hello(self, session: aiohttp.ClientSession) -> tuple[int, bytes, Hello]:
-        """(status, body, what was said)"""
+        """Send a hello; return the response's status and body, and the hello."""
         identity = ChainIdentity.of(self.genesis)
         hello = Hello(identity, self.key.address, os.urandom(32))
         url = f"https://{self.host}:{self.port}/hello"
@@ -176,7 +176,7 @@ class Flooder:
             return answer.status, await answer.read(), hello
 
     async def admitted(self, talk: "Talk") -> None:
-        """The handshake done right, then a talk until the node has enough."""
+        """Authenticate, then run `talk` until the node closes the connection."""
         async with self.session() as session:
             status, body, hello = await self.hello(session)
             if status != 200:
@@ -206,7 +206,7 @@ class Flooder:
                     await asyncio.gather(talking, return_exceptions=True)
 
     def hear(self, data: bytes) -> None:
-        """Learn the node's height, remember its votes."""
+        """Record the node's height and votes from a received message."""
         for item in decode(data, self.intake.decode):
             if isinstance(item.message, Status):
                 self.height = item.message.height + 1
@@ -215,7 +215,7 @@ class Flooder:
                 self.has_heard.set()
 
     async def send(self, socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
-        """One WebSocket message."""
+        """Send one WebSocket message."""
         await socket.send_bytes(data)
         self.tally.sent_mb += len(data) / 1e6
         await asyncio.sleep(0)
@@ -236,10 +236,11 @@ async def read_blocks(flooder: Flooder) -> None:
 
 
 async def _until_taken(writer: asyncio.StreamWriter, data: bytes) -> None:
-    """Wait until the other system has acknowledged this, or the connection has ended.
+    """Write data and wait until TCP acknowledges it or the connection ends.
 
-    With its queue full it drops the end of a handshake (tcp_abort_on_overflow in
-    tcp(7)): then only this side takes itself for connected, and the node holds nothing.
+    A server with a full accept queue drops the last packet of the TCP handshake
+    (tcp_abort_on_overflow in tcp(7)). The client then appears connected although the
+    node holds no connection.
     """
     writer.write(data)
     while sys.platform == "linux" and not writer.is_closing():
@@ -253,7 +254,7 @@ Talk = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]
 
 
 def saying(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> Talk:
-    """A talk that says the same over and over."""
+    """Return a `Talk` that repeatedly sends the output of `made`."""
 
     async def talk(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
         while True:
@@ -264,7 +265,7 @@ def saying(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> Talk:
 
 
 async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """A message of eight megabytes that comes a byte a second."""
+    """Send an eight-megabyte message at one byte per second."""
     size = limits.MAX_FRAME_BYTES - 1
     transport = flooder.connector.transport
     if transport is None:
@@ -276,18 +277,18 @@ async def slow_frame(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) 
 
 
 async def fragments(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """A message in pieces of one byte each, which never ends."""
+    """Send an endless message in one-byte fragments."""
     piece = b"\x00\x81" + bytes(5)
     await _raw(flooder, socket, b"\x02\x81" + bytes(5), piece * 10_000)
 
 
 async def pings(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """As many as go out."""
+    """Send pings as fast as the connection accepts them."""
     await _raw(flooder, socket, b"", (b"\x89\x80" + bytes(4)) * 10_000)
 
 
 async def hang_up(_: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """Nothing but the handshake, to begin with it again."""
+    """Disconnect right after the handshake, so that the worker reconnects."""
     await socket.close()
 
 
@@ -297,7 +298,7 @@ async def _raw(
     first: bytes,
     then: bytes,
 ) -> None:
-    """Bytes below the WebSocket's frames."""
+    """Write raw bytes to the WebSocket's transport: `first` once, `then` repeatedly."""
     transport = flooder.connector.transport
     if transport is None:
         return
@@ -310,7 +311,7 @@ async def _raw(
 
 
 async def replay(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """The node's own votes back to it, again and again."""
+    """Replay the node's own votes to it repeatedly."""
     await flooder.has_heard.wait()
     while True:
         votes = b"".join(flooder.heard)
@@ -328,7 +329,7 @@ def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
 
 
 def _strangers_votes(flooder: Flooder) -> bytes:
-    # Eight times: a slow machine signs hardly more votes than a peer may send.
+    # The votes are repeated because a slow machine signs too few to exceed the limit.
     return 8 * _votes(flooder, PrivateKey.generate(), 50)
 
 
@@ -346,7 +347,7 @@ def _own_vote_again(flooder: Flooder) -> bytes:
 
 
 def _justified(flooder: Flooder) -> bytes:
-    """ROUND_CHANGEs with as many PREPAREs as a message may hold, of strangers."""
+    """Return ROUND_CHANGE messages with the maximum number of non-validator PREPAREs."""
     digest = Hash32(os.urandom(32))
     draft = PrepareDraft(Prepare(flooder.height, 0, digest))
     signed = sign_draft(draft, flooder.domain, flooder.key).signed
@@ -362,7 +363,7 @@ def _justified(flooder: Flooder) -> bytes:
 def _questions(flooder: Flooder) -> bytes:
     hashes = tuple(Hash32(os.urandom(32)) for _ in range(1_000))
     blocks = GetBlocks(random.randrange(2**32), 1, MAX_BLOCKS_PER_ANSWER)
-    # Ten times: a flooder that hardly gets the processor still asks too much.
+    # The requests are repeated so that even a CPU-starved flooder exceeds the limit.
     return 10 * (encode(GetTransactions(1, hashes)) + encode(blocks))
 
 
@@ -376,7 +377,7 @@ def _unpaid_transactions(flooder: Flooder) -> bytes:
 
 @cache
 def _transfers_of_nobody(chain_id: int) -> bytes:
-    """Well signed, by an account that has nothing."""
+    """Return a batch of validly signed transfers from an account without funds."""
     account, fees = (
         Account(PrivateKey.generate().secret),
         Fees(chain_id, MAX_FEE_WEI, 1),
@@ -411,7 +412,7 @@ READ_REQUEST = (
     b"Content-Length: %d\r\n\r\n%b" % (len(READ), READ)
 )
 PACE_S = 0.04
-"""Between eighteen votes that cost VOTE_COST: a little less than FRAMES_PER_S."""
+"""Pause between batches of 18 votes, which keeps their cost just below FRAMES_PER_S."""
 
 Attack = Callable[[Flooder], Awaitable[None]]
 
@@ -433,14 +434,15 @@ def _strange(data: Callable[[], bytes], tls: bool, pause_s: float = 0.0) -> Atta
 
 @dataclass(frozen=True)
 class Flood:
-    """One kind: how a connection misbehaves, and how many do at a time on a node."""
+    """A kind of flood: its attack, and the number of concurrent workers per node."""
 
     attack: Attack
     workers: int = 1
     key: str = "none"
-    """Whose: none, observer or validator."""
+    """The key that the flooder authenticates with: "none", "observer" or "validator".
+    """
     is_cut: bool = True
-    """Whether the nodes must end its connections."""
+    """Whether the nodes are required to close the flooder's connections."""
 
 
 FLOODS = {
@@ -480,11 +482,13 @@ FLOODS = {
     "a validator's vote again": Flood(_talk(saying(_own_vote_again)), key="validator"),
     "a validator's votes": Flood(_talk(saying(_own_votes)), key="validator"),
 }
-"""A validator that floods is killed first, so those kinds come last."""
+"""The floods by name. Those that use a validator's key come last, because that
+validator is killed first.
+"""
 
 
 async def run(directory: Path, kind: str, seconds: float) -> Tally:
-    """Flood every node for so long."""
+    """Flood every node for `seconds` and return the connection statistics."""
     flood, tally = FLOODS[kind], Tally()
     places = read_network(directory)
     genesis = load_genesis(places[0].directory)
@@ -515,6 +519,6 @@ async def run(directory: Path, kind: str, seconds: float) -> Tally:
 
 
 if __name__ == "__main__":
-    logging.disable()  # of connections that end under its hands
+    logging.disable()  # Suppress the warnings about connections that the nodes close.
     found = uvloop.run(run(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])))
     print(json.dumps(asdict(found)))

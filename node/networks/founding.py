@@ -1,14 +1,14 @@
-"""Founding a network whose nodes belong to several people, and going on without those
-whose keys are lost.
+"""Founds a network with several operators, and recovers it after keys are lost.
 
     line = create_node(directory, "node.example:30301")   # the key stays in `directory`
-    founders = read_lines(texts)                          # everybody's lines
+    founders = read_lines(texts)                          # the lines of all founders
     genesis = agree(founders, time, chain_id, funded, consensus)
     settle(directory, genesis, founders)                  # now `chandlery start`
 
-Each founder makes a node and sends one public line, "0x<node address>@HOST:PORT", to
-the others. Equal keys and options give an equal genesis on every machine, whatever the
-order of the lines. Network addresses are no part of it, so that nodes can move.
+Each founder creates a node and sends its public peer line,
+"0x<node address>@HOST:PORT", to the others. The same keys and options produce the same
+genesis on every machine, whatever the order of the lines. Endpoints are not part of the
+genesis, so that nodes can move.
 """
 
 import json
@@ -56,11 +56,11 @@ OWN_FILES = {
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
 }
-"""What may lie in the folder of a new node: the rest of one that lost its disk."""
+"""Files that may already exist in a new node's directory, left by a damaged node."""
 EVERYWHERE = "0.0.0.0"
 NOT_THERE = ("0.0.0.0", "::", "*")
 UNKNOWN = "HOST"
-"""In the line of a node whose machine reaches nobody now."""
+"""The placeholder host in the peer line of a node that has no route to any peer."""
 MAX_LINES_BYTES = 64 * 1024
 _LINE = re.compile(
     r"(?<![0-9a-z])(?:0x)?[0-9a-f]{40}@(?:\[[0-9a-f:.]+\]|[\w.-]+):[0-9]{1,5}(?![\w.:])"
@@ -70,14 +70,14 @@ _HOST = re.compile(r"[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|[0-9a-fA-F:.]{2,45}", re.A
 
 @dataclass(frozen=True, slots=True)
 class Founder:
-    """One node that founds the network."""
+    """A founding validator's address and endpoint."""
 
     address: Address
     endpoint: str
 
     @property
     def line(self) -> str:
-        """What its owner sends to the others."""
+        """The peer line that the node's operator sends to the other founders."""
         return f"0x{self.address.hex()}@{self.endpoint}"
 
 
@@ -87,11 +87,11 @@ def create_node(
     settings: Mapping[str, Any] | None = None,
     key: PrivateKey | None = None,
 ) -> Founder:
-    """Make key, certificate and node.toml of a node without a network.
+    """Create the key, certificate and node.toml of a node that has no network yet.
 
-    `endpoint` is HOST[:PORT] under which other nodes reach this one, or AUTO: where
-    they see it; `settings` are for node.toml; `key` is one that the node had before.
-    Raises NetworkError.
+    `endpoint` is the HOST[:PORT] at which other nodes reach this one, or AUTO to use
+    the address that they observe. `settings` are written to node.toml. `key` is an
+    existing key to reuse. Raises NetworkError.
     """
     if (directory / KEY_FILE).exists():
         raise NetworkError(
@@ -133,7 +133,9 @@ def _usual_port() -> int:
 
 
 def _raise_if_in_use(directory: Path) -> None:
-    """A key among somebody's sources would be committed with them."""
+    """Raise NetworkError if the directory holds unrelated files. A key created in a
+    source tree could be committed by accident.
+    """
     if not directory.exists():
         return
     names = sorted(path.name for path in directory.iterdir())
@@ -151,8 +153,9 @@ def _raise_if_in_use(directory: Path) -> None:
 
 
 def own_host(peers: Sequence[str]) -> str | None:
-    """The address from which this machine reaches the peers; None if it reaches none.
-    Nothing is sent."""
+    """Return the local IP address that routes to the peers, or None if there is no
+    route. No packet is sent to them.
+    """
     for line in peers:
         with suppress(OSError):
             found = getaddrinfo(_target(line).host, DEFAULT_PORT, type=SOCK_DGRAM)
@@ -164,7 +167,7 @@ def own_host(peers: Sequence[str]) -> str | None:
 
 
 def own_line(directory: Path) -> Founder:
-    """The public line of a node. Raises NetworkError, KeyFileError, ConfigError."""
+    """Return a node's public peer line. Raises NetworkError, KeyFileError, ConfigError."""
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO:
         host = own_host(config.peers) or UNKNOWN
@@ -179,10 +182,10 @@ def own_line(directory: Path) -> Founder:
 
 
 def read_lines(words: Iterable[str]) -> list[Founder]:
-    """The founders, from lines or from names of files that hold lines.
+    """Parse the founders from peer lines, or from the names of files with peer lines.
 
-    Blanks, case, order, comments (#) and what people write around a line do not matter.
-    Raises NetworkError if one is there twice, or two contradict each other.
+    Whitespace, case, order, comments (#) and surrounding text are ignored. Raises
+    NetworkError for duplicate or conflicting lines.
     """
     founders: dict[Address, Founder] = {}
     endpoints: dict[str, Founder] = {}
@@ -215,8 +218,9 @@ def agree(
     funded: Mapping[Address, int],
     consensus: ConsensusConfig,
 ) -> Genesis:
-    """The network's genesis; `funded` are balances in wei. Every founder also gets what
-    votes about validators cost. Raises GenesisError."""
+    """Return the network's genesis. `funded` holds balances in wei; each founder is
+    also funded to pay for validator votes. Raises GenesisError.
+    """
     voters = {founder.address: VOTING_BALANCE_WEI for founder in founders}
     return make_genesis(
         chain_id=chain_id,
@@ -233,11 +237,11 @@ def settle(
     peers: Sequence[Founder],
     is_returning: bool = False,
 ) -> None:
-    """Make a node's directory belong to the network, with these peers.
+    """Write the network's genesis and peers into a node's directory.
 
-    Can be repeated, also with another genesis as long as the node has no block.
-    `is_returning`: its key signed before, and the safety log is lost. Raises
-    NetworkError.
+    The call can be repeated, even with another genesis while the node has no block.
+    `is_returning` means that the key has signed before and its safety log is lost.
+    Raises NetworkError.
     """
     own = node_address(directory)
     _leave_former(directory, genesis)
@@ -257,7 +261,8 @@ def _leave_former(directory: Path, genesis: Genesis) -> None:
     former = load_genesis(directory)
     if former.digest == genesis.digest:
         return
-    opened = StateDirectory.open(directory)  # locked: no process uses it
+    # This takes the lock, so no running node uses the directory.
+    opened = StateDirectory.open(directory)
     try:
         store, safety = opened.open_stores(former.digest, node_address(directory))
         head = store.head()
@@ -303,19 +308,21 @@ def _target(line: str) -> DialTarget:
     try:
         return parse_peer(line)
     except MeshError as error:
-        # It may be a secret that got into the wrong place: errors do not repeat it.
+        # The line may be a secret pasted by mistake, so the error does not echo it.
         text = re.sub(r"'.*'", "a line", str(error).removeprefix("p2p.peers: "))
         raise NetworkError(text) from None
 
 
 def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
-    """Let those go on who are left when the keys of a quorum are lost for ever: write
-    the record into the node's genesis file, and let the node sign the next block
-    although an older quorum had begun one. Raises NetworkError.
+    """Let the remaining validators continue after too many keys are lost for a quorum.
 
-    All who name the same lost validators and have the same newest block get the same
-    record (`node.chain.validators`). Can be repeated with others, as long as no block
-    follows.
+    This writes a continuation record into the node's genesis file, and allows the node
+    to sign the next height even if the old validator set had started it. Raises
+    NetworkError.
+
+    Nodes with the same head block and the same `lost` validators produce the same
+    record (`node.chain.validators`). The call can be repeated with other validators
+    until a new block is added.
     """
     genesis = load_genesis(directory)
     opened = StateDirectory.open(directory)

@@ -47,21 +47,21 @@ from chandlery.node.transport.certificates import create_certificate
 MAX_NODES = 64
 DEMO_BALANCE_WEI = 1_000_000 * 10**18
 VOTING_BALANCE_WEI = 100 * 10**18
-"""What a validator may spend on votes about the validator set."""
+"""The initial balance with which a validator pays for votes on the validator set."""
 METRICS_ABOVE = 1_000
 MAX_PORT = 65_535
 NODE_NAME = re.compile(r"node\d+\Z")
 
 
 class NetworkError(Exception):
-    """The network directory cannot be created or used; says why and what to do."""
+    """The network directory cannot be created or used. The message gives the fix."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPlan:
-    """The options of `chandlery init`. Port 0: choose free ports now."""
+    """The options of `chandlery init`. A port of 0 selects free ports."""
 
     validators: int = 4
     chain_id: int = 7101
@@ -87,7 +87,9 @@ class NodePlace:
     rpc_url: str
     p2p_address: str
     fault: str = ""
-    """What is wrong with its files; the rest is from descriptor.json then."""
+    """The error in the node's files, if any. The other fields then come from
+    descriptor.json.
+    """
 
 
 def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
@@ -144,13 +146,14 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
 
 
 def keep_from_git(directory: Path) -> None:
-    """Nobody commits keys by `git add .`, wherever the folder is."""
+    """Write a .gitignore, so that `git add .` never stages the directory's keys."""
     (directory / ".gitignore").write_text("*\n")
 
 
 def _threads(validators: int) -> int:
-    """Threads for each executor of a network that shares this machine's cores; 0 for
-    all."""
+    """Return the number of executor threads per node when the validators share this
+    machine. 0 means all cores.
+    """
     cores = os.cpu_count() or 1
     return 0 if validators == 1 else max(1, cores // validators)
 
@@ -170,13 +173,17 @@ def _validate(directory: Path, plan: NetworkPlan) -> None:
 
 
 def _ports(first: int, count: int) -> list[int]:
-    """Consecutive ports; none if 0 asks for free ones."""
+    """Return `count` consecutive ports, or an empty list if `first` is 0."""
     return list(range(first, first + count)) if first else []
 
 
 def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
-    """For the metrics of the nodes with these JSON-RPC ports: METRICS_ABOVE them, so
-    that Prometheus finds them; free ones where those were free ones, or are taken."""
+    """Return a metrics port for each JSON-RPC port.
+
+    Each is the JSON-RPC port plus METRICS_ABOVE, which is predictable for Prometheus.
+    Free ports are chosen instead if the JSON-RPC ports are not fixed or one of the
+    preferred ports is unavailable.
+    """
     host, wanted = MetricsConfig().host, [port + METRICS_ABOVE for port in rpc_ports]
     if not are_fixed or any(p > MAX_PORT or is_taken(host, p) for p in wanted):
         return free_ports(len(wanted), host)
@@ -196,7 +203,7 @@ def _write_accounts(path: Path, keys: Sequence[PrivateKey], balance_wei: int) ->
 
 
 def render_toml(settings: dict[str, Any]) -> str:
-    """A node.toml with the given settings; all others keep their defaults."""
+    """Return the text of a node.toml that contains only the given settings."""
     lines = ["# Settings of one node; what is not here has its default."]
     for section, factory in SECTIONS.items():
         known = [f.name for f in fields(factory)]
@@ -220,9 +227,10 @@ def _toml_value(value: Any) -> str:
 
 
 def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
-    """Set some in a node.toml, and leave the rest as its owner wrote it. Raises
-    NetworkError."""
-    import tomlkit.items  # takes 40 ms, and few commands come here
+    """Update settings in a node.toml and preserve the rest of the file. Raises
+    NetworkError.
+    """
+    import tomlkit.items  # The import takes 40 ms, and few commands need it.
 
     try:
         document = tomlkit.parse(read_text(path))
@@ -238,7 +246,7 @@ def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
 
 
 def read_network(directory: Path) -> list[NodePlace]:
-    """The nodes of a network directory, in order. Raises NetworkError."""
+    """Return the nodes of a network directory in order. Raises NetworkError."""
     found = (
         [child for child in directory.iterdir() if NODE_NAME.match(child.name)]
         if directory.is_dir()
@@ -254,7 +262,7 @@ def read_network(directory: Path) -> list[NodePlace]:
 
 
 def described_places(directory: Path) -> dict[str, NodePlace]:
-    """The nodes that descriptor.json names, whether their folders are there or not."""
+    """Return the nodes listed in descriptor.json, even if their folders are missing."""
     try:
         table = read_json(directory / "descriptor.json")
         urls = {row["component"]: str(row["url"]) for row in table["endpoints"]}
@@ -274,7 +282,7 @@ def described_places(directory: Path) -> dict[str, NodePlace]:
 
 
 def read_node(node: Path) -> NodePlace:
-    """The node of one folder."""
+    """Read a node's folder, falling back to descriptor.json if its files are damaged."""
     try:
         return _place_as_configured(node)
     except (ConfigError, KeyFileError) as error:
@@ -331,7 +339,7 @@ def write_descriptor(
 
 
 def correct_descriptor(directory: Path, places: Sequence[NodePlace]) -> None:
-    """Write the descriptor again where it names another folder: this one was moved."""
+    """Rewrite descriptor.json if the network directory has been moved."""
     try:
         control = read_json(directory / "descriptor.json")["control"]
     except (Unreadable, LookupError, TypeError):
@@ -341,5 +349,5 @@ def correct_descriptor(directory: Path, places: Sequence[NodePlace]) -> None:
 
 
 def whole_one(places: Sequence[NodePlace]) -> NodePlace:
-    """A node whose settings can be read, if there is one."""
+    """Return a node with readable settings, or the first node if there is none."""
     return next((place for place in places if not place.fault), places[0])

@@ -1,11 +1,10 @@
-"""Writes what runs a node for good: a systemd unit, a compose file, or Kubernetes
-manifests.
+"""Generates a systemd unit, a Compose file or Kubernetes manifests for a node.
 
     print(manifest(directory, "systemd"))
 
-All follow from the node's own settings. Whatever ends a node, it comes back: after a
-crash, a reboot, an update. A wrong setting, and what makes going on unsafe, keep it
-down: under systemd by the exit code, in containers by what it finds in its folder.
+All are derived from the node's settings, and restart the node after a crash, reboot or
+update. A node stays down after a configuration error or a safety halt: systemd decides
+by the exit code, and in a container the node decides by the files in its directory.
 
 Source: systemd.service(5) and systemd.exec(5); Docker, "Start containers
 automatically"; Kubernetes, "Pod Lifecycle" and "Service" (publishNotReadyAddresses).
@@ -27,9 +26,9 @@ from chandlery.node.networks.layout import NetworkError
 METRICS_PORT = 9545
 STOP_S = 60
 TMP_OF_ALL = "ReadWritePaths=/tmp"
-"""Where the node itself lies there: it would not see it."""
+"""Replaces PrivateTmp for a node under /tmp, whose files PrivateTmp would hide."""
 STAYS_DOWN = (2, 3)
-"""Exit codes of `chandlery start` after which a restart changes nothing."""
+"""Exit codes of `chandlery start` for errors that a restart cannot fix."""
 
 SYSTEMD = """\
 # $folder/node.service: systemctl enable --now it after
@@ -180,7 +179,9 @@ $public_container_port          startupProbe:
 LOW_PORTS_IN_POD = """\
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 """
-"""Docker sets it by itself, containerd only from 2.0 on; a safe one for Kubernetes."""
+"""The sysctl that allows ports below 1024, which Kubernetes classifies as safe. Docker
+sets it by default, but containerd does so only from version 2.0.
+"""
 PROBE = (
     "import urllib.request as r; "
     f"r.urlopen('http://127.0.0.1:{METRICS_PORT}/live', timeout=3)"
@@ -188,7 +189,9 @@ PROBE = (
 
 
 def manifest(directory: Path, form: str) -> str:
-    """The text for a node's directory. Raises NetworkError, ConfigError."""
+    """Return the manifest of the given form for a node. Raises NetworkError,
+    ConfigError.
+    """
     config = load_config(directory, environment={})
     if not (directory / "genesis.json").exists():
         raise NetworkError(f"{directory} belongs to no network yet: it has no genesis")
@@ -211,7 +214,7 @@ def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
 
 
 def _plain(name: str) -> str:
-    """Letters, digits and hyphens, as names of services are."""
+    """Convert a name to a valid service name of letters, digits and hyphens."""
     found = "".join(c if c.isascii() and c.isalnum() else "-" for c in name.lower())
     return found.strip("-")[:40] or "node"
 
@@ -247,8 +250,9 @@ def _account_settings(directory: Path) -> str:
 
 
 def _quoted(word: str) -> str:
-    """One word of a systemd setting, where % begins a specifier. In command lines alone
-    a $ begins a variable."""
+    """Quote one word of a systemd setting and escape %, which starts a specifier. $ is
+    not escaped here, because it starts a variable only in command lines.
+    """
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     is_plain = all(c.isalnum() or c in "/._-+@:%$" for c in word)
     return escaped if is_plain else f'"{escaped}"'
@@ -270,13 +274,14 @@ def _compose(directory: Path, config: NodeConfig) -> str:
 
 
 def _interpolated(path: Path) -> str:
-    """A text in a compose file, where $ begins a variable."""
+    """Quote a path for a Compose file and escape $, which starts a variable."""
     return json.dumps(str(path)).replace("$", "$$")
 
 
 def _certificate_folders(directory: Path, config: NodeConfig) -> list[Path]:
-    """Those outside of the node's own: where its certificate is named, and where it
-    lies, since Let's Encrypt renews a link."""
+    """Return the certificate folders outside the node's directory. Both the configured
+    and the resolved paths count, because Let's Encrypt renews through a symlink.
+    """
     named = filter(None, (config.public.certificate, config.public.key))
     files = [directory / name for name in named]
     folders = {each.parent for file in files for each in (file, file.resolve())}

@@ -1,12 +1,12 @@
-"""Mends a local network's folder: lost files, lost nodes, ports that others took.
+"""Repairs a local network's directory: lost files, lost nodes and port conflicts.
 
     for sentence in (*mend(directory), *lost_nodes(directory)): print(sentence)
     take_free_ports(directory, "rpc")
 
-The genesis is the same for all, and settings follow from those of another node and from
-the descriptor. Keys, safety logs and blocks are nobody else's business: their node says
-itself what to do. A network keeps its initial ports, so that addresses stay valid, and
-gets another one only for what another program uses.
+A lost genesis is copied from another node, and lost settings are rebuilt from another
+node's settings and the descriptor. Keys, safety logs and blocks are never touched; the
+affected node reports what to do about them. A network keeps its initial ports, so that
+its URLs stay valid, unless another program has taken one.
 """
 
 from collections import Counter
@@ -33,13 +33,13 @@ from chandlery.node.storage.keystore import node_address
 
 
 def mend(directory: Path) -> list[str]:
-    """Write lost files of a stopped network again; what was done, in sentences."""
+    """Restore the lost files of a stopped network, and return a message per repair."""
     nodes = sorted(path for path in directory.iterdir() if NODE_NAME.match(path.name))
     return [*_mend_genesis([directory, *nodes]), *_mend_settings(directory, nodes)]
 
 
 def lost_nodes(directory: Path) -> list[str]:
-    """The nodes whose whole folder is gone, with what replaces them."""
+    """Return a message with recovery steps for each node whose folder is missing."""
     where = quote(str(directory))
     return [
         f"{name} (0x{place.address.hex()}) has no folder any more: `chandlery join "
@@ -95,7 +95,7 @@ def _settings(node: Path) -> NodeConfig | None:
 
 
 def _settings_like(other: NodeConfig, own: NodePlace) -> str:
-    """A node.toml as the other's, with the ports and peers of this one."""
+    """Return a node.toml based on `other`, with the ports and peers for `own`."""
     place = place_of(other.p2p.host, other.p2p.port)
     there = f"0x{node_address(other.directory).hex()}@{place}"
     mine = f"0x{own.address.hex()}@"
@@ -116,18 +116,19 @@ def _settings_like(other: NodeConfig, own: NodePlace) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """Where a node is among the others."""
+    """The peers and ports of a node that joins a local network."""
 
     peers: tuple[str, ...]
-    """Lines of the others."""
+    """The peer lines of the other nodes."""
     endpoint: str
-    """host:port where they reach it; port 0 stands for a free one."""
+    """The node's peer endpoint as host:port. Port 0 selects a free port."""
     rpc_port: int
 
 
 def place_in(network: Path, directory: Path) -> NodeAddresses | None:
-    """The place of `directory` in the network of a folder; a lost node's has its
-    addresses, which the others know."""
+    """Return the addresses for a node in `directory`, or None if `network` has no
+    nodes. A node that replaces a lost one reuses its ports, which the other nodes know.
+    """
     if not network.is_dir() or not any(map(_is_node, network.iterdir())):
         return None
     others = [p for p in read_network(network) if p.directory != directory]
@@ -139,9 +140,9 @@ def place_in(network: Path, directory: Path) -> NodeAddresses | None:
 
 
 def start_in(network: Path, directory: Path) -> bool:
-    """Note the node in the descriptor, and have the network's supervisor start it.
+    """Add the node to the descriptor, and ask the network's supervisor to start it.
 
-    False if none runs, or if it was started before it could know the node.
+    Return False if no supervisor is running, or if it does not know the node.
     """
     write_descriptor(network, read_network(network), load_genesis(directory))
     try:
@@ -173,7 +174,8 @@ def take_free_ports(directory: Path, section: str) -> None:
     for node in nodes:
         if section == "p2p":
             _rewrite(node / "node.toml", moved)
-        elif (node / "shop.json").exists():  # the shop's page asks them by it
+        # The shop page uses the node URLs in this file.
+        elif (node / "shop.json").exists():
             _rewrite(node / "shop.json", moved)
     write_descriptor(directory, read_network(directory), load_genesis(nodes[0]))
 

@@ -57,7 +57,7 @@ class ManagedProcess(Component):
             tuple(command),
             environment or {},
             log=log_path,
-            orphan_signal=signal.SIGTERM,  # lets it close its files
+            orphan_signal=signal.SIGTERM,  # SIGTERM lets the node close its files.
         )
         super().__init__(name, role, [Program(name, node)])
 
@@ -84,19 +84,19 @@ class Supervisor(ComponentSupervisor):
         self.say(f"stopped: {', '.join(stopped) or 'nothing was running'}")
 
     async def start(self) -> None:
-        """Start all nodes at once; if one exits early, the others keep running."""
+        """Start all nodes concurrently. If one exits early, the others keep running."""
         with suppress(StartError):
             await super().start()
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
-        """One request of the control socket."""
+        """Handle one request from the control socket."""
         if op in {"kill", "pause", "resume"} and self.named(request).pid is None:
             name = request["component"]
             raise ControlError(f"{name} is not running; restart it first")
         return await super().handle(op, request)
 
     def describe(self, component: Component) -> dict[str, Any]:
-        """The component as listed by the control socket."""
+        """Return a component's row for the control socket's `list` operation."""
         row = super().describe(component)
         return row if row["pid"] is None else {**row, "exit": None}
 
@@ -138,10 +138,10 @@ def run_foreground(
 def start_background(
     directory: Path, places: Sequence[NodePlace], keep_alive: bool
 ) -> list[str]:
-    """Start a background supervisor; returns when every node answers JSON-RPC.
+    """Start a background supervisor and wait until the nodes answer JSON-RPC.
 
-    A node that cannot start keeps nobody down while the others are a quorum: the
-    sentences that are returned name it, with its own last words. Else NetworkError.
+    Return an error message for each node that failed to start. Raises NetworkError if
+    the remaining nodes are not a quorum.
     """
     if is_running(directory):
         raise NetworkError(
@@ -166,7 +166,8 @@ def start_background(
         supervisor.terminate()
         supervisor.wait(STOP_TIMEOUT_S)
         raise
-    supervisor.returncode = 0  # it outlives us on purpose: no warning that it runs
+    # The supervisor outlives this process, so suppress Popen's ResourceWarning.
+    supervisor.returncode = 0
     return missing
 
 
@@ -176,7 +177,8 @@ def stop_background(directory: Path) -> list[str]:
     socket = directory / CONTROL_SOCKET
     rows = call_control(socket, "list")["components"]
     running = [row["name"] for row in rows if row["pid"] is not None]
-    pid = call_control(socket, "shutdown").get("pid")  # none of earlier releases
+    # Supervisors of earlier releases do not return a pid.
+    pid = call_control(socket, "shutdown").get("pid")
 
     def has_ended() -> bool:
         return not (socket.exists() or (pid is not None and is_alive(pid)))
@@ -204,7 +206,7 @@ def _processes(places: Sequence[NodePlace]) -> list[ManagedProcess]:
 
 
 def is_running(directory: Path) -> bool:
-    """True if a supervisor answers there."""
+    """Return whether a supervisor responds on the directory's control socket."""
     try:
         call_control(directory / CONTROL_SOCKET, "list")
     except ControlError:
@@ -213,8 +215,9 @@ def is_running(directory: Path) -> bool:
 
 
 def _raise_if_a_port_is_taken(directory: Path, places: Sequence[NodePlace]) -> None:
-    """Another program on the port would answer in the node's place, perhaps with
-    another chain."""
+    """Raise NetworkError if a node's JSON-RPC port is taken. Otherwise another program,
+    perhaps with another chain, would respond instead of the node.
+    """
     for place in places:
         host, _, port = place.rpc_url.removeprefix("http://").rpartition(":")
         if is_taken(host.strip("[]"), int(port)):
@@ -248,11 +251,11 @@ def _wait_until_answering(
 
 
 def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
-    """Which nodes have ended, and why, by their own word."""
+    """Return the logged error of each starting node that has exited, by node name."""
     try:
         rows = call_control(directory / CONTROL_SOCKET, "list")["components"]
     except ControlError:
-        return {}  # not listening yet
+        return {}  # The supervisor is not listening yet.
     ended = {row["name"] for row in rows if row["state"] == "dead"}
     return {
         place.name: f"{place.name}: {_last_words(place.directory / 'logs/node.log')}"
@@ -265,12 +268,13 @@ def _answers(url: str) -> bool:
     try:
         call(url, "eth_chainId", timeout_s=1)
     except NoAnswer as error:
-        return error.status == HTTPStatus.UNAUTHORIZED  # it asks for [rpc] token
+        # The node is up, but requires its [rpc] token.
+        return error.status == HTTPStatus.UNAUTHORIZED
     return True
 
 
 def _last_words(path: Path) -> str:
-    """The reason why a node ended; the end of its log if it gave none."""
+    """Return the error with which a node exited, or else the tail of its log."""
     tail = _tail(path)
     try:
         last = json.loads(tail.rpartition("\n")[2])

@@ -26,12 +26,13 @@ logger = logging.getLogger(__name__)
 JSON_TYPES = ("application/json", "application/json-rpc", "application/jsonrequest")
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 OTHER_SITES = ("cross-site", "same-site")
-"""Values of Sec-Fetch-Site; another port of this machine is the same site, not our
-origin."""
+"""The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
+machine is "same-site", but has a different origin.
+"""
 MAX_TOLD = 16
-"""Origins whose preflight is logged, once each."""
+"""Maximum number of refused origins that are logged, once each."""
 MAX_PROXIES = 16
-"""Entries of X-Forwarded-For that are read."""
+"""Maximum number of X-Forwarded-For entries that are read."""
 ANY = "*"
 
 
@@ -46,13 +47,13 @@ class Hosts:
         self._names = frozenset(map(host_name, allowed))
 
     def allow(self, host: str) -> bool:
-        """True if the Host header is one of them."""
+        """Return whether the Host header names an allowed host."""
         return ANY in self._names or host_name(host) in self._names
 
 
 @lru_cache(64)
 def host_name(host: str) -> str:
-    """The name in a Host header or a setting, normalised and without port."""
+    """Return the normalised host name of a Host header or setting, without the port."""
     name = host.strip().lower()
     if name.count(":") == 1 or name.startswith("["):
         name = re.sub(r":\d*$", "", name)
@@ -63,7 +64,7 @@ def host_name(host: str) -> str:
 
 
 def is_address(host: str) -> bool:
-    """True if the Host header is an address, which cannot be redirected by DNS."""
+    """Return whether the Host header is an IP address, which DNS cannot rebind."""
     try:
         ip_address(host_name(host))
     except ValueError:
@@ -99,7 +100,9 @@ class TrustedProxies:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Some proxies add a port, and dual-stack sockets map IPv4 into IPv6."""
+    """Parse an IP address, or return None. Some proxies append a port, and dual-stack
+    sockets report IPv4-mapped IPv6 addresses; both are normalised.
+    """
     try:
         address = ip_address(host_name(text))
     except ValueError:
@@ -125,21 +128,22 @@ class Origins:
     def __init__(
         self, listed: Iterable[str], also: Callable[[str], bool] = lambda _: False
     ) -> None:
-        """`also` tells of an origin whether it is allowed beside those listed."""
+        """`also` is a predicate that allows origins in addition to the listed ones."""
         self._also = also
         self._listed = frozenset(one for entry in listed for one in _spellings(entry))
         self._told: set[str] = set()
 
     def may_command(self, request: web.BaseRequest) -> bool:
-        """True if the request may have an effect."""
+        """Return whether the request passes the CSRF check."""
         if request.method in SAFE_METHODS or self.is_trusted(request):
             return True
         kind = request.headers.get("content-type", "").partition(";")[0]
         return kind.strip().lower() in JSON_TYPES
 
     def is_trusted(self, request: web.BaseRequest) -> bool:
-        """True if it comes from a program, one of the node's pages, or a listed
-        origin."""
+        """Return whether the request comes from a non-browser client, one of the node's
+        own pages, or a listed origin.
+        """
         origin = request.headers.get("origin")
         if not origin:
             site = request.headers.get("sec-fetch-site")
@@ -151,7 +155,7 @@ class Origins:
         return own or self.is_listed(origin)
 
     def is_listed(self, origin: str) -> bool:
-        """True if the settings allow pages of this origin."""
+        """Return whether the settings allow pages of this origin."""
         is_listed = ANY in self._listed or origin.lower() in self._listed
         return is_listed or self._also(origin)
 
@@ -165,7 +169,7 @@ class Origins:
                 answer.headers["Access-Control-Expose-Headers"] = "Retry-After"
 
     def preflight(self, request: web.BaseRequest) -> web.Response:
-        """The response to a browser's preflight request."""
+        """Return the response to a browser's CORS preflight request."""
         asked = request.headers
         origin = asked.get("origin", "")
         if not self.is_trusted(request):
@@ -183,7 +187,9 @@ class Origins:
         return web.Response(status=204, headers=headers)
 
     def _tell(self, origin: str) -> None:
-        """Log how to allow a page, which the browser's console does not say."""
+        """Log how to allow a refused origin, which the browser console does not
+        explain.
+        """
         if origin in self._told or len(self._told) >= MAX_TOLD:
             return
         self._told.add(origin)
@@ -195,7 +201,7 @@ class Origins:
 
 
 def _spellings(entry: str) -> tuple[str, ...]:
-    """The forms in which browsers send an origin that was written by hand or copied."""
+    """Return the Origin header values that match a hand-written or pasted setting."""
     scheme, named, rest = entry.strip().lower().rpartition("://")
     place = rest.partition("/")[0]
     if named:
@@ -213,26 +219,27 @@ READS = (
     *("qbft_getValidatorsByBlockNumber", "qbft_getReceiptProof"),
     *("chandlery_publicNodes", "chandlery_getTransactionStatus"),
 )
-"""How the names of public methods begin; all others are the operator's."""
+"""Name prefixes of the read-only methods that the public port serves."""
 SENDING = "eth_sendRawTransaction"
 OF_FILTERS = "eth_getFilter"
-"""Filters, and waiting for a receipt, take places of which the operator has some."""
+"""The prefix of filter methods. Filters and synchronous sends occupy a limited number
+of slots that the operator needs, so the public port does not offer them.
+"""
 
 log = logging.getLogger(__name__)
 
 
 class CertificateUnusable(Exception):
-    """The operator's certificate cannot be used; says why."""
+    """The public port's TLS certificate is unusable. The message gives the reason."""
 
     exit_code = 3
 
 
 def public_methods(methods: Iterable[str]) -> list[str]:
-    """The methods of the port for everybody: reads and signed transactions.
+    """Return the methods for the public port: reads and sending signed transactions.
 
-    Beside the operator's own port, which also answers what a stranger should not ask
-    (traces, pool, peers) and may want a token. With a certificate it speaks HTTPS; a
-    renewed certificate is used from the next connection on.
+    Traces, the pool and peer information are served only on the operator's port, which
+    may require a token.
     """
     return [
         name
@@ -243,7 +250,9 @@ def public_methods(methods: Iterable[str]) -> list[str]:
 
 
 def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
-    """The operator's limits, without restrictions of origin, name and token."""
+    """Return the public port's settings, which keep the operator's size limits but
+    accept any origin and host name, and need no token.
+    """
     return replace(
         rpc,
         host=public.host,
@@ -257,15 +266,17 @@ def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
 
 
 class RenewedCertificate:
-    """The TLS context of the certificate that is on the disk now."""
+    """A TLS context that reloads its certificate when the files on disk change."""
 
     def __init__(self, directory: Path, public: PublicConfig) -> None:
-        """Relative paths are below `directory`. Raises CertificateUnusable."""
+        """Load the certificate, resolving relative paths against `directory`. Raises
+        CertificateUnusable.
+        """
         self._files = directory / public.certificate, directory / public.key
         self._stamp = self._stamp_now()
         self._newest = self._load()
         self.context = self._load()
-        """What the port begins with; each connection then gets the newest."""
+        """The listener's context. Its SNI callback selects the newest certificate."""
         self.context.sni_callback = self._choose
 
     def _choose(self, connection: ssl.SSLObject, _: str | None, __: object) -> None:
@@ -273,7 +284,8 @@ class RenewedCertificate:
         if stamp != self._stamp:
             try:
                 self._newest = self._load()
-            except CertificateUnusable as error:  # perhaps half written
+            # The files may be only partly written.
+            except CertificateUnusable as error:
                 log.warning("%s; the former certificate is still used", error)
             else:
                 self._stamp = stamp
@@ -313,13 +325,13 @@ LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 
 class TokenTooShort(Exception):
-    """The token could be guessed; says how long it must be."""
+    """The token is short enough to be guessed. The message gives the minimum length."""
 
     exit_code = 2
 
 
 def is_loopback(host: str) -> bool:
-    """True if a listening address is only reachable from this machine."""
+    """Return whether a listening address is reachable only from this machine."""
     return host in LOOPBACK
 
 
@@ -333,7 +345,7 @@ class Token:
     """
 
     def __init__(self, token: str) -> None:
-        """Raises TokenTooShort."""
+        """Raise TokenTooShort if the token is set but too short."""
         if token and len(token) < MIN_TOKEN_CHARACTERS:
             raise TokenTooShort(
                 f"[rpc] token: at least {MIN_TOKEN_CHARACTERS} characters, "
@@ -342,7 +354,7 @@ class Token:
         self._expected = f"Bearer {token}".encode() if token else b""
 
     def refuse(self, request: web.BaseRequest) -> web.Response | None:
-        """The response to a request without the right token."""
+        """Return a 401 response if the request lacks a required token, else None."""
         if not self._expected or request.method == "OPTIONS":
             return None
         if request.path not in ASKING:
@@ -365,23 +377,23 @@ _ORIGIN = re.compile(
 
 
 class Siblings:
-    """The nodes that a page of this one asks when this one is gone.
+    """The other nodes that this node's web pages fail over to.
 
-    Their URLs are in the file that also names the shop, `shop.json` in the node's
-    folder: {"address": ..., "block": ..., "nodes": [{"name": "node2", "url":
-    "http://..."}]}. The page's policy allows requests to them, and those on this
-    machine answer the page: nodes elsewhere need their public port for that.
+    Their URLs are in `shop.json` in the node's directory: {"address": ..., "block":
+    ..., "nodes": [{"name": "node2", "url": "http://..."}]}. A page's
+    Content-Security-Policy allows requests to them. Siblings on the same machine accept
+    each other's origins; remote nodes must be reached on their public port.
     """
 
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE
         self._stamp = 0
         self.origins: tuple[str, ...] = ()
-        """As browsers write them, safe to put into a header."""
+        """The siblings' origins, normalised and safe to put into a header."""
         self._near: frozenset[str] = frozenset()
 
     def refresh(self) -> None:
-        """Look whether the file has changed."""
+        """Reload the file if it has changed."""
         if self._path is None:
             return
         try:
@@ -396,7 +408,7 @@ class Siblings:
             self._near = frozenset(match[1] for match in near)
 
     def is_one(self, origin: str) -> bool:
-        """Whether a page comes from one on this machine."""
+        """Return whether the origin is that of a sibling on this machine."""
         self.refresh()
         return origin.lower() in self._near
 
@@ -406,5 +418,5 @@ class Siblings:
             nodes: Any = read_json(self._path, MAX_BYTES)["nodes"][:MAX_NODES]
             found = [_ORIGIN.fullmatch(str(node["url"]).lower()) for node in nodes]
         except (Unreadable, LookupError, TypeError):
-            return []  # a shop of one node
+            return []  # The shop has no other nodes.
         return [match for match in found if match is not None]

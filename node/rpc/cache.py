@@ -35,7 +35,7 @@ CACHEABLE_METHODS: dict[str, int | None] = {
 }
 """Methods that read only blocks and their state, with the position of the block id."""
 MAX_CACHE_BYTES = 8 << 20
-"""Keys and results together. Further results are computed for every request."""
+"""Maximum total size of keys and results. Results that do not fit are not cached."""
 MAX_INLINE_BYTES = 16_384
 """A call with longer parameters is never executed on the event loop."""
 
@@ -58,7 +58,7 @@ class ResponseCache:
         self._bytes = 0
 
     def key(self, name: str, params: Any) -> CacheKey | None:
-        """Return None for a request whose result may change before the next block."""
+        """Return the cache key, or None if the result may change before the next block."""
         if name not in CACHEABLE_METHODS or _may_be_pending(name, params):
             return None
         return name, orjson.dumps(params)
@@ -81,8 +81,9 @@ class ResponseCache:
         return block
 
     def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
-        """Cache a result whose computation began at `block`. A null is not cached,
-        because what is missing may be there in a moment."""
+        """Cache a result that was computed at `block`, if that is still the head. A
+        null result is not cached, because the missing item may appear at any moment.
+        """
         size = len(key[1]) + len(result)
         is_current = block == self.block()
         if is_current and self._bytes + size <= MAX_CACHE_BYTES and result != b"null":
@@ -98,4 +99,4 @@ def _may_be_pending(name: str, params: Any) -> bool:
     try:
         return params[at] is not None and parse_block_id(params[at], name) == PENDING
     except RpcError:
-        return True  # the method reports it
+        return True  # The method's handler reports the invalid block id.

@@ -1,5 +1,5 @@
-"""Calls as eth_call and its kin are asked for them: on which state, in which block, at
-what price, for how long, with which overrides.
+"""Parses the arguments of eth_call and related methods: the call, its block, gas price,
+limits, and state and block overrides.
 
     asked = await prepare(chain, limits, request, block_id, overrides)
     result = await chain.blocking(lambda: asked.view.call(*asked.arguments))
@@ -63,8 +63,9 @@ def refuse_blobs(request: Mapping[str, Any]) -> None:
 
 
 def with_blobs(call: Call, request: Mapping[str, Any]) -> Call:
-    """The call with the hashes of its blobs, and what it offers for them; for chains
-    that have blobs. Raises RpcError."""
+    """Return the call with the request's blob hashes and blob fee, for chains that
+    support blobs. Raises RpcError.
+    """
     if request.get(HASHES) is None:
         names_blobs(request)
         return call
@@ -81,7 +82,7 @@ def _blob_hashes(given: Any) -> tuple[Hash32, ...]:
 
 
 def names_blobs(request: Mapping[str, Any]) -> bool:
-    """Whether a call names blobs. Raises RpcError."""
+    """Return whether the request lists blob hashes. Raises RpcError."""
     for name in SIDECAR:
         if request.get(name) is not None:
             raise server_error(f'"{name}" is not supported for this RPC method')
@@ -95,8 +96,9 @@ def refuse_if_seen(
     env: BlockEnv,
     overrides: Mapping[Address, AccountOverride],
 ) -> None:
-    """Raise RpcError for a call whose code asks for the hashes of blobs. Where none
-    does, naming some changes nothing."""
+    """Raise RpcError if the call executes BLOBHASH. For other calls, the blob hashes in
+    a request have no effect and can be ignored.
+    """
     try:
         steps = view.trace_call(call, env, overrides, PLAIN_STEPS)["structLogs"]
     except ValueError as error:
@@ -114,12 +116,13 @@ def _unsupported(why: str) -> RpcError:
 MOVED_TO_ITSELF = -38022
 PRECOMPILES = frozenset(Address(bytes(19) + bytes((at,))) for at in range(1, 18))
 P256VERIFY = Address((0x100).to_bytes(20, "big"))
-"""Came with osaka; before, there is nothing to move."""
+"""The precompile that was added in Osaka. It cannot be moved on earlier forks."""
 
 
 def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
-    """State overrides by account. A precompile whose code is overridden, or that is
-    moved, no longer runs at its address. Raises RpcError."""
+    """Parse state overrides by account. A precompile that is moved, or whose code is
+    overridden, no longer runs at its address. Raises RpcError.
+    """
     for change in raw.values():
         if not isinstance(change, dict):
             raise invalid_params("invalid state override: expected an object")
@@ -168,8 +171,9 @@ def _slots(raw: Any) -> dict[int, int]:
 
 
 def _moves(accounts: Mapping[str, Any]) -> dict[Address, Address]:
-    """Moved precompiles: destination -> precompile. If two move to one address, the
-    last one applies. Raises RpcError."""
+    """Return the moved precompiles, keyed by destination. If two move to the same
+    address, the last one applies. Raises RpcError.
+    """
     overridden = {parse_address(at, "override address") for at in accounts}
     moves: dict[Address, Address] = {}
     for at, change in accounts.items():
@@ -222,14 +226,14 @@ FEES = ("maxFeePerGas", "maxPriorityFeePerGas")
 
 
 class CallLimits(NamedTuple):
-    """What an operator lets one call take."""
+    """The operator's gas and time limits for one call."""
 
     gas: int
     time_ms: int = CALL_TIME_MS
 
 
 class PreparedCall(NamedTuple):
-    """A call, ready to run on a view."""
+    """A parsed call with the state view and block environment to run it in."""
 
     view: StateView
     call: Call
@@ -243,7 +247,7 @@ class PreparedCall(NamedTuple):
 
 
 MAX_INLINE_PARSE_BYTES = 16_384
-"""A larger call is parsed on a thread: the longest lists take most of a second."""
+"""Larger calls are parsed on a thread, because the longest take almost a second."""
 
 
 async def prepare(
@@ -253,8 +257,10 @@ async def prepare(
     block_id: BlockId | None,
     overrides: tuple[Mapping[str, Any], Mapping[str, Any]],
 ) -> PreparedCall:
-    """The call of a transaction object after a block; after None it is the sender's
-    next transaction. `overrides` are of state and of block. Raises RpcError."""
+    """Prepare a transaction object to run on the state after `block_id`, or as the
+    sender's next transaction if that is None. `overrides` holds the state overrides and
+    the block overrides. Raises RpcError.
+    """
     check_chain(chain.chain_id, request)
 
     def parse() -> tuple[Call, dict[Address, AccountOverride]]:
@@ -289,8 +295,9 @@ def check_chain(own_id: int, request: Mapping[str, Any]) -> None:
 
 
 def at_price(call: Call, request: Mapping[str, Any], env: BlockEnv) -> Call:
-    """With what a unit of gas costs in the block: base fee and tip, up to the most that
-    is offered. Without the latter it is free. Raises RpcError."""
+    """Return the call with its effective gas price: base fee plus tip, capped at
+    maxFeePerGas. Without maxFeePerGas the call is unchanged. Raises RpcError.
+    """
     if request.get("maxFeePerGas") is None:
         return call
     given = request.get("maxPriorityFeePerGas")
@@ -302,14 +309,14 @@ def at_price(call: Call, request: Mapping[str, Any], env: BlockEnv) -> Call:
             f"maxPriorityFeePerGas: {tip}, maxFeePerGas: {call.gas_price}"
         )
     if call.gas_price < env.base_fee_per_gas:
-        return call  # free, or refused
+        return call  # A price of zero is free; the executor rejects any other.
     return replace(call, gas_price=min(call.gas_price, env.base_fee_per_gas + tip))
 
 
 def parse_call(
     request: Mapping[str, Any], gas_cap: int, time_ms: int = CALL_TIME_MS
 ) -> Call:
-    """A transaction object of eth_call. Raises RpcError."""
+    """Parse the transaction object of eth_call. Raises RpcError."""
     given = [
         request[name] for name in ("input", "data") if request.get(name) is not None
     ]
@@ -393,14 +400,14 @@ def _authorizations(raw: Any) -> tuple[bytes, ...]:
 
 
 def raise_on_failure(result: CallResult) -> None:
-    """Turn a failed call into geth's error."""
+    """Raise geth's error if the call failed."""
     if not result.error:
         return
     raise reverted(result) if result.error == "revert" else server_error(result.error)
 
 
 def reverted(result: CallResult) -> RpcError:
-    """geth's error for a call that reverted, with the reason if there is one."""
+    """Return geth's error for a reverted call, with the revert reason if present."""
     reason = revert_reason(result.output)
     message = f"execution reverted: {reason}" if reason else "execution reverted"
     return RpcError(EXECUTION_REVERTED, message, hex_data(result.output))

@@ -1,13 +1,12 @@
-"""A chain as JSON-RPC reads it: its blocks, their states, the pool, and what is new.
+"""The interface through which JSON-RPC reads a chain: blocks, state, pool and events.
 
     balance = await chain.read_state(block_id, lambda view: view.balance(account))
     header, view = await chain.state_at(block_id)
     result = await chain.blocking(lambda: view.call(call, env, {}))
 
-A node, a dev chain and a gateway are such chains. Each says where blocks and states
-are; what follows from these is here. Whoever needs a block or a state of a chain that
-may be far away asks within `read` or `blocking`. Missing blocks and states are told in
-geth's words.
+A node, a dev chain and a gateway each implement the abstract methods; the shared logic
+is here. Blocks and state may be remote, so access them inside `read` or `blocking`.
+Missing blocks and states are reported with geth's error messages.
 """
 
 from abc import ABC, abstractmethod
@@ -36,8 +35,9 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Dropped, Entry
 
 MAX_RUN_FIRST = 50
-"""Waiting transactions that are run to estimate the gas of another one. Whoever sends
-thousands before a block is made does not pay for each with all before it."""
+"""Maximum number of pending transactions executed before a gas estimate. Without it, a
+client that sends thousands between two blocks would cause quadratic work.
+"""
 
 PRUNED_HISTORY = 4444
 
@@ -46,21 +46,21 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """The block to come, as it would be now, and the state after it."""
+    """The pending block, built from the current pool, and the state after it."""
 
     head: BlockAndReceipts
     view: StateView
 
     @classmethod
     def of(cls, built: BuiltBlock, view: StateView) -> "Pending":
-        """What `StateView.build` gives."""
+        """Create the pending block from the result of `StateView.build`."""
         made = Block.decode(built.block)
         return cls(BlockAndReceipts(made, built.executed.receipts), view)
 
 
 @dataclass(frozen=True, slots=True)
 class PooledTransaction:
-    """One waiting transaction; `executable` is False behind a nonce gap."""
+    """A transaction in the pool. `executable` is False if it follows a nonce gap."""
 
     info: TxInfo
     raw: bytes
@@ -68,8 +68,9 @@ class PooledTransaction:
 
 
 class Chain(ABC):
-    """Blocks, states and pool of one chain. Heights are block numbers, digests
-    hashes."""
+    """The blocks, states and pool of one chain. A height is a block number, and a
+    digest is a block hash.
+    """
 
     client_version: str
     has_blobs = False
@@ -77,14 +78,15 @@ class Chain(ABC):
 
     def __init__(self) -> None:
         self.heads = Topic[BlockAndReceipts]()
-        """Told of every new block, on the loop."""
+        """Publishes each new block on the event loop."""
         self.removed = Topic[Sequence[BlockAndReceipts]]()
-        """Told of the blocks that a dev chain takes off, the oldest first; elsewhere
-        blocks are final."""
+        """Publishes the blocks that a dev chain reverts, oldest first. On other chains,
+        blocks are final.
+        """
         self.admitted = Topic[tuple[Hash32, ...]]()
-        """Told of the hashes that the pool admits, in batches."""
+        """Publishes the hashes of transactions admitted to the pool, in batches."""
 
-    # -- what each kind of chain has
+    # -- implemented by each kind of chain
 
     @property
     @abstractmethod
@@ -98,12 +100,12 @@ class Chain(ABC):
     @property
     @abstractmethod
     def forks(self) -> Sequence[ForkAt]:
-        """The hard forks so far and to come, each from its first block on."""
+        """The past and scheduled hard forks with their activation heights."""
 
     @property
     @abstractmethod
     def executor(self) -> Executor:
-        """It recovers senders; what else it is for is the chain's own affair."""
+        """The executor, which provides state views and recovers transaction senders."""
 
     @property
     @abstractmethod
@@ -116,57 +118,60 @@ class Chain(ABC):
 
     @abstractmethod
     def next_env(self) -> BlockEnv:
-        """What the block after the head would be made with if that were now."""
+        """Return the environment that the next block would have if it were built now."""
 
     @abstractmethod
     def made(self, number: int) -> BlockAndReceipts | None:
-        """The block at a height; None if there is none yet, or no longer."""
+        """Return the block and receipts at a height, or None if absent or pruned."""
 
     @abstractmethod
     def number_of(self, digest: Hash32) -> int | None:
-        """The height of a final block."""
+        """Return the height of the final block with this hash, or None."""
 
     @abstractmethod
     def locate(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        """(height, position) of a transaction in a final block."""
+        """Return the block height and index of an included transaction, or None."""
 
     @abstractmethod
     def certificate(self, number: int) -> bytes | None:
-        """The encoded commit certificate; None for genesis."""
+        """Return a block's encoded commit certificate, or None for genesis."""
 
     @abstractmethod
     def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run what takes a while beside the loop."""
+        """Run slow work off the event loop."""
 
     @abstractmethod
     def submit(self, raws: Sequence[bytes]) -> Awaitable[list[Hash32 | TxError]]:
-        """Give transactions to the pool; one answer each, in order."""
+        """Submit transactions to the pool; return a hash or an error for each, in
+        order.
+        """
 
     @abstractmethod
     def pending(self) -> Awaitable[Pending]:
-        """What waits, executed on the newest state."""
+        """Return the pending block: the pool executed on the latest state."""
 
     @abstractmethod
     def status(self) -> dict[str, Any]:
-        """Round state, peers, sync: what `qbft_status` answers."""
+        """Return the round, peer and sync status for `qbft_status`."""
 
     def evidence(self) -> list[dict[str, Any]]:
-        """Double signatures on record."""
+        """Return the recorded evidence of equivocation (double signing)."""
         return []
 
     def public_nodes(self) -> list[dict[str, Any]]:
-        """Nodes that publish a URL: {address, url, at, signature, role}."""
+        """Return the nodes that publish a URL, as {address, url, at, signature, role}."""
         return []
 
     # -- reads
 
     async def read(self, work: Callable[[], T]) -> T:
-        """The result of a short read: at once where blocks and states are here, else on
-        a thread, which may wait for them."""
+        """Run a short read and return its result. It runs inline if the data is local,
+        and on a thread if the data must be fetched.
+        """
         return work()
 
     async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
-        """What a short read finds in the state after a block. Raises RpcError."""
+        """Run a short read on the state after a block. Raises RpcError."""
         _, view = await self.state_at(block_id)
         return await self.read(lambda: work(view))
 
@@ -181,11 +186,11 @@ class Chain(ABC):
 
     @property
     def oldest(self) -> int:
-        """The height from which no block is pruned."""
+        """The height of the oldest block that has not been pruned."""
         return 0
 
     def check_not_pruned(self, number: int) -> None:
-        """Raise RpcError, with geth's code and words, for a pruned block."""
+        """Raise RpcError with geth's code and message if the block is pruned."""
         if number < self.oldest:
             raise RpcError(
                 PRUNED_HISTORY,
@@ -193,11 +198,11 @@ class Chain(ABC):
             )
 
     def view(self, digest: Hash32) -> StateView:
-        """State after a block. Raises UnknownState."""
+        """Return the state after a block. Raises UnknownState."""
         return self.executor.view(digest)
 
     def block(self, number: int) -> Block | None:
-        """The block at a height alone."""
+        """Return the block at a height without its receipts, or None."""
         found = self.made(number)
         return None if found is None else found.block
 
@@ -207,14 +212,14 @@ class Chain(ABC):
         return None if block is None else block.header
 
     def senders(self, raws: Sequence[bytes]) -> list[Address]:
-        """Recover senders in bulk; blocks."""
+        """Recover the senders of raw transactions. This call blocks."""
         found = self.executor.recover(raws)
         if any(isinstance(info, TxError) for info in found):
             raise ValueError("a final block holds a transaction that has no sender")
         return [info.sender for info in found if not isinstance(info, TxError)]
 
     def validators(self, number: int) -> tuple[Address, ...]:
-        """The set that signs block `number` + 1, read from the state after it."""
+        """Return the validators of block `number` + 1, read from the preceding state."""
         block = self.block(number)
         if block is None:
             return ()
@@ -222,8 +227,9 @@ class Chain(ABC):
         return read_validators(lambda slot: view.slot(VALIDATOR_CONTRACT, slot)) or ()
 
     def blob_base_fee(self, excess_gas: int, number: int | None = None) -> int:
-        """What a unit of blob gas costs in a block, in wei; by itself the next one."""
-        if not excess_gas:  # by all rules: no state is read, which may be far away
+        """Return a block's blob base fee in wei. The default is the next block."""
+        # The fee is 1 under every fork, so a possibly remote lookup is avoided.
+        if not excess_gas:
             return 1
         height = self.head.number + 1 if number is None else number
         return BlobRules.of(fork_at(self.forks, height)).base_fee(excess_gas)
@@ -231,10 +237,9 @@ class Chain(ABC):
     # -- blocks by their ids
 
     def height_of(self, block_id: BlockId) -> int | None:
-        """The height of a block that is made; None when there is no such one, as the
-        pending one is not.
+        """Return a block's height, or None if it is pending or does not exist.
 
-        latest, safe and finalized are one: there are no reorganisations.
+        The tags latest, safe and finalized are equivalent, because there are no reorgs.
         """
         if block_id.digest is not None:
             return self.number_of(block_id.digest)
@@ -248,7 +253,7 @@ class Chain(ABC):
         return block_id.number if block_id.number <= head else None
 
     def require_block(self, block_id: BlockId) -> Block:
-        """An existing block. Raises RpcError if there is none, as above the head."""
+        """Return the block, or raise RpcError if it does not exist."""
         number = self.height_of(block_id)
         block = None if number is None else self.block(number)
         if block is None:
@@ -258,8 +263,9 @@ class Chain(ABC):
         return block
 
     def state_after(self, header: Header) -> StateView:
-        """The state after an existing block. Raises RpcError if it is pruned, or too
-        slow to reconstruct."""
+        """Return the state after an existing block. Raises RpcError if the state is
+        pruned or would take too long to reconstruct.
+        """
         try:
             return self.view(header.digest)
         except StateTooDistant as error:
@@ -272,8 +278,9 @@ class Chain(ABC):
             ) from None
 
     async def head_at(self, block_id: BlockId) -> BlockAndReceipts | None:
-        """The block with its receipts, including the pending one; None if there is
-        none. Raises RpcError."""
+        """Return a block with its receipts, or None if it does not exist. The pending
+        tag is supported. Raises RpcError.
+        """
         if block_id.tag == "pending":
             return (await self.pending()).head
         return await self.read(lambda: self._find(block_id))
@@ -285,7 +292,7 @@ class Chain(ABC):
     async def block_with(
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int] | None:
-        """The final block that holds a transaction, and its position there."""
+        """Return the block that contains a transaction and its index there, or None."""
         return await self.read(lambda: self._with(transaction_hash))
 
     def _with(self, transaction_hash: Hash32) -> tuple[BlockAndReceipts, int] | None:
@@ -294,27 +301,28 @@ class Chain(ABC):
         return None if place is None or found is None else (found, place[1])
 
     async def require_head(self, block_id: BlockId) -> BlockAndReceipts:
-        """As `head_at`. Raises RpcError if there is none."""
+        """Return a block with its receipts, or raise RpcError if it does not exist."""
         found = await self.head_at(block_id)
         if found is None:
             raise _not_found(block_id)
         return found
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
-        """Header and state of a block, including the pending one. Raises RpcError."""
+        """Return a block's header and state, also for the pending tag. Raises RpcError."""
         if block_id.tag == "pending":
             pending = await self.pending()
             return pending.head.block.header, pending.view
         return await self.read(lambda: self.require_state(block_id))
 
     def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
-        """Header and state of a block that is made. Raises RpcError."""
+        """Return the header and state of a final block. Raises RpcError."""
         header = self.require_block(block_id).header
         return header, self.state_after(header)
 
     async def state_to_come(self, sender: Address) -> tuple[BlockEnv, StateView]:
-        """The environment and state for a transaction that the sender signs now: the
-        next block, including pending transactions it may depend on."""
+        """Return the environment and state for the sender's next transaction, including
+        the pending transactions that it may depend on.
+        """
         if self.may_wait_for(sender):
             header, view = await self.state_at(PENDING)
             return BlockEnv.of(header), view
@@ -323,7 +331,7 @@ class Chain(ABC):
     # -- the pool
 
     def pooled(self, transaction_hash: Hash32) -> PooledTransaction | None:
-        """A transaction that waits."""
+        """Return the transaction from the pool, or None if it is not there."""
         entry = self.pool.get(transaction_hash)
         if entry is None:
             return None
@@ -336,19 +344,21 @@ class Chain(ABC):
         return self.pool.drops.get(transaction_hash)
 
     def pool_content(self) -> list[PooledTransaction]:
-        """All that wait, executable ones first."""
+        """Return all transactions in the pool, executable ones first."""
         content = self.pool.content()
         return _rows(content.pending, True) + _rows(content.queued, False)
 
     def may_wait_for(self, sender: Address) -> bool:
-        """Whether the sender's next transaction may need one that waits, and there are
-        at most MAX_RUN_FIRST."""
+        """Return whether the sender has pending transactions and the pool is small
+        enough (MAX_RUN_FIRST) to execute them first.
+        """
         is_waiting = self.pool.next_nonce(sender) is not None
         return is_waiting and len(self.pool) <= MAX_RUN_FIRST
 
     def next_nonce(self, sender: Address) -> int:
-        """The nonce after the sender's transactions, executable ones that wait
-        included. Raises RpcError."""
+        """Return the sender's next nonce, counting its executable pending transactions.
+        Raises RpcError.
+        """
         known = self.state_after(self.head).nonce(sender)
         return max(known, self.pool.next_nonce(sender) or 0)
 

@@ -1,4 +1,4 @@
-"""Filter objects, as eth_getLogs, eth_newFilter and eth_subscribe take them.
+"""Parses and applies the log filters of eth_getLogs, eth_newFilter and eth_subscribe.
 
 Source: go-ethereum eth/filters (api.go, filter.go).
 """
@@ -33,17 +33,17 @@ REVERSED_RANGE = "invalid block range params"
 
 @dataclass(frozen=True, slots=True)
 class Criteria:
-    """Which logs: any of the addresses, and per position any of the topics."""
+    """A log filter: the accepted addresses, and the accepted topics per position."""
 
     addresses: frozenset[Address]
     topics: tuple[frozenset[Hash32], ...]
 
     def __len__(self) -> int:
-        """How many addresses and topics are named."""
+        """Return the total number of addresses and topics in the filter."""
         return len(self.addresses) + sum(map(len, self.topics))
 
     def is_match(self, log: Log) -> bool:
-        """Whether the log is wanted."""
+        """Return whether the log matches the filter."""
         if self.addresses and log.address not in self.addresses:
             return False
         if len(self.topics) > len(log.topics):
@@ -54,7 +54,7 @@ class Criteria:
         )
 
     def is_possible(self, bloom: bytes) -> bool:
-        """Whether a block of this bloom may hold a wanted log."""
+        """Return whether a block with this logs bloom may contain a matching log."""
         if bloom == NO_LOGS:
             return False
         bits = int.from_bytes(bloom, "big")
@@ -63,14 +63,14 @@ class Criteria:
 
 @lru_cache(CACHED_CRITERIA)
 def _masks(criteria: Criteria) -> list[list[int]]:
-    """The bits of each address and topic, for those of which one has to be there."""
+    """Return the filter's bloom masks in groups; one mask of each group must match."""
     groups = (criteria.addresses, *criteria.topics)
     return [[bits_of(item) for item in group] for group in groups if group]
 
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """Logs that somebody waits for: which ones, in blocks of which heights."""
+    """An installed log filter or subscription: its criteria and optional block range."""
 
     criteria: Criteria
     first: int | None = None
@@ -80,15 +80,16 @@ class Watched:
         return len(self.criteria)
 
     def within(self, head: int) -> tuple[int, int]:
-        """The first and the last block that are there; without a first one it begins at
-        the newest."""
+        """Return the filter's block range, clamped to the head. Both ends default to
+        it.
+        """
         first = head if self.first is None else self.first
         return first, head if self.last is None else min(self.last, head)
 
     def logs_of(
         self, block: Block, receipts: Iterable[bytes], are_removed: bool = False
     ) -> list[dict[str, Any]]:
-        """The wanted logs of a block that is new, or is taken away."""
+        """Return the matching logs of a block that was added or reverted."""
         number = block.header.number
         is_early = self.first is not None and number < self.first
         if is_early or (self.last is not None and number > self.last):
@@ -98,7 +99,7 @@ class Watched:
 
 
 def parse_criteria(request: Mapping[str, Any]) -> Criteria:
-    """Address and topics of a filter object. Raises RpcError."""
+    """Parse the addresses and topics of a filter object. Raises RpcError."""
     raw = request.get("address")
     listed = raw if isinstance(raw, list) else [] if raw is None else [raw]
     if len(listed) > MAX_ADDRESSES:
@@ -113,8 +114,7 @@ def parse_criteria(request: Mapping[str, Any]) -> Criteria:
 
 
 def _choices(raw: Any) -> frozenset[Hash32]:
-    """Topics that match at one position; none where anything will do, as with a null
-    among them."""
+    """Parse the topics for one position. A null is a wildcard, and gives an empty set."""
     listed = raw if isinstance(raw, list) else [raw]
     if len(listed) > MAX_TOPIC_CHOICES:
         raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics a position")
@@ -123,7 +123,7 @@ def _choices(raw: Any) -> frozenset[Hash32]:
 
 
 def parse_watched(request: Mapping[str, Any], head: int) -> Watched:
-    """A filter object for what is to come. Raises RpcError."""
+    """Parse a filter object for a subscription or installed filter. Raises RpcError."""
     is_ranged = check_range_or_hash(request)
     first = _bound(request, "fromBlock") if is_ranged else None
     last = _bound(request, "toBlock") if is_ranged else None
@@ -133,7 +133,9 @@ def parse_watched(request: Mapping[str, Any], head: int) -> Watched:
 
 
 def check_range_or_hash(request: Mapping[str, Any]) -> bool:
-    """Whether it asks for a range: else for the block of a hash. Raises RpcError."""
+    """Return True for a filter by block range, and False for one by block hash. Raises
+    RpcError if it specifies both.
+    """
     if request.get("blockHash") is None:
         return True
     if request.get("fromBlock") is None and request.get("toBlock") is None:
@@ -145,7 +147,7 @@ def check_range_or_hash(request: Mapping[str, Any]) -> bool:
 
 
 def _bound(request: Mapping[str, Any], name: str) -> int | None:
-    """The height; None for the newest block, whichever that will be."""
+    """Return one end of a filter's block range, or None for the latest block."""
     value = request.get(name)
     if value is None:
         return None
@@ -158,7 +160,7 @@ def _bound(request: Mapping[str, Any], name: str) -> int | None:
 def logs_of(
     block: Block, receipts: Iterable[bytes], criteria: Criteria
 ) -> list[dict[str, Any]]:
-    """The wanted logs of a block, in order."""
+    """Return the matching logs of a block in order."""
     if not criteria.is_possible(block.header.logs_bloom):
         return []
     receipts = list(receipts)

@@ -40,13 +40,13 @@ logger = logging.getLogger(__name__)
 Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
 Methods: TypeAlias = Mapping[str, Handler]
 BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
-"""Parameters of many requests -> the result of each, or the RpcError it deserves."""
+"""A handler that maps the parameters of many requests to a result or RpcError each."""
 Proceed: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
 BATCH_TIME_S = 30.0
 MAX_BATCH_BYTES = 25_000_000
-"""Total size of a batch's answers; this and the time limit are geth's."""
+"""Maximum total size of a batch's responses. It matches geth, as does BATCH_TIME_S."""
 SLOW = frozenset(
     {
         "eth_call",
@@ -59,19 +59,23 @@ SLOW = frozenset(
 )
 ONE_BY_ONE = "one by one"
 MAX_VALUES = 100_000
-"""JSON values in one message. A value of two bytes takes seventy once it is parsed."""
+"""Maximum number of JSON values in a message. A two-byte value takes seventy bytes of
+memory once it is parsed.
+"""
 MAX_REFUSED_IDS = 10_000
-"""Requests of an oversized batch that are refused under their own id."""
+"""Maximum number of requests in an oversized batch that get an error with their id."""
 STARTED_TOGETHER = 32
-"""Calls of a batch that are started in one iteration of the event loop."""
+"""Maximum number of a batch's calls that start in one iteration of the event loop."""
 SLOW_BULK_CALLS = 32
-"""Calls per invocation of a slow bulk handler, which parses them on the event loop."""
+"""Maximum number of calls per invocation of a slow bulk handler, which parses them on
+the event loop.
+"""
 MAX_NESTING = 100
-"""Levels that are encoded in one go; orjson takes 254."""
+"""Maximum nesting depth encoded in one orjson call. orjson's own limit is 254."""
 
 
 class Summary(NamedTuple):
-    """A message as the limits see it. An invalid request has the method ""."""
+    """The methods and ids of a message. An invalid request has the method ""."""
 
     methods: list[str]
     ids: list[Any]
@@ -87,7 +91,7 @@ class Summary(NamedTuple):
 
 
 async def _never_wait() -> None:
-    """In-process callers have the event loop to themselves."""
+    """Return immediately, because in-process callers do not share the event loop."""
 
 
 class Dispatcher:
@@ -105,15 +109,17 @@ class Dispatcher:
         self.requests: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
         self.cache: ResponseCache | None = None
-        """Set it where state changes with blocks alone."""
+        """The response cache. Set it only for chains whose state changes only by
+        blocks.
+        """
 
     @property
     def methods(self) -> frozenset[str]:
-        """The names of all methods, except those of single connections."""
+        """The names of all methods, except the per-connection subscription methods."""
         return frozenset(self._methods)
 
     def handlers(self, names: Iterable[str]) -> Methods:
-        """The handlers of these methods."""
+        """Return the handlers of the named methods."""
         return {name: self._methods[name] for name in names}
 
     def extend(self, methods: Methods) -> None:
@@ -124,7 +130,7 @@ class Dispatcher:
             self._bulk.pop(name, None)
 
     def summarize(self, body: bytes) -> Summary:
-        """Return what the limits need to know of a message, valid or not."""
+        """Return the methods and ids of a message, even if it is invalid."""
         if _has_too_many_values(body):
             return _summary_by_edges(body)
         try:
@@ -140,10 +146,11 @@ class Dispatcher:
     async def answer(
         self, body: bytes, extra: Methods | None = None, proceed: Proceed = _never_wait
     ) -> bytes | None:
-        """The answer to one HTTP body or WebSocket message; None for notifications.
+        """Return the response to an HTTP body or WebSocket message, or None if it holds
+        only notifications.
 
-        `extra` are methods that only this connection has (subscriptions). `proceed` is
-        awaited before each call of a batch, so that other work can run in between.
+        `extra` holds per-connection methods (subscriptions). `proceed` is awaited
+        before each call of a batch, so that other work can run in between.
         """
         if _has_too_many_values(body):
             words = f"more than {MAX_VALUES:,} values in {len(body):,} bytes"
@@ -171,7 +178,7 @@ class Dispatcher:
                 batch.put(at, cached)
             else:
                 groups.setdefault(self._group_of(request) or at, []).append(at)
-        if len(groups) == 1:  # a task would take as long as a short call
+        if len(groups) == 1:  # Creating a task would cost as much as a short call.
             await self._answer_group(*groups.popitem(), batch)
         elif groups:
             async with asyncio.TaskGroup() as tasks:
@@ -193,7 +200,9 @@ class Dispatcher:
     async def _answer_group(
         self, name: str | int, group: list[int], batch: "_Batch"
     ) -> None:
-        """Answer requests one part after another, while the batch has time and room."""
+        """Answer a group of requests in chunks, within the batch's time and size
+        limits.
+        """
         is_bulk = isinstance(name, str) and name in self._bulk
         size = 1 if not is_bulk else SLOW_BULK_CALLS if name in SLOW else len(group)
         until_s = time.monotonic() + BATCH_TIME_S
@@ -239,7 +248,7 @@ class Dispatcher:
         try:
             if handler is None:
                 raise method_not_found(name)
-            # The handler takes the state of this head before anything else can run.
+            # The handler reads this head's state before any other task can run.
             block = self.cache.block() if self.cache else None
             result = self._stored(name, params, await handler(params), block)
         except RpcError as error:
@@ -295,7 +304,7 @@ class _Batch:
 
     @property
     def is_full(self) -> bool:
-        """Whether the answers have exceeded MAX_BATCH_BYTES."""
+        """Whether the responses have exceeded MAX_BATCH_BYTES."""
         return self._bytes > MAX_BATCH_BYTES
 
     def fail(self, part: list[int], error: RpcError) -> None:
@@ -305,7 +314,7 @@ class _Batch:
                 self._parts[at] = _encode(_failure(_id_of(self.requests[at]), error))
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
-        """The answer to a request; None for a notification."""
+        """Store the response to the request at index `at`; None means a notification."""
         if answer is None:
             return
         part = _encode(answer)
@@ -316,7 +325,7 @@ class _Batch:
         self._parts[at] = part
 
     def encoded(self) -> bytes | None:
-        """The answer to the batch; None if it has only notifications."""
+        """Return the encoded response, or None if the batch holds only notifications."""
         given = [part for part in self._parts if part]
         return b"[" + b",".join(given) + b"]" if given else None
 
@@ -347,7 +356,7 @@ def _has_too_many_values(body: bytes) -> bool:
 
 
 def _values_in(body: bytes) -> int:
-    """An estimate of the number of values in the body, never too high."""
+    """Estimate the number of JSON values in the body by counting commas and brackets."""
     return 1 + sum(map(body.count, (b",", b"[", b"{")))
 
 
@@ -370,7 +379,7 @@ def _method_of(request: Any) -> str:
 
 
 def _name_of(request: Any) -> str:
-    """The method of a valid request, else ""."""
+    """Return the method name of a valid request, or an empty string."""
     try:
         return _envelope(request)[1]
     except RpcError:
@@ -403,8 +412,9 @@ def _envelope(request: Any) -> tuple[Any, str, Any]:
 
 
 def _is_too_deep(params: Any) -> bool:
-    """True if the parameters are nested too deeply; fast for the usual ones: strings
-    and objects of strings."""
+    """Return whether the parameters are nested deeper than MAX_DEPTH. Strings and
+    objects of strings take a fast path.
+    """
     if type(params) is not list:
         return is_deeper(params, MAX_DEPTH)
     for param in params:
@@ -415,7 +425,7 @@ def _is_too_deep(params: Any) -> bool:
 
 
 def _id_of(request: Any) -> Any:
-    """The id for the answer; None if it is invalid."""
+    """Return the request's id, or None if it is missing or invalid."""
     found = request.get("id") if isinstance(request, dict) else None
     if type(found) is str:
         return found if len(found) <= MAX_ID_CHARACTERS else None
@@ -434,9 +444,9 @@ def _encode(answer: Any) -> bytes:
 
 
 def _with_parts_encoded(answer: Any) -> Any:
-    """The same value, with levels deeper than MAX_NESTING already encoded.
+    """Pre-encode the parts of a value that are nested deeper than MAX_NESTING.
 
-    Not recursive, because a trace is as deep as its calls: twice a thousand levels.
+    This is iterative, because a call trace can be two thousand levels deep.
     """
     parts: list[tuple[Any, Any, Any]] = []
     level: list[Any] = [answer]

@@ -51,7 +51,7 @@ class RpcError(Exception):
         self.data = data
 
     def to_json(self) -> dict[str, Any]:
-        """The `error` member of the response."""
+        """Return the `error` member of the JSON-RPC response."""
         answer: dict[str, Any] = {"code": self.code, "message": self.message}
         if self.data is not None:
             answer["data"] = self.data
@@ -59,35 +59,35 @@ class RpcError(Exception):
 
 
 def invalid_params(message: str) -> RpcError:
-    """-32602."""
+    """Return an "invalid params" error (-32602)."""
     return RpcError(INVALID_PARAMS, message)
 
 
 def method_not_found(name: object) -> RpcError:
-    """-32601, in geth's wording."""
+    """Return a "method not found" error (-32601) with geth's message."""
     return RpcError(
         METHOD_NOT_FOUND, f"the method {name} does not exist/is not available"
     )
 
 
 def server_error(message: str) -> RpcError:
-    """-32000."""
+    """Return a generic server error (-32000)."""
     return RpcError(SERVER_ERROR, message)
 
 
 def error_answer(code: int, message: str) -> bytes:
-    """The response to something that is not a valid request."""
+    """Return an encoded error response with a null id, for an invalid request."""
     # Headers are decoded with surrogates, which JSON cannot hold.
     error = RpcError(code, message.encode(errors="replace").decode()).to_json()
     return orjson.dumps({"jsonrpc": "2.0", "id": None, "error": error})
 
 
-# How geth refuses transactions, which wallets and libraries match; numbers are appended
-# here. Source: core/error.go and core/txpool/errors.go of go-ethereum.
+# Wallets and libraries match geth's messages for rejected transactions, so details are
+# only appended. Source: core/error.go and core/txpool/errors.go of go-ethereum.
 
 TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
 LEGACY_LIST = 0xC0
-"""From here on, the first byte is that of a list, not of a type."""
+"""A first byte of at least this value starts the RLP list of a legacy transaction."""
 
 GETH_WORDS = {
     ErrorKind.MALFORMED: "invalid transaction",
@@ -118,9 +118,11 @@ GETH_WORDS = {
 
 
 def unknown_type(raw: bytes, has_blobs: bool = False) -> str:
-    """The error for a transaction type that this chain does not support, however the
-    rest looks; empty for others. With its blobs, a transaction would exceed the size
-    limit."""
+    """Return the error message for an unsupported transaction type, or an empty string.
+
+    Only the first byte is checked, because a transaction with its blobs would otherwise
+    be rejected for its size.
+    """
     if not raw or raw[0] >= LEGACY_LIST or raw[0] in TYPES:
         return ""
     kind = raw[0]
@@ -132,8 +134,9 @@ def unknown_type(raw: bytes, has_blobs: bool = False) -> str:
 
 
 def refused(error: TxError, more: str = "") -> RpcError:
-    """The answer to who sent the transaction: geth's message, then the numbers; a
-    pool's own message has both already."""
+    """Return the error for a rejected transaction: geth's message, then the details.
+    Messages from the pool already have this form.
+    """
     message, words = error.message, ""
     if isinstance(error.kind, ErrorKind):
         words = GETH_WORDS.get(error.kind, "")

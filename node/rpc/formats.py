@@ -35,7 +35,7 @@ WAITING = PositionInBlock()
 
 
 def header_json(header: Header) -> dict[str, Any]:
-    """A header as in newHeads notifications; a block adds transactions and size."""
+    """Format a header as in newHeads notifications."""
     return {
         "number": hex(header.number),
         "hash": hex_data(header.digest),
@@ -63,7 +63,7 @@ def header_json(header: Header) -> dict[str, Any]:
 
 
 def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any]:
-    """A block with whole transactions if senders are given, else with their hashes."""
+    """Format a block, with full transactions if `senders` is given, else with hashes."""
     transactions: list[Any]
     if senders is None:
         transactions = [hex_data(h) for h in block.transaction_hashes()]
@@ -84,12 +84,12 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
 
 
 def places_of(block: Block) -> list[PositionInBlock]:
-    """The position of every transaction of a block."""
+    """Return the position of every transaction in a block."""
     return [place_of(block.header, at) for at in range(len(block.transactions))]
 
 
 def place_of(header: Header, position: int) -> PositionInBlock:
-    """The position of one transaction of a final block."""
+    """Return the position of one transaction in a final block."""
     return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
 
@@ -99,7 +99,7 @@ def transaction_json(
     place: PositionInBlock,
     header: Header | None,
 ) -> dict[str, Any]:
-    """A transaction; without a header it is pending."""
+    """Format a transaction. `header` is None for a pending transaction."""
     base_fee = header.base_fee_per_gas if header else None
     price = (
         transaction.max_fee
@@ -156,14 +156,15 @@ def transaction_json(
 
 
 def waiting_json(entry: PooledTransaction) -> dict[str, Any]:
-    """A transaction of the pool."""
+    """Format a transaction from the pool."""
     transaction = decode_transaction(entry.raw)
     return transaction_json(transaction, entry.info.sender, WAITING, None)
 
 
 def admitted_json(chain: Chain, transaction: Hash32) -> dict[str, Any] | None:
-    """A recently admitted transaction as pending, though it may be in a block by now;
-    None if it is gone."""
+    """Format a recently admitted transaction as pending, even if it is in a block by
+    now. Return None if it was dropped.
+    """
     entry = chain.pooled(transaction)
     if entry is not None:
         return waiting_json(entry)
@@ -190,7 +191,7 @@ def receipts_json(
     senders: Sequence[Address],
     blob_base_fee: int = 1,
 ) -> list[dict[str, Any]]:
-    """The receipts of a whole block, in which a unit of blob gas cost this much."""
+    """Format all receipts of a block."""
     before = Before()
     answer = []
     for position, sender in enumerate(senders):
@@ -210,7 +211,7 @@ def receipt_json(
     before: Before,
     blob_base_fee: int = 1,
 ) -> dict[str, Any]:
-    """One receipt of a block."""
+    """Format the receipt of one transaction in a block."""
     transaction = decode_transaction(block.transactions[position])
     place = place_of(block.header, position)
     blobs = {
@@ -260,7 +261,7 @@ def _outcome(receipt: Receipt, gas_used: int) -> dict[str, Any]:
 def log_json(
     log: Log, transaction_hash: Hash32, place: PositionInBlock, log_index: int
 ) -> dict[str, Any]:
-    """One log of a final block."""
+    """Format one log of a final block."""
     return {
         "address": hex_data(log.address),
         "topics": [hex_data(topic) for topic in log.topics],
@@ -276,7 +277,7 @@ def log_json(
 
 
 def contract_address(sender: Address, nonce: int) -> Address:
-    """The address of a contract made by CREATE (yellow paper, section 7)."""
+    """Return the address of a contract created by CREATE (yellow paper, section 7)."""
     return Address(keccak256(rlp.encode([sender, rlp.from_int(nonce)]))[12:])
 
 

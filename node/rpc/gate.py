@@ -1,10 +1,10 @@
-"""The limits that a JSON-RPC message passes, whether it came by HTTP or WebSocket.
+"""Applies rate, memory and overload limits to JSON-RPC over HTTP and WebSocket.
 
     reply = await gate.answer(body, client_address)
 
 A message is classified by its parsed methods, charged to its client's rate limit with
-one token per call, and queued (`scheduler.py`). A refusal is error -32005 under the id
-of each request, because clients match responses by nothing else.
+one token per call, and queued (`scheduler.py`). A refusal is error -32005 with the id
+of each request, because clients match responses to requests only by id.
 """
 
 import math
@@ -23,14 +23,15 @@ from chandlery.node.rpc.scheduler import (
 )
 
 MAX_BUCKETS = 4_096
-"""Client addresses whose rate is remembered."""
+"""Maximum number of client addresses that are tracked for rate limiting."""
 SMALL_REQUEST_BYTES = 16_384
 MAX_REQUESTS_BYTES = 64_000_000
-"""Memory for all requests that are being received or answered. The first
-SMALL_REQUEST_BYTES of each are free, so that large ones cannot lock out small ones."""
+"""Maximum memory for all requests in progress. The first SMALL_REQUEST_BYTES of each
+are not counted, so that large requests cannot lock out small ones.
+"""
 SMALL_RESPONSE_BYTES = 65_536
 MAX_UNREAD_BYTES = 128_000_000
-"""Memory for all responses that their clients have not read yet."""
+"""Maximum memory for all responses that clients have not read yet."""
 
 REFUSALS = {
     "rate": "too many requests from this address",
@@ -60,13 +61,15 @@ class PendingRequests:
 
 
 class UnreadResponses:
-    """Limits the memory of responses. Whoever holds one adds it to `held_bytes`."""
+    """Limits the memory of unread responses. Callers add their sizes to `held_bytes`."""
 
     def __init__(self) -> None:
         self.held_bytes = 0
 
     def fits(self, answer: bytes) -> bool:
-        """A small response always fits, and so does a single one of any size."""
+        """Return whether a response fits. Small responses always do, and so does a
+        response of any size when no other is held.
+        """
         is_small = len(answer) <= SMALL_RESPONSE_BYTES
         all_bytes = self.held_bytes + len(answer)
         return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_BYTES
@@ -77,7 +80,7 @@ class Reply(NamedTuple):
 
     body: bytes | None
     retry_after_s: int = 0
-    """Above zero for a refusal."""
+    """Seconds until the client may retry a refused message; 0 if it was not refused."""
 
 
 class RequestGate:
@@ -100,10 +103,10 @@ class RequestGate:
     async def answer(
         self, body: bytes, client: str, extra: Methods | None = None
     ) -> Reply:
-        """Answer a message; `extra` are the methods of its connection alone."""
+        """Answer a message. `extra` holds the methods specific to its connection."""
         summary = await self._summarize(body)
         if wait_s := self._charge(client, len(summary.methods)):
-            # Queued as a read, or a client that retries at once would fill the loop.
+            # The refusal is queued too, so that rapid retries cannot saturate the loop.
             await self.scheduler.admit(Ticket(Priority.READ))
             return self._refusal(summary, "rate", math.ceil(wait_s))
         ticket = Ticket(priority_of(summary.methods))
@@ -120,15 +123,17 @@ class RequestGate:
         return self._refusal(await self._summarize(body), "request_memory")
 
     async def _summarize(self, body: bytes) -> Summary:
-        """The parsed message is not kept while it waits: it may take forty times the
-        memory of its bytes, and parsing a usual one again takes microseconds."""
+        """Summarize a message without keeping its parsed form, which can take forty
+        times as much memory. Parsing a typical message again takes only microseconds.
+        """
         if len(body) > SMALL_REQUEST_BYTES:
             await self.scheduler.proceed(Ticket(Priority.POLL))
         return self._dispatcher.summarize(body)
 
     def _charge(self, client: str, calls: int) -> float:
-        """Return 0, or the seconds until the client may ask again. A batch overdraws
-        the bucket, so that one with more calls than the rate can pass at all."""
+        """Charge the client's rate limit; return 0 or the seconds until it may retry. A
+        batch may overdraw the bucket, so that one larger than the bucket can pass.
+        """
         bucket = self._buckets[client]
         if wait_s := bucket.spend(1):
             bucket.spend(-1)

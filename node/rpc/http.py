@@ -31,27 +31,29 @@ logger = logging.getLogger(__name__)
 
 JSON = "application/json"
 KEEPALIVE_S = 75.0
-"""Time for an idle connection to send the head of a request; nginx's default."""
+"""Time allowed for an idle connection to send request headers (nginx's default)."""
 BODY_TIMEOUT_S = 30.0
-"""Time for a request's body to arrive; geth's read timeout."""
+"""Time allowed for a request's body to arrive (geth's read timeout)."""
 LINGER_S = 5.0
 """The rest of a refused body is discarded for this long, so that a client that is still
 sending can read the refusal."""
 MAX_HEAD_BYTES = 16_384
-"""The request line and the headers together."""
+"""Maximum total size of the request line and the headers."""
 MAX_PIPELINED_BYTES = 2_000_000
-"""What a client may send ahead while one of its requests is being answered."""
+"""Maximum number of bytes that a client may pipeline while a request is in progress."""
 PIECE_BYTES = 262_144
-"""Bodies are decompressed and written in pieces, between which other work runs."""
+"""Chunk size for decompressing and writing bodies. Other work runs between chunks."""
 PIECE_TIME_S = 30.0
-"""A client that reads less than a piece in this time is disconnected."""
+"""A client that reads less than PIECE_BYTES in this time is disconnected."""
 HALF_CLOSED_POLL_S = 0.05
-"""Interval at which a connection that sends no more is closed if it is idle."""
+"""Interval at which a half-closed connection is checked, and closed if it is idle."""
 MIN_COMPRESSED_BYTES = 16_384
 GZIP_OR_ZLIB, RAW_DEFLATE = 47, -15
 """Values of zlib's `wbits`."""
 NO_LOG: Any = None
-"""Turns aiohttp's access log off, which its annotation does not allow for."""
+"""Disables aiohttp's access log. It is typed Any because aiohttp's annotation rejects
+None.
+"""
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -69,14 +71,15 @@ def refusal(status: int, message: str, code: int = INVALID_REQUEST) -> web.Respo
 def retry_later(body: bytes, after_s: int = 1) -> web.Response:
     """Return a refusal that clients retry. ethers retries status 429 only."""
     response = json_response(body, 429)
-    # ethers reads a number without a leading zero as milliseconds and would use up its
-    # retries at once. With the zero it backs off exponentially (its utils/fetch.ts).
+    # ethers reads a number without a leading zero as milliseconds, and would exhaust
+    # its retries immediately. With the zero it backs off exponentially
+    # (utils/fetch.ts).
     response.headers["Retry-After"] = f"0{after_s}"
     return response
 
 
 def last_words(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
-    """Return the bytes of a refusal for a connection that has no request."""
+    """Return a raw HTTP error response, for use when no request could be parsed."""
     body = error_answer(code, message)
     head = (
         f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {JSON}\r\n"
@@ -86,7 +89,7 @@ def last_words(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
 
 
 class HttpServer(web.Server):
-    """Creates a `Connection` for each client; `open` has those that have not ended."""
+    """A server that creates a `Connection` per client, and tracks them in `open`."""
 
     def __init__(self, handler: Handler) -> None:
         super().__init__(handler, request_factory=_new_request)
@@ -99,7 +102,7 @@ class HttpServer(web.Server):
     async def close(self, timeout_s: float) -> None:
         """Complete the running requests, then end every connection."""
         self.pre_shutdown()
-        await self.shutdown(timeout_s / 2)  # it waits twice
+        await self.shutdown(timeout_s / 2)  # aiohttp applies the timeout twice.
         for connection in list(self.open):
             connection.abort()
 
@@ -124,7 +127,7 @@ class Connection(web.RequestHandler):
             server,
             loop=server.loop,
             access_log=NO_LOG,
-            auto_decompress=False,  # `read_body` does it, within the limits
+            auto_decompress=False,  # `read_body` decompresses within the size limits.
             keepalive_timeout=KEEPALIVE_S,
             lingering_time=LINGER_S,
             max_line_size=MAX_HEAD_BYTES,
@@ -149,7 +152,8 @@ class Connection(web.RequestHandler):
             self._socket.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._socket = cast("asyncio.Transport", transport)  # uvloop's is no subclass
+        # uvloop's transports do not subclass asyncio.Transport.
+        self._socket = cast("asyncio.Transport", transport)
         self._server.open.add(self)
         super().connection_made(transport)
 
@@ -171,8 +175,9 @@ class Connection(web.RequestHandler):
             super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
             super().connection_lost(None)
             if self._is_malformed or not self._is_idle:
-                # Each parse error is a young cycle that holds its bytes. The task's
-                # frames refer to it until this call has returned.
+                # Each parse error leaves a reference cycle that holds its bytes.
+                # Collect it later, because the task's frames refer to it until this
+                # call returns.
                 self._server.loop.call_soon(gc.collect, 1)
 
     def data_received(self, data: bytes) -> None:
@@ -182,7 +187,8 @@ class Connection(web.RequestHandler):
             self._end(400, f"the request's target is not a URL: {shown(str(error))}")
         self._allowed_bytes -= len(data)
         if self._allowed_bytes < 0:
-            # If these bytes completed a head, its request begins before the check.
+            # Defer the check, so that a request whose headers just completed starts
+            # first.
             asyncio.get_running_loop().call_soon(self._check_allowance)
 
     def _check_allowance(self) -> None:
@@ -206,7 +212,8 @@ class Connection(web.RequestHandler):
         return True
 
     def _close_if_done(self) -> None:
-        if self._is_idle or self._allowed_bytes == math.inf:  # nothing more will come
+        # The client will send no more data.
+        if self._is_idle or self._allowed_bytes == math.inf:
             self.force_close()
         elif self.transport is not None:
             self.eof_received()
@@ -231,7 +238,7 @@ class Connection(web.RequestHandler):
     async def start(self) -> None:
         try:
             await super().start()
-        except ValueError as error:  # from the constructor of the request
+        except ValueError as error:  # aiohttp's request constructor raises this.
             self._is_idle = True
             self._end(400, f"the request's target is not a URL: {shown(str(error))}")
         finally:
@@ -260,7 +267,7 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a malformed request quietly; log only the node's own faults."""
+        """Reject a malformed request without logging; log only internal errors."""
         if status < 500:
             self._is_malformed = self._is_idle = True
             reason = shown((message or "").partition("\n")[0])
@@ -270,7 +277,8 @@ class Connection(web.RequestHandler):
             self._is_idle = not request.writer.output_size
             self._end(500, "internal error; see the node's log", INTERNAL_ERROR)
         drop_frames(exc)
-        raise ConnectionError("the connection is closed")  # aiohttp sends nothing more
+        # This stops aiohttp from sending a response of its own.
+        raise ConnectionError("the connection is closed")
 
 
 class BodyRefused(Exception):
@@ -304,7 +312,7 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
             size += len(piece)
     except BaseException:
         gate.requests.resize(size, 0)
-        pieces.clear()  # the traceback holds this frame
+        pieces.clear()  # The traceback keeps this frame alive.
         raise
     cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
     return b"".join(pieces)
@@ -324,7 +332,7 @@ async def _received(request: web.BaseRequest, most: int) -> AsyncIterator[bytes]
     content, loop = request.content, asyncio.get_running_loop()
     deadline_s = loop.time() + BODY_TIMEOUT_S
     try:
-        while not content.is_eof():  # most bodies come with their head
+        while not content.is_eof():  # Most bodies arrive together with their headers.
             async with asyncio.timeout_at(deadline_s):
                 piece = await content.readany()
             if content.total_bytes > most:
@@ -402,7 +410,8 @@ async def send(
 
 
 def _wants_gzip(request: web.BaseRequest) -> bool:
-    """Only browsers get compressed responses. They may be far away, while programs
-    near the node would lose time."""
+    """Return whether to compress the response. Only browsers get gzip, because they may
+    be on slow links, whereas it would only delay programs close to the node.
+    """
     headers = request.headers
     return "Sec-Fetch-Mode" in headers and "gzip" in headers.get("Accept-Encoding", "")

@@ -1,11 +1,12 @@
-"""Serves web pages on the JSON-RPC port, published by packages as `chandlery.pages`.
+"""Serves the web pages that packages publish as `chandlery.pages` entry points.
 
-An entry point's name is the path of its page (`shop`: /shop/). Its files are served by
-`chandlery_common.pages`. `/NAME/static/config.json` is made here:
-which chain this is, and what NAME.json in the node's directory adds (for the shop: its
-address, left there by `chandlery shop deploy`). `/NAME/static/interfaces.json` has the
-contracts' interfaces that packages publish as `chandlery.interfaces` (a function that
-gives the usual JSON ABI), by selector and topic, so that a page decodes without keccak.
+An entry point's name is its page's path on the JSON-RPC port (`shop` is served at
+/shop/), and `chandlery_common.pages` loads its files. Two files are generated here.
+`/NAME/static/config.json` identifies the chain and includes NAME.json from the node's
+directory, where `chandlery shop deploy` records the shop's address.
+`/NAME/static/interfaces.json` holds the contract ABIs that packages publish as
+`chandlery.interfaces` (a function that returns a JSON ABI). They are keyed by selector
+and topic, so that a page can decode calls and events without keccak.
 """
 
 import logging
@@ -33,10 +34,12 @@ from chandlery.node.rpc.http import JSON
 INTERFACES = "chandlery.interfaces"
 MAX_NOTE_BYTES = 64 * 1024
 MAX_PUBLISHED = 16
-"""Nodes in a policy: as many as the shop's page asks."""
+"""Maximum number of public nodes in the Content-Security-Policy. The shop page queries
+at most this many.
+"""
 GENESIS = "genesis.json"
 QUERY_SAFE = "%&=+/:@,;"
-"""Characters of a query that a redirect repeats as they are."""
+"""Characters of a query string that are not percent-encoded in a redirect."""
 POLICY = "Content-Security-Policy"
 HEADERS = {
     "Referrer-Policy": "no-referrer",
@@ -48,14 +51,15 @@ logger = logging.getLogger(__name__)
 
 
 def published_pages() -> Mapping[str, Mapping[str, File]]:
-    """The files of every page, by the page's name and the path below it."""
+    """Return the files of every page, keyed by page name and then by relative path."""
     return {e.name: published_page(e.name) for e in entry_points(group=GROUP)}
 
 
 @cache
 def published_interfaces() -> Mapping[str, Any]:
-    """Contract -> {"functions": {selector: entry}, "events": {topic: entry}}; an entry
-    has a name and inputs, with types as in signatures."""
+    """Return each contract's ABI as {"functions": {selector: entry}, "events": {topic:
+    entry}}. An entry has a name and inputs with canonical types.
+    """
     return {
         entry.name: _by_selector(entry.load()())
         for entry in entry_points(group=INTERFACES)
@@ -63,7 +67,7 @@ def published_interfaces() -> Mapping[str, Any]:
 
 
 class Pages:
-    """What a port answers to GET, beside JSON-RPC."""
+    """The web pages that a JSON-RPC port serves."""
 
     def __init__(
         self,
@@ -72,8 +76,9 @@ class Pages:
         without: Collection[str] = (),
         public_urls: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """Every published page but those `without`. `facts` is this node's part of
-        config.json; `public_urls` are those that nodes publish now."""
+        """Load every published page except those in `without`. `facts` is this node's
+        part of config.json. `public_urls` returns the URLs that nodes publish.
+        """
         genesis = None if directory is None else directory / GENESIS
         self._genesis = b""
         if genesis is not None and genesis.exists():
@@ -90,10 +95,11 @@ class Pages:
         return self._pages.keys()
 
     def find(self, request: web.BaseRequest) -> web.Response | None:
-        """The response, if the path is one of theirs."""
+        """Return the response for a page's path, or None for any other path."""
         name, *below = request.path.removeprefix("/").split("/", 1)
         if name == GENESIS and not below and self._genesis:
-            return _response(self._genesis, JSON, HEADERS)  # for `join URL`
+            # `chandlery join URL` fetches this file.
+            return _response(self._genesis, JSON, HEADERS)
         page = self._pages.get(name)
         return (
             None if page is None else page.answer(request, "".join(below), bool(below))
@@ -101,7 +107,7 @@ class Pages:
 
 
 class _Page:
-    """Serves the files of one folder; its note is read at each request."""
+    """The files of one page, with a config.json that is generated per request."""
 
     def __init__(
         self,
@@ -121,7 +127,7 @@ class _Page:
     def answer(
         self, request: web.BaseRequest, path: str, is_folder: bool
     ) -> web.Response:
-        """What lies at a path below the page."""
+        """Return the response for a path relative to the page."""
         if not is_folder:  # relative URLs need the slash
             query = quote(
                 request.rel_url.raw_query_string, QUERY_SAFE, errors="replace"
@@ -130,7 +136,8 @@ class _Page:
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
             answer = _json({**self._facts, **self._left_note()})
-            answer.headers[POLICY] = self._policy()  # tells the page what it may show
+            # The page reads this header to learn which resources it may load.
+            answer.headers[POLICY] = self._policy()
             return answer
         if path == "static/interfaces.json":
             return _json(published_interfaces())
@@ -146,8 +153,10 @@ class _Page:
         return _response(body, kind, {**headers, **more})
 
     def _policy(self, file: File | None = None) -> str:
-        """Requests go to this node, its siblings, and public ports that nodes publish:
-        by https also later ones; wallets' icons are data."""
+        """Return the Content-Security-Policy. It allows requests to this node, its
+        siblings, published public ports and any HTTPS URL, which covers nodes that are
+        published later. Wallet icons need `data:` images.
+        """
         self._siblings.refresh()
         plain = [url for url in self._public_urls() if url.startswith("http:")]
         origins = [f"http://{urlsplit(url).netloc}" for url in plain[:MAX_PUBLISHED]]
@@ -157,7 +166,7 @@ class _Page:
         return "; ".join(filter(None, parts))
 
     def _left_note(self) -> dict[str, Any]:
-        """The operator's file, read at each request, so that no restart is needed."""
+        """Read the page's NAME.json. It is not cached, so changes need no restart."""
         if self._note is None or not self._note.exists():
             return {}
         try:

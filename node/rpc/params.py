@@ -22,7 +22,7 @@ TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 MAX_UINT256 = 2**256 - 1
 MAX_UINT64 = 2**64 - 1
 MAX_FEE_WEI = 2**128 - 1
-"""The highest fee per gas that executors take."""
+"""The highest fee per gas that the executors support."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,34 +52,34 @@ class Params:
         self._raw: Sequence[Any] = raw
 
     def raw(self, at: int) -> Any:
-        """The value as parsed, None if absent."""
+        """Return the JSON value at index `at`, or None if it is absent."""
         return self._raw[at] if at < len(self._raw) else None
 
     def required(self, at: int) -> Any:
-        """The value as parsed."""
+        """Return the JSON value at index `at`, or raise RpcError if it is absent."""
         value = self.raw(at)
         if value is None:
             raise invalid_params(f"missing value for required argument {at}")
         return value
 
     def data(self, at: int) -> bytes:
-        """DATA of any length."""
+        """Parse the parameter as hex DATA of any length."""
         return parse_data(self.required(at), f"argument {at}")
 
     def hash(self, at: int) -> Hash32:
-        """A 32-byte hash."""
+        """Parse the parameter as a 32-byte hash."""
         return parse_hash(self.required(at), f"argument {at}")
 
     def address(self, at: int) -> Address:
-        """A 20-byte address."""
+        """Parse the parameter as a 20-byte address."""
         return parse_address(self.required(at), f"argument {at}")
 
     def quantity(self, at: int, most: int = MAX_UINT256) -> int:
-        """QUANTITY."""
+        """Parse the parameter as a QUANTITY of at most `most`."""
         return parse_quantity(self.required(at), f"argument {at}", most)
 
     def flag(self, at: int) -> bool:
-        """A boolean; absent is false."""
+        """Parse the parameter as a boolean that defaults to false."""
         value = self.raw(at)
         if value is None:
             return False
@@ -88,14 +88,14 @@ class Params:
         return value
 
     def block(self, at: int, default: BlockId | None = LATEST) -> BlockId:
-        """A block tag, number, hash or EIP-1898 object."""
+        """Parse the parameter as a block tag, number, hash or EIP-1898 object."""
         value = self.raw(at)
         if value is None and default is not None:
             return default
         return parse_block_id(self.required(at), f"argument {at}")
 
     def object(self, at: int, optional: bool = False) -> Mapping[str, Any]:
-        """A JSON object."""
+        """Return the parameter, which must be a JSON object."""
         value = self.raw(at)
         if value is None and optional:
             return {}
@@ -106,7 +106,7 @@ class Params:
 
 
 def parse_data(value: Any, name: str) -> bytes:
-    """0x-prefixed bytes."""
+    """Parse a 0x-prefixed hex string into bytes."""
     if isinstance(value, str) and value.startswith(PREFIX):
         try:
             return binascii.unhexlify(value[2:])  # unlike fromhex, it rejects blanks
@@ -118,7 +118,7 @@ def parse_data(value: Any, name: str) -> bytes:
 
 
 def parse_hash(value: Any, name: str) -> Hash32:
-    """32 bytes."""
+    """Parse a 32-byte hash."""
     if isinstance(value, str) and not value.startswith(PREFIX):
         raise invalid_params(
             f"invalid {name}: json: cannot unmarshal hex string without 0x prefix "
@@ -134,7 +134,7 @@ def parse_hash(value: Any, name: str) -> Hash32:
 
 
 def parse_address(value: Any, name: str) -> Address:
-    """20 bytes."""
+    """Parse a 20-byte address."""
     raw = parse_data(value, name)
     if len(raw) != 20:
         raise invalid_params(
@@ -145,7 +145,7 @@ def parse_address(value: Any, name: str) -> Address:
 
 
 def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
-    """A hex quantity; a plain JSON integer is accepted too, as in anvil."""
+    """Parse a hex quantity. A plain JSON integer is accepted too, as in anvil."""
     if isinstance(value, int) and not isinstance(value, bool):
         number = value
     elif isinstance(value, str) and HEX.match(value) and len(value) > 2:
@@ -160,8 +160,7 @@ def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
 
 
 def parse_slot(value: Any, name: str) -> int:
-    """A storage slot or word: DATA or QUANTITY of at most 32 bytes, also of odd
-    length."""
+    """Parse a storage slot or value of at most 32 bytes. Odd-length hex is accepted."""
     if isinstance(value, str) and value.startswith(PREFIX):
         if not HEX.match(value):
             raise invalid_params(f'invalid hex in {name}: "{shown(value)}"')
@@ -173,14 +172,14 @@ def parse_slot(value: Any, name: str) -> int:
 
 
 def shown(value: str) -> str:
-    """What was given, as far as an error repeats it."""
+    """Truncate a client's input for quoting in an error message."""
     if len(value) <= MAX_SHOWN_CHARACTERS:
         return value
     return value[:MAX_SHOWN_CHARACTERS] + "..."
 
 
 def parse_block_id(value: Any, name: str) -> BlockId:
-    """A tag, a number, a 32-byte hash, or {blockNumber} / {blockHash} (EIP-1898)."""
+    """Parse a block tag, number, hash, or {blockNumber} / {blockHash} (EIP-1898)."""
     if isinstance(value, dict):
         digest, number = value.get("blockHash"), value.get("blockNumber")
         if digest is not None and number is not None:

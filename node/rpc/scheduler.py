@@ -21,13 +21,17 @@ from heapq import heappop, heappush
 from itertools import count
 
 SLICE_S = 0.001
-"""Time for requests in one iteration of the loop; a vote takes about as long."""
+"""Time budget for requests per loop iteration. Handling a vote takes about as long."""
 MIN_SHARE = 1 / 3
-"""When iterations are long, the slice grows to this share of the previous one."""
+"""When iterations are long, the slice grows to this fraction of the last iteration."""
 REQUESTS_PER_SLICE = 16
-"""Requests started per SLICE_S, which is about as many cached reads as fit into it."""
+"""Maximum number of requests started per SLICE_S, in which about this many cached reads
+fit.
+"""
 LONG_QUEUE = 256
-"""A queue with more readers than one WebSocket can have in flight backs off on lag."""
+"""Queues longer than this are served more slowly when the loop lags. It equals the
+number of requests that one WebSocket may have in flight.
+"""
 TARGET_LAG_S = 0.005
 INTERVAL_S = 0.1
 """CoDel's target and interval, with the values of RFC 8289."""
@@ -49,7 +53,7 @@ PRIORITIES = {
     "eth_getTransactionReceipt": Priority.POLL,
     "eth_getBlockReceipts": Priority.POLL,
     "qbft_getReceiptProof": Priority.POLL,
-    # ethers sends these two in one batch with a transaction, and polls the first.
+    # ethers batches these two with a transaction, and polls eth_blockNumber.
     "eth_blockNumber": Priority.POLL,
     "eth_chainId": Priority.POLL,
     # Operators need the status most when the node is overloaded.
@@ -64,7 +68,7 @@ def priority_of(methods: Iterable[str]) -> Priority:
 
 
 class Ticket:
-    """A request's place in the queues. It keeps that place between its steps."""
+    """A request's position in the queues, which it keeps between its steps."""
 
     __slots__ = ("arrived_s", "number", "priority")
     _numbers = count()
@@ -76,7 +80,9 @@ class Ticket:
 
 
 _Entry = tuple[int, int, Ticket, "asyncio.Future[None]"]
-"""The ticket's number, a tie-breaker for the calls of a batch, the ticket, a waiter."""
+"""A queue entry: the ticket's number, a tie-breaker for the calls of a batch, the
+ticket, and the future that wakes the request.
+"""
 
 
 class RequestScheduler:
@@ -85,18 +91,19 @@ class RequestScheduler:
     def __init__(
         self, sheds_load: bool = False, on_lag: Callable[[float], None] | None = None
     ) -> None:
-        """`on_lag` receives the seconds of each iteration that served requests."""
+        """`on_lag` receives the duration of each iteration that served requests."""
         self._sheds_load = sheds_load
         self._on_lag = on_lag
         self._queues: list[list[_Entry]] = [[] for _ in Priority]
         self._waiting = [0 for _ in Priority]
         """Requests per priority that are queued, or woken and not yet running."""
         self._unqueued = 0
-        """Requests of this iteration that ran without queueing."""
+        """The number of requests that ran without queueing in this iteration."""
         self._entries = count()
         self._window = REQUESTS_PER_SLICE
-        """Places per iteration for a long queue: one after a slow iteration, and one
-        more after each quick one."""
+        """Requests woken per iteration from a long queue. It drops to one after a slow
+        iteration, and grows by one after each fast one.
+        """
         self._slice_s = SLICE_S
         self._slice_end_s: float | None = None
         self._iteration_began_s: float | None = None
@@ -143,7 +150,7 @@ class RequestScheduler:
         return self._sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
     def _has_time(self) -> bool:
-        """Whether the current slice has time left; the first caller starts it."""
+        """Return whether the current slice has time left. The first call starts it."""
         now_s = time.monotonic()
         if self._slice_end_s is None:
             self._slice_end_s = now_s + self._slice_s
@@ -179,10 +186,10 @@ class RequestScheduler:
     def _wake(self) -> None:
         """Wake the requests of the next slice, by priority.
 
-        Only transactions get more places in a longer slice. Every answer to a reader,
-        a refusal too, brings its next request, so more of them would lengthen the next
-        iteration in turn. Expired requests are woken in every queue, or reads would
-        never learn of their refusal while polls fill each slice.
+        A longer slice admits more transactions, but not more reads. Every response to a
+        read, even a refusal, triggers the client's next request, so serving more would
+        lengthen the next iteration. Expired requests are woken in every queue;
+        otherwise reads would never get their refusal while polls fill each slice.
         """
         sending, *others = self._queues
         most = round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S)

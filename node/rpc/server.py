@@ -54,13 +54,15 @@ SHARE_OF_DESCRIPTORS = 3
 """A port may use a third of the process's descriptors, so that two ports leave a third
 to peers and the disk."""
 LEAST_HANDSHAKES = 16
-"""Concurrent TLS handshakes on a full port, which needs them to send its refusal."""
+"""Number of concurrent TLS handshakes still allowed at the connection limit, because
+sending a refusal needs a handshake.
+"""
 BACKLOG = 1_024
-"""Clients that have connected and are not accepted yet."""
+"""The listen backlog: the maximum number of connections waiting to be accepted."""
 
 
 def connection_limit() -> int:
-    """The maximum number of connections in this process."""
+    """Return the maximum number of connections per port, given the descriptor limit."""
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS
@@ -97,7 +99,8 @@ async def listen(
 class _Handshakes(asyncio.Protocol):
     """Hands new connections over to TLS, and counts them until they are served.
 
-    When there is no room the oldest is closed, so that silent clients lock nobody out.
+    At the limit the oldest handshake is aborted, so that silent clients cannot lock out
+    others.
     """
 
     def __init__(
@@ -110,14 +113,15 @@ class _Handshakes(asyncio.Protocol):
         self._context = context
         self._room = room
         self._unserved: dict[asyncio.Transport, None] = {}
-        """The oldest first."""
+        """The connections that are not being served yet, oldest first."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         while len(self._unserved) >= max(self._room(), LEAST_HANDSHAKES):
             oldest = next(iter(self._unserved))
             del self._unserved[oldest]
             oldest.abort()
-        new = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
+        # uvloop's transports do not subclass asyncio.Transport.
+        new = cast("asyncio.Transport", transport)
         self._unserved[new] = None
         application = self._protocol()
 
@@ -141,7 +145,8 @@ class _Refusing(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         words = f"{self._most} connections already"
-        refused = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
+        # uvloop's transports do not subclass asyncio.Transport.
+        refused = cast("asyncio.Transport", transport)
         refused.write(last_words(503, words, LIMIT_EXCEEDED))
         refused.close()
 
@@ -154,7 +159,7 @@ HOW_TO_ASK = "use POST for JSON-RPC, or GET to open a WebSocket"
 
 
 class RpcAddressTaken(Exception):
-    """The port cannot be bound; says what to do."""
+    """The JSON-RPC port cannot be bound. The message gives the fix."""
 
     exit_code = 2
 
@@ -172,7 +177,7 @@ class RpcServer:
         pages: Pages | None = None,
         gate: RequestGate | None = None,
     ) -> None:
-        """Raises TokenTooShort."""
+        """Raise TokenTooShort if the configured token is too short."""
         self._tls = tls
         self._chain = chain
         self._config = config
@@ -229,7 +234,8 @@ class RpcServer:
                 cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
             is_probe = _is_health_check(request)
             priority = Priority.POLL if is_probe else Priority.READ
-            await self.gate.scheduler.admit(Ticket(priority))  # these never expire
+            # These requests are served even if their ticket has expired.
+            await self.gate.scheduler.admit(Ticket(priority))
             if is_probe:
                 response = _healthy(request)
             elif refused is not None:
@@ -244,7 +250,7 @@ class RpcServer:
         return await send(request, response, self.gate)
 
     def _refuse(self, request: web.BaseRequest) -> web.Response | None:
-        """Return the refusal that the host, the origin or the token demands, if any."""
+        """Return an error response if the host, origin or token check fails, else None."""
         host = request.headers.get("Host", "")
         if not (self._hosts.allow(host) or (self._is_public and is_address(host))):
             return refusal(
@@ -275,8 +281,9 @@ class RpcServer:
         return json_response(reply.body)
 
     def _page(self, request: web.BaseRequest) -> web.Response:
-        """Answer what is neither JSON-RPC nor a WebSocket. Redirects are relative, so
-        that they also work under a proxy's sub-path."""
+        """Answer a request that is neither JSON-RPC nor a WebSocket upgrade. Redirects
+        are relative, so that they also work under a proxy's sub-path.
+        """
         if request.method == "OPTIONS" and request.path == "/":
             return self._origins.preflight(request)
         if self._pages and request.method in ("GET", "HEAD"):
@@ -320,8 +327,9 @@ class RpcServer:
 
 
 def _is_health_check(request: web.BaseRequest) -> bool:
-    """Load balancers probe / with their own Host header, or none, and without a token.
-    The response holds no data, so it needs neither."""
+    """Return whether the request is a load balancer's health check. These probe / with
+    an arbitrary Host header and no token, which is safe as the response has no data.
+    """
     headers = request.headers
     return (
         request.method in ("GET", "HEAD", "OPTIONS")

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class RpcService:
-    """Started and stopped by the composition root."""
+    """A chain's JSON-RPC methods and the servers for its private and public ports."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class RpcService:
         self.port, self.public_port = config.port, 0
 
     async def start(self) -> None:
-        """Listen; `port` is the bound port. Raises RpcAddressTaken."""
+        """Start listening, and set `port` to the bound port. Raises RpcAddressTaken."""
         from chandlery.node.rpc.access import Siblings
         from chandlery.node.rpc.pages import Pages
         from chandlery.node.rpc.server import RpcServer

@@ -1,5 +1,5 @@
-"""Transactions before they are signed: default values, the bytes to sign, and a lock
-for each sender, so that two at once do not get the same nonce.
+"""Prepares transactions for signing: default values, the signing payload, and a lock
+per sender, so that concurrent requests do not get the same nonce.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ from chandlery.node.rpc.params import MAX_FEE_WEI, MAX_UINT64, parse_quantity
 
 
 def signing_payload(tx: Transaction) -> bytes:
-    """The bytes whose keccak hash is signed."""
+    """Return the bytes whose keccak hash is signed."""
     if tx.type == LEGACY:
         chain_id = rlp.from_int(tx.chain_id or 0)
         return rlp.encode([*_legacy(tx), chain_id, b"", b""])
@@ -45,7 +45,7 @@ def signing_payload(tx: Transaction) -> bytes:
 
 
 def encode_signed(tx: Transaction, y_parity: int, r: int, s: int) -> bytes:
-    """The raw transaction."""
+    """Return the raw transaction with the given signature."""
     words = [rlp.from_int(r), rlp.from_int(s)]
     if tx.type == LEGACY:
         v = rlp.from_int(35 + 2 * (tx.chain_id or 0) + y_parity)
@@ -96,17 +96,17 @@ def _typed(tx: Transaction) -> list[rlp.Item]:
 
 
 SUGGESTED_PRIORITY_FEE_WEI = 1_000_000_000
-"""What wallets offer anyway; on an idle chain any tip is enough."""
+"""The tip that wallets offer by default. On an idle chain any tip is enough."""
 FEE_HEADROOM = 2
 
 
 async def fill(
     chain: Chain, request: Mapping[str, Any], gas_cap: int
 ) -> tuple[Call, Transaction]:
-    """The call and the unsigned transaction of a request.
+    """Return the call and the unsigned transaction for a request.
 
-    Defaults are as in geth: the next nonce, twice the next base fee and the usual tip,
-    and the gas that the transaction needs on the newest state. Raises RpcError.
+    Missing fields default as in geth: the next nonce, a maximum fee of twice the next
+    base fee plus the suggested tip, and an estimated gas limit. Raises RpcError.
     """
     check_chain(chain.chain_id, request)
     if not chain.has_blobs:
@@ -129,8 +129,9 @@ async def fill(
 
 
 def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
-    """Offers twice the price of blobs where nothing else is said. Raises RpcError, also
-    for blobs that no transaction can have: the gas of one is estimated next."""
+    """Add the request's blobs to the call; the blob fee defaults to twice the current
+    price. Raises RpcError for invalid blobs, before gas is estimated.
+    """
     call = with_blobs(call, request)
     if not call.blob_hashes:
         return call
@@ -146,7 +147,7 @@ def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
 def unsigned(
     call: Call, kind: int, chain_id: int, nonce: int, fees: tuple[int, int]
 ) -> Transaction:
-    """The transaction of a call; `fees` is (priority fee, max fee)."""
+    """Return the unsigned transaction for a call. `fees` is (priority fee, max fee)."""
     return Transaction(
         type=kind,
         chain_id=chain_id,
@@ -194,7 +195,7 @@ def _fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def type_of(request: Mapping[str, Any], call: Call) -> int:
-    """The transaction type that the request's fields need."""
+    """Return the transaction type that the request's fields require."""
     if call.authorizations:
         return SET_CODE
     if call.blob_hashes or request.get("type") in BLOB_TYPE:
@@ -205,7 +206,9 @@ def type_of(request: Mapping[str, Any], call: Call) -> int:
 
 
 async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> int:
-    """The one given, or the next one: of now, for gas may have been estimated."""
+    """Return the request's nonce, or else the sender's next one. Call this after gas
+    estimation, during which the next nonce may change.
+    """
     if request.get("nonce") is not None:
         return parse_quantity(request["nonce"], "nonce", MAX_UINT64)
     return await chain.read(lambda: chain.next_nonce(sender))
@@ -238,7 +241,7 @@ class SenderLocks:
         self._locks: WeakValueDictionary[Address, asyncio.Lock] = WeakValueDictionary()
 
     def of(self, sender: Address) -> asyncio.Lock:
-        """The sender's lock, to be held until the pool has the transaction."""
+        """Return the sender's lock. Hold it until the pool has the transaction."""
         lock = self._locks.get(sender)
         if lock is None:
             lock = self._locks[sender] = asyncio.Lock()

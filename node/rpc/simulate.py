@@ -76,7 +76,7 @@ from chandlery.node.rpc.signing import encode_signed, type_of, unsigned
 MAX_BLOCKS = 256
 MAX_CALLS = 5_000
 BLOCK_TIME_S = 12
-"""Between two blocks whose time is not said, as geth has it."""
+"""The default interval between simulated blocks, as in geth."""
 
 BLOCK_NUMBER = -38020
 BLOCK_TIMESTAMP = -38021
@@ -110,7 +110,7 @@ class SimulationRequest:
 
 
 def parse_simulation(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
-    """The parsed request on top of a block. Raises RpcError."""
+    """Parse an eth_simulateV1 request that builds on `base`. Raises RpcError."""
     listed = raw.get("blockStateCalls")
     if not isinstance(listed, list) or not listed:
         raise invalid_params("empty input: blockStateCalls is a list of blocks")
@@ -164,8 +164,9 @@ def _object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 
 
 def _in_order(blocks: list[AskedBlock], base: Header) -> tuple[AskedBlock, ...]:
-    """All blocks with numbers and times, including those in between, as in geth. Raises
-    RpcError."""
+    """Assign numbers and timestamps to the blocks, and fill gaps with empty blocks as
+    geth does. Raises RpcError.
+    """
     answer: list[AskedBlock] = []
     number, time = base.number, base.timestamp
     for block in blocks:
@@ -215,8 +216,9 @@ def prepare(
     used: int,
     has_blobs: bool = False,
 ) -> tuple[Call, Transaction]:
-    """The call and its unsigned transaction. `gas` is the most that it may have, `used`
-    what the block has used before it. Raises RpcError."""
+    """Return the call and its unsigned transaction. `gas` is the call's gas cap, and
+    `used` is the gas that the block has used so far. Raises RpcError.
+    """
     check_chain(chain_id, request)
     if not has_blobs:
         refuse_blobs(request)
@@ -238,7 +240,7 @@ def prepare(
 
 
 def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
-    """(priority fee, max fee); what is not said is 0."""
+    """Return the priority fee and the maximum fee. Omitted fees default to 0."""
     if request.get("gasPrice") is not None:
         return call.gas_price, call.gas_price
     given = request.get("maxPriorityFeePerGas")
@@ -254,7 +256,7 @@ def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
 def check(
     state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> None:
-    """What geth checks before a message runs, in its order. Raises RpcError."""
+    """Run geth's pre-execution checks, in geth's order. Raises RpcError."""
     problem = _sender_problem(state, call, tx) if validation else None
     problem = problem or _fee_problem(state, env, call, tx, validation)
     if problem:
@@ -282,8 +284,9 @@ def _sender_problem(
 def _fee_problem(
     state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> tuple[int, str] | None:
-    """The base fee must be covered if fees are given or validation is on; the balance
-    must always suffice."""
+    """Return an error code and message if the fee or balance is too low, else None. The
+    base fee is checked only if fees are given or validation is on.
+    """
     named = to_checksum_address(call.sender)
     base_fee = env.base_fee_per_gas
     if (validation or tx.max_fee) and tx.max_fee < base_fee:
@@ -311,7 +314,7 @@ def refuse(result: CallResult, call: Call) -> None:
 
 
 def failure_of(result: CallResult) -> dict[str, Any]:
-    """The `error` member of a call that ran and failed."""
+    """Return the `error` member for a call that ran and failed."""
     if result.error != "revert":
         return {"code": EXECUTION_FAILED, "message": result.error}
     return reverted(result).to_json()
@@ -323,10 +326,11 @@ KEEPS_VALUE = ("DELEGATECALL", "CALLCODE", "STATICCALL")
 
 
 def logs_with_transfers(root: Mapping[str, Any]) -> tuple[Log, ...]:
-    """Logs and ether transfers of a call tree (callTracer with logs), in order, for
-    `traceTransfers`: each transfer becomes an ERC-20 Transfer event of a token at
-    0xeeee...ee. Failed calls have none. Source: go-ethereum
-    internal/ethapi/logtracer.go."""
+    """Return the logs and ether transfers of a callTracer tree in order, for
+    `traceTransfers`. Each transfer becomes an ERC-20 Transfer event of the token
+    0xeeee...ee, and failed calls are skipped. Source: go-ethereum
+    internal/ethapi/logtracer.go.
+    """
     return tuple(_walk(root))
 
 
@@ -374,14 +378,14 @@ class _Done:
 
 @dataclass(slots=True)
 class Simulation:
-    """One request on the state of a block. Blocks while it runs."""
+    """The execution of one eth_simulateV1 request. `run` is a blocking call."""
 
     asked: SimulationRequest
     base: Header
     rules: HeaderRules
     chain_id: int
     gas_left: int
-    """What all calls together may still use."""
+    """The remaining gas budget of all calls together."""
     view: StateView
     time_s: float = MAX_TIME_S
     has_blobs: bool = False
@@ -391,7 +395,7 @@ class Simulation:
         self.until = time.monotonic() + self.time_s
 
     def run(self) -> list[dict[str, Any]]:
-        """One answer per block. Raises RpcError."""
+        """Simulate the blocks and return one result per block. Raises RpcError."""
         parent, answers = self.base, []
         scratch = self.view.scratch(BlockEnv.of(parent))
         for block in self.asked.blocks:
@@ -463,7 +467,9 @@ def _sealed(
     roots: tuple[Hash32, Hash32],
     full: bool,
 ) -> tuple[Header, dict[str, Any]]:
-    """The header and the answer of a block; `roots` are of state and beacon block."""
+    """Return a simulated block's header and JSON result. `roots` holds the state root
+    and the parent beacon block root.
+    """
     receipts, used, bloom = [], 0, 0
     for each in done:
         used += each.result.gas_used
@@ -518,7 +524,7 @@ def _calls_json(
     answers, index = [], 0
     for position, (raw, each) in enumerate(zip(raws, done, strict=True)):
         answer: dict[str, Any] = {
-            # What a revert says stands in `error`, as in execution-apis' examples.
+            # Revert data goes into `error`, as in the execution-apis examples.
             "returnData": "0x" if each.result.error else hex_data(each.result.output),
             "logs": [
                 log_json(log, keccak256(raw), _place(header, position), index + at)
@@ -545,13 +551,13 @@ class SimulationMethods:
     def __init__(
         self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_MS
     ) -> None:
-        """All calls together may take twice the time of a single call."""
+        """A simulation may take twice `timeout_ms`, the time limit of a single call."""
         self._chain = chain
         self._gas_cap = gas_cap
         self._time_s = 2 * timeout_ms / 1_000
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {"eth_simulateV1": self.simulate}
 
     async def simulate(self, raw: Any) -> list[dict[str, Any]]:

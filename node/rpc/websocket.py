@@ -47,14 +47,14 @@ def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
     )
     try:
         return socket if offered.isascii() and socket.can_prepare(request) else None
-    except ValueError:  # a key that is not ASCII
+    except ValueError:  # The Sec-WebSocket-Key header is not ASCII.
         return None
 
 
 MAX_WAITING_MESSAGES = 20_000
 MAX_WAITING_BYTES = 16_000_000
 ROOM_BYTES = 4_000_000
-"""With as many unread, a client has to read before its next request is answered."""
+"""Once a client has this many unread bytes, its next request waits until it reads."""
 
 
 class SendQueue:
@@ -81,7 +81,7 @@ class SendQueue:
             self._room.clear()
 
     def offer(self, message: bytes) -> bool:
-        """Queue a notification; False if it does not fit."""
+        """Queue a notification, or return False if it does not fit."""
         if (
             len(self._messages) >= MAX_WAITING_MESSAGES
             or self.waiting_bytes + len(message) > MAX_WAITING_BYTES
@@ -92,7 +92,7 @@ class SendQueue:
 
     @property
     def is_full(self) -> bool:
-        """True if `has_room` would wait."""
+        """Whether `has_room` would wait."""
         return not self._room.is_set()
 
     async def has_room(self) -> None:
@@ -100,7 +100,7 @@ class SendQueue:
         await self._room.wait()
 
     async def oldest(self) -> bytes:
-        """The next message to send; `sent` removes it."""
+        """Wait for the next message to send and return it. `sent` removes it."""
         while not self._messages:
             self._changed.clear()
             await self._changed.wait()
@@ -125,9 +125,9 @@ class SendQueue:
 Send = Callable[[bytes], None]
 
 MAX_CRITERIA = 10_000
-"""Addresses and topics that all subscriptions of a connection name."""
+"""Maximum total number of addresses and topics in a connection's subscriptions."""
 MAX_HELD_BYTES = 4_000_000
-"""Notifications that wait until their subscription's id is told."""
+"""Maximum size of the notifications buffered until a subscription's id is sent."""
 
 
 class Subscriptions:
@@ -145,10 +145,10 @@ class Subscriptions:
         self._heads: dict[str, None] = {}
         self._logs: dict[str, Watched] = {}
         self._pending: dict[str, bool] = {}
-        """Whether whole transactions are wanted, or their hashes."""
+        """Per subscription, whether it wants full transactions rather than hashes."""
         self._receipts: dict[str, frozenset[Hash32]] = {}
         self._syncing: dict[str, Any] = {}
-        """What each was told last."""
+        """The sync state that was last reported to each subscription."""
         self._held: dict[str, list[bytes]] = {}
         self._held_bytes = 0
         self._stops = [
@@ -163,7 +163,7 @@ class Subscriptions:
             self._stops.pop()()
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {"eth_subscribe": self.subscribe, "eth_unsubscribe": self.unsubscribe}
 
     async def subscribe(self, raw: Any) -> str:
@@ -244,7 +244,7 @@ class Subscriptions:
                 self._notify(name, log)
 
     def _sync_state(self) -> Any:
-        """As in geth: false, or the current progress."""
+        """Return the sync progress, or False if the node is not syncing, as in geth."""
         status = self._chain.status().get("syncing")
         return {"syncing": True, "status": status} if status else False
 
@@ -285,7 +285,7 @@ class Subscriptions:
         self._held[name] = []
 
     def release(self, name: str) -> None:
-        """The client knows the subscription's id: send buffered notifications."""
+        """Send the buffered notifications once the client has the subscription's id."""
         for message in self._held.pop(name, ()):
             self._held_bytes -= len(message)
             self._send(message)
@@ -300,7 +300,7 @@ class PendingSubscriptions:
         self._names: list[str] = []
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {**self._subscriptions.table(), "eth_subscribe": self._subscribe}
 
     async def _subscribe(self, raw: Any) -> str:
@@ -310,7 +310,7 @@ class PendingSubscriptions:
         return name
 
     def answered(self) -> None:
-        """The response with the ids is being sent."""
+        """Release the notifications, after the response with the ids has been queued."""
         for name in self._names:
             self._subscriptions.release(name)
 
@@ -319,7 +319,7 @@ logger = logging.getLogger(__name__)
 
 MAX_REQUESTS_IN_FLIGHT = 256
 FRAMES_PER_ITERATION = 64
-"""Frames that one client may receive or be sent before the event loop moves on."""
+"""Maximum number of frames read or written for one client before yielding."""
 
 
 class SocketClient:
@@ -333,7 +333,7 @@ class SocketClient:
     def __init__(
         self, socket: Socket, gate: RequestGate, address: str, abort: Callable[[], None]
     ) -> None:
-        """`abort` ends the connection at once."""
+        """`abort` closes the connection immediately."""
         self._socket = socket
         self._gate = gate
         self._address = address
@@ -354,7 +354,7 @@ class SocketClient:
                 await self._read(subscriptions)
         finally:
             subscriptions.close()
-            del self._stop_notifying  # a cycle would hold the last message
+            del self._stop_notifying  # A reference cycle would retain the last message.
             tasks = list(self._tasks)
             for task in tasks:
                 task.cancel()

@@ -1,10 +1,10 @@
-"""Decides who may be a peer: membership, scores and temporary bans. Pure.
+"""Decides which nodes may be peers: membership, penalty scores and bans. No I/O.
 
-Admitted are the validators and candidates of the current state, and observers: who is
-on the allowlist, or anybody if the network is open to followers. A removed validator is
-disconnected and no longer dialled. Bans apply to node keys, not to network addresses,
-which several honest nodes may share; connections without a key are restricted by limits
-instead.
+A node admits the validators and candidates of the current state, and observers. An
+observer is a node on the allowlist, or any node if the network is open to followers. A
+removed validator is disconnected and no longer dialled. Bans apply to node keys, not to
+IP addresses, which several honest nodes may share. Unauthenticated connections are
+rate-limited instead.
 """
 
 import contextlib
@@ -35,8 +35,11 @@ T = TypeVar("T")
 
 
 class PeerAdmission:
-    """Its memory is bounded: all its addresses were admitted by the chain or the
-    operator, except MAX_STRANGERS of an open network."""
+    """The allowlist, penalty scores and bans of a node's peers.
+
+    Memory is bounded: apart from the nodes that the chain or the operator admitted, the
+    scores and bans of at most MAX_STRANGERS addresses are kept.
+    """
 
     def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
         self._observers = frozenset(observers)
@@ -62,17 +65,20 @@ class PeerAdmission:
         self, observers: Iterable[Address], revoked: Iterable[Address] = ()
     ) -> bool:
         """Set the nodes that are invited in addition to the configured observers, and
-        the nodes that the operator has shut out. Return whether they changed."""
+        the nodes whose invitation was revoked. Return whether either set changed.
+        """
         before = self._invited, self._revoked
         self._invited, self._revoked = frozenset(observers), frozenset(revoked)
         return before != (self._invited, self._revoked)
 
     def is_revoked(self, address: Address) -> bool:
-        """Return whether a node is shut out. Validators and candidates never are."""
+        """Return whether a node's invitation was revoked. Revocation does not apply to
+        validators and candidates.
+        """
         return address in self._revoked and address not in self._members
 
     def may_connect(self, address: Address) -> bool:
-        """True if an incoming peer is admitted (bans are checked separately)."""
+        """Return whether an inbound peer is admitted. Bans are checked separately."""
         return (self.is_open or self.is_known(address)) and not self.is_revoked(address)
 
     @property
@@ -81,30 +87,31 @@ class PeerAdmission:
         return self._members
 
     def is_member(self, address: Address) -> bool:
-        """True for validators and candidates."""
+        """Return whether a node is a validator or a candidate."""
         return address in self._members
 
     def is_known(self, address: Address) -> bool:
-        """True for validators, candidates and the allowlist, whom strangers must not
-        displace."""
+        """Return whether a node is a validator, a candidate or on the allowlist.
+        Unknown nodes must not displace such a node.
+        """
         is_listed = address in self._observers or address in self._invited
         return address in self._members or (is_listed and address not in self._revoked)
 
     def may_dial(self, address: Address) -> bool:
-        """True if an address of the operator's list should be dialled.
+        """Return whether a configured peer should be dialled.
 
-        An address that was never a member may be one in a state that this node has yet
-        to reach.
+        A node that was never a member is dialled too, because it may be a member in a
+        state that this node has not reached yet.
         """
         is_wanted = self.is_known(address) or address not in self._removed
         return is_wanted and not self.is_revoked(address)
 
     def ban_left_ms(self, address: Address, at_ms: int) -> int:
-        """The remaining duration of a peer's ban; 0 if it is not banned."""
+        """Return the remaining duration of a peer's ban, or 0 if it is not banned."""
         return max(0, self._banned_until_ms.get(address, at_ms) - at_ms)
 
     def penalize(self, address: Address, points: int, at_ms: int) -> bool:
-        """Count misbehaviour; True if the peer is now banned."""
+        """Add penalty points to a peer's score; return True if that bans the peer."""
         before, since_ms = self._penalties.get(address, (0, at_ms))
         recovered = (at_ms - since_ms) * SCORE_RECOVERY_PER_S // 1_000
         score = max(0, before - recovered) + points
@@ -116,7 +123,7 @@ class PeerAdmission:
         return True
 
     def _remember(self, table: dict[Address, T], address: Address, value: T) -> None:
-        """Set the value, and forget the oldest stranger's beyond the limit."""
+        """Store a value; if the table is full, evict the oldest unknown node."""
         table.pop(address, None)
         table[address] = value
         if len(table) > MAX_STRANGERS:
@@ -125,26 +132,26 @@ class PeerAdmission:
 
 
 ENOUGH = 2
-"""Links that a follower dials."""
+"""Number of outbound connections that a follower maintains."""
 
 
 class PeerLink(Protocol):
-    """What matters of a connected peer."""
+    """The attributes of a connected peer that slot allocation needs."""
 
     @property
     def inbound(self) -> bool: ...
 
 
 class FollowerSlots:
-    """Slots for followers, so that hundreds of them do not load the validators. `links`
-    are the connected peers, times in seconds.
+    """Connection slots for followers, so that hundreds of them do not overload the
+    validators. `links` holds the connected peers.
 
-    A node gives a bounded number of places to followers, and keeps some for validators
-    and candidates. Who finds it full is told of followers that serve others, and goes
-    there.
+    A node has a limited number of slots for followers, and reserves some for validators
+    and candidates. When it is full, it refers new followers to other followers that
+    accept connections.
 
-    A node that only follows keeps ENOUGH links that it dialled itself. It prefers
-    followers: while these bring news, it leaves the validators of its list alone.
+    A follower maintains ENOUGH outbound connections. It prefers other followers, and
+    does not dial its configured validators while those followers deliver new blocks.
     """
 
     def __init__(
@@ -156,31 +163,32 @@ class FollowerSlots:
         links: Mapping[Address, PeerLink],
         block_period_s: float,
     ) -> None:
-        """`block_period_s` is how often there is a new block at least."""
+        """`block_period_s` is the longest expected interval between two blocks."""
         self._own = own
         self._settings = settings
         self._admission = admission
         self._book = book
         self._links = links
         self._entering: dict[Address, float] = {}
-        """Who was given a place, and may not be connected yet."""
+        """Peers that were granted a slot and may still be in their handshake."""
         self._offers: dict[Address, DialTarget] = {}
-        """Where others sent this node."""
+        """The nodes that full peers have referred this node to."""
         self._tried_s: dict[Address, float] = {}
         self._dialling: dict[Address, None] = {}
         self._configured = frozenset(target.address for target in settings.targets)
         self._stale_s = stale_s(block_period_s)
         self._height = 0
         self._news_s: float | None = None
-        """When somebody was first heard to be at that height, or this node started."""
+        """The time at which a peer first reported `_height`, or this node started."""
         self._alone_s: float | None = None
-        """Since when there is no link at all."""
+        """The time since which this node has had no peer."""
 
-    # Who comes in
+    # Inbound connections
 
     def validate(self, address: Address, is_spare: bool, now_s: float) -> None:
-        """Give a peer a place, or raise Full. Followers that have another link,
-        `is_spare`, get half of the places at most."""
+        """Grant a peer a slot, or raise Full. A follower that already has another
+        connection (`is_spare`) is admitted only while half of the slots are free.
+        """
         admission, settings = self._admission, self._settings
         earliest_s = now_s - limits.HANDSHAKE_TIMEOUT_S
         self._entering = {a: s for a, s in self._entering.items() if s > earliest_s}
@@ -201,8 +209,9 @@ class FollowerSlots:
         self._entering[address] = now_s
 
     def _others(self, address: Address) -> tuple[str, ...]:
-        """Followers that serve, as lines: first those that have their blocks from
-        here."""
+        """Return the peer lines of followers that accept connections, starting with the
+        followers that are connected to this node.
+        """
         others = [other for other in self._servers() if other != address]
         random.shuffle(others)
         below = {other for other, link in self._links.items() if link.inbound}
@@ -210,7 +219,7 @@ class FollowerSlots:
         chosen = map(self._target, others[: limits.MAX_OFFERS])
         return tuple(f"0x{place.address.hex()}@{place.endpoint}" for place in chosen)
 
-    # Where this node goes
+    # Outbound connections
 
     @property
     def follows(self) -> bool:
@@ -219,20 +228,20 @@ class FollowerSlots:
 
     @property
     def has_source(self) -> bool:
-        """Whether this node follows, and has a link to follow through."""
+        """Whether this node is a follower with at least one outbound connection."""
         return self.follows and bool(self._dialled())
 
     def use_settings(self, consensus: ConsensusConfig) -> None:
-        """Take those of the next height, which validators may have changed."""
+        """Apply the next height's consensus settings, which a vote may have changed."""
         self._stale_s = stale_s(consensus.empty_block_period_ms / 1000)
 
     def on_height(self, height: int, now_s: float) -> None:
-        """A peer told its height."""
+        """Record the height that a peer has reported."""
         if height > self._height:
             self._height, self._news_s = height, now_s
 
     def on_offers(self, asked: DialTarget, lines: list[str]) -> None:
-        """A full node names others."""
+        """Record the alternative nodes that a full peer has suggested."""
         for line in lines[: limits.MAX_OFFERS]:
             with contextlib.suppress(MeshError):
                 offer = parse_peer(line)
@@ -243,7 +252,7 @@ class FollowerSlots:
             del self._offers[next(iter(self._offers))]
 
     def spares(self, address: Address, now_s: float) -> bool:
-        """Whether this node can do without dialling that peer for now."""
+        """Return whether this node currently has no need to dial the peer."""
         is_member = self._is_member(address)
         if address not in self._configured:
             return self.follows or not is_member
@@ -253,13 +262,16 @@ class FollowerSlots:
             self._news_s = now_s
         age_s = now_s - self._news_s
         if self._height == 0 and age_s < limits.PREFER_S:
-            return bool(self._able(self._servers()))  # they have the time to answer
+            # Give the other followers time to respond first.
+            return bool(self._able(self._servers()))
         served = [a for a in self._dialled() if not self._is_member(a)]
         return len(served) >= ENOUGH and age_s < self._stale_s
 
     def next_server(self, now_s: float) -> DialTarget | None:
-        """Whom a follower dials next beside its list, until `on_ended`; None: nobody
-        now."""
+        """Return the next node that a follower should dial in addition to its
+        configured peers, or None. The node counts as being dialled until `on_ended` is
+        called.
+        """
         dialling = sum(address not in self._links for address in self._dialling)
         if not self.follows or len(self._dialled()) + dialling >= ENOUGH:
             return None
@@ -276,13 +288,13 @@ class FollowerSlots:
         return self._offers.pop(address, None) or self._target(address)
 
     def _able(self, addresses: Iterable[Address]) -> list[Address]:
-        """Those that are not connected and were not tried just now."""
+        """Return the nodes that are not connected, revoked or recently dialled."""
         busy = {**self._links, **self._tried_s, self._own: None}
         is_revoked = self._admission.is_revoked
         return [at for at in addresses if at not in busy and not is_revoked(at)]
 
     def on_ended(self, target: DialTarget) -> None:
-        """It could not be dialled, or the connection has ended."""
+        """Record that dialling the target failed, or that its connection has ended."""
         self._dialling.pop(target.address, None)
 
     def _is_isolated(self, now_s: float) -> bool:
@@ -296,9 +308,9 @@ class FollowerSlots:
         return [address for address, link in self._links.items() if not link.inbound]
 
     def _servers(self) -> list[Address]:
-        """Nodes that are no members and can be reached."""
+        """Return the followers that have announced an endpoint."""
         if not self._admission.is_open:
-            return []  # each admits only whom its owner invited
+            return []  # On a closed network, each node admits only invited followers.
         known = self._book.all(time.time_ns() // 1_000_000)
         others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]
         return [a for a in others if not self._is_member(a) and a != self._own]
@@ -315,12 +327,14 @@ class FollowerSlots:
 
 
 def stale_s(block_period_s: float) -> float:
-    """The age from which on news is old, where blocks come at least so often."""
+    """Return the seconds without a new block after which a follower's peers count as
+    stale, given the longest expected interval between blocks.
+    """
     return max(limits.STALE_S, 3 * block_period_s)
 
 
 def endpoints_of(book: AddressBook, target: DialTarget) -> list[DialTarget]:
-    """Where a peer may be: as the operator says, then as it says itself."""
+    """Return a peer's endpoints: the configured one, then those it has announced."""
     record = book.get(target.address, RecordKind.PEERS)
     said = record.endpoints if record else ()
     lines = [f"0x{target.address.hex()}@{endpoint}" for endpoint in said]

@@ -21,19 +21,23 @@ CERTIFICATE_FILE = "cert.pem"
 KEY_FILE = "key.pem"
 LIFETIME = timedelta(days=36_500)
 GROUP = "prime256v1"
-"""The one group of the key exchange, which every TLS 1.3 has (RFC 8446, 9.1). Otherwise
-a stranger chooses, and P-384 alone makes a handshake cost six times as much."""
+"""The only key exchange group offered; every TLS 1.3 implementation supports it (RFC
+8446, 9.1). Otherwise a client could choose P-384, which makes a handshake six times as
+expensive.
+"""
 
 
 class TlsCertificateError(Exception):
-    """The certificate cannot be used; says why and what to do."""
+    """The TLS certificate is unusable. The message gives the cause and the fix."""
 
     exit_code = 3
 
 
 def renew_if_damaged(directory: Path) -> bool:
-    """Make a new certificate where its files are missing or damaged: nobody has to know
-    it, since the node key signs it at every handshake."""
+    """Create a new certificate if its files are missing or damaged, and return whether
+    that happened. Peers are unaffected, because the node key signs the certificate's
+    fingerprint in every handshake.
+    """
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(
             directory / CERTIFICATE_FILE, directory / KEY_FILE
@@ -77,7 +81,7 @@ def create_certificate(directory: Path) -> None:
 
 
 def fingerprint_of(directory: Path) -> bytes:
-    """SHA-256 of the certificate (DER), 32 bytes. Raises CertificateError."""
+    """Return the SHA-256 hash of the DER certificate. Raises TlsCertificateError."""
     try:
         pem = (directory / CERTIFICATE_FILE).read_text("ascii")
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest()
@@ -86,7 +90,9 @@ def fingerprint_of(directory: Path) -> bytes:
 
 
 def server_context(directory: Path) -> ssl.SSLContext:
-    """TLS 1.3 with the certificate of the directory. Raises CertificateError."""
+    """Return a TLS 1.3 server context with the certificate in `directory`. Raises
+    TlsCertificateError.
+    """
     key_file = directory / KEY_FILE
     try:
         mode = key_file.stat().st_mode
@@ -105,7 +111,9 @@ def server_context(directory: Path) -> ssl.SSLContext:
 
 
 def client_context() -> ssl.SSLContext:
-    """TLS 1.3 without certificate checks: the handshake authenticates node keys."""
+    """Return a TLS 1.3 client context that does not verify certificates, because the
+    peer handshake authenticates node keys instead.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_ecdh_curve(GROUP)

@@ -1,10 +1,10 @@
-"""Dials the peers on the operator's list, and members that told where they are, with
-one task each; a follower also dials others that serve it.
+"""Dials the configured peers and the members that have announced an endpoint, with one
+task per peer. A follower also dials other followers.
 
-While a peer is not connected, it is dialled with capped backoff and jitter. The node
+A disconnected peer is redialled with capped exponential backoff and jitter. The node
 with the lower address dials first, so that two nodes that start together do not create
 two connections. Refusals that need an operator's action are retried rarely and logged
-once. A peer that moved is dialled where the list says, then where it says itself.
+once. A peer is dialled at its configured endpoint first, then at its announced ones.
 """
 
 import asyncio
@@ -50,15 +50,15 @@ class DialGate(Protocol):
         ...
 
     async def next_server(self) -> DialTarget:
-        """Return whom a follower should dial beside its list."""
+        """Wait for a node that a follower should dial in addition to its peer list."""
         ...
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
-        """Where the peer may be, the likeliest first."""
+        """Return the peer's known endpoints, the most likely first."""
         ...
 
     def on_full(self, target: DialTarget, others: list[str]) -> None:
-        """The peer has no place, and names others."""
+        """Handle a refusal by a full peer, which suggests `others` instead."""
         ...
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:
@@ -67,7 +67,7 @@ class DialGate(Protocol):
 
 
 class Dialer:
-    """Dials the targets from `start` to `stop`."""
+    """Maintains a node's outbound connections between `start` and `stop`."""
 
     def __init__(
         self,
@@ -87,14 +87,14 @@ class Dialer:
         self._tasks: dict[Address | int, asyncio.Task[None]] = {}
 
     def start(self, targets: tuple[DialTarget, ...]) -> None:
-        """Begin dialling."""
+        """Start dialling the targets."""
         for target in targets:
             self.aim(target)
         for number in range(ENOUGH):
             self._tasks[number] = asyncio.ensure_future(self._follow())
 
     def aim(self, target: DialTarget) -> None:
-        """Keep a connection to this peer, too."""
+        """Start maintaining a connection to this peer, unless a task already does."""
         if target.address not in self._tasks:
             self._tasks[target.address] = asyncio.ensure_future(self._keep(target))
 
@@ -132,10 +132,10 @@ class Dialer:
         await asyncio.sleep(wait_s * self._random.uniform(0.5, 1.0))
 
     async def _dial(self, target: DialTarget) -> float | None:
-        """Dial a peer wherever it may be, and serve the connection until it ends.
+        """Dial each endpoint of a peer in turn, and serve the connection until it ends.
 
-        Returns how long to leave it alone, 0 after a connection; None if it was not
-        reached.
+        Return the seconds to wait before redialling: 0 after a successful connection,
+        or None if the peer was unreachable and the usual backoff applies.
         """
         rests_s: list[float | None] = []
         for place in self._gate.endpoints(target):
@@ -178,8 +178,9 @@ class Dialer:
         )
 
     async def _authenticate(self, target: DialTarget) -> tuple[ClientProof, bytes]:
-        """Exchange hello and challenge: (our proof, the certificate fingerprint to
-        require)."""
+        """Exchange hello and challenge. Return this node's proof and the certificate
+        fingerprint that the server must present.
+        """
         scheme = "https" if self._context else "http"
         hello = Hello(self._identity, self._signer.address, os.urandom(NONCE_BYTES))
         async with (
@@ -226,7 +227,7 @@ def _explain(error: Exception) -> str:
         return "it closed the connection: p2p.tls must be the same on all nodes"
     cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
     number = getattr(cause, "errno", None) or 0
-    # Python's own words name the address again, and objects in memory.
+    # Python's own message would repeat the endpoint and include object addresses.
     return (
         os.strerror(number)
         if number > 0

@@ -81,11 +81,13 @@ from chandlery.node.transport.limits import (
 
 MAX_NUMBER = 2**63 - 1
 READ_BYTES = 65_536
-"""Of a longer message the decoder copies so much at a time, as far as it gets."""
+"""Chunk size in which the decoder copies a long message, so that a malformed one is
+rejected without being copied in full.
+"""
 
 
 class FrameError(ValueError):
-    """The bytes are not valid frames; the text says why."""
+    """The bytes are not valid frames. The message gives the reason."""
 
 
 class Reader:
@@ -112,16 +114,16 @@ class Reader:
 
     @property
     def at(self) -> int:
-        """Bytes read so far."""
+        """The number of bytes read so far."""
         return int(self._unpacker.tell())
 
     @property
     def is_done(self) -> bool:
-        """True if everything was read."""
+        """Whether all input has been read."""
         return self.at == self._size
 
     def count(self, most: int) -> int:
-        """The header of an array with at most `most` items; returns their number."""
+        """Read the header of an array of at most `most` items and return its length."""
         try:
             found = self._unpacker.read_array_header()
         except (ValueError, msgpack.UnpackException) as error:
@@ -131,33 +133,33 @@ class Reader:
         return int(found)
 
     def exactly(self, count: int) -> None:
-        """The header of an array with exactly `count` items."""
+        """Read the header of an array of exactly `count` items."""
         if self.count(count) != count:
             raise FrameError(f"expected an array of {count}")
 
     def number(self, most: int = MAX_NUMBER) -> int:
-        """An integer from 0 to `most`."""
+        """Read an integer between 0 and `most`."""
         value = self._next()
         if type(value) is not int or not 0 <= value <= most:
             raise FrameError(f"expected a number from 0 to {most}")
         return value
 
     def binary(self, most: int) -> bytes:
-        """At most `most` bytes."""
+        """Read a byte string of at most `most` bytes."""
         value = self._next()
         if type(value) is not bytes or len(value) > most:
             raise FrameError(f"expected at most {most} bytes")
         return value
 
     def fixed(self, length: int) -> bytes:
-        """Exactly `length` bytes."""
+        """Read a byte string of exactly `length` bytes."""
         value = self.binary(length)
         if len(value) != length:
             raise FrameError(f"expected {length} bytes, got {len(value)}")
         return value
 
     def binaries(self, count: int, most: int) -> tuple[bytes, ...]:
-        """An array of at most `count` items of at most `most` bytes each."""
+        """Read an array of at most `count` byte strings of at most `most` bytes each."""
         count = self.count(count)
         try:
             values = tuple(islice(self._unpacker, count))
@@ -202,17 +204,17 @@ SINCE: dict[type, int] = {
     CollectedSignatures: 3,
     NodeRecords: RECORDS_SINCE,
 }
-"""Kinds that not every release knows, and the wire version that brought them."""
+"""The wire version that introduced each message type that older releases lack."""
 
 
 class FramePriority(IntEnum):
-    """The priority of a frame when a peer cannot take everything at once."""
+    """The send priority of a frame, which matters when a peer's queue backs up."""
 
     NORMAL = 0
     DROPPABLE = 1
-    """Transactions: late ones give way, and far too many are not sent at all."""
+    """Transaction batches, which are delayed under backlog and finally dropped."""
     BULK = 2
-    """Large answers to peers that are behind: they give way to everything else."""
+    """Large responses to peers that are catching up, which are sent last."""
 
 
 LANES: dict[type, FramePriority] = {
@@ -227,14 +229,14 @@ class Received:
     """A decoded message and the size of its frame in bytes."""
 
     message: WireMessage | None
-    """None: it was passed over."""
+    """The message, or None if it was skipped without being decoded."""
     size: int
     cost: int
-    """How often it counts against what its sender may send."""
+    """The tokens that the frame costs against its sender's rate limit."""
 
 
 def encode(message: WireMessage) -> bytes:
-    """One frame. Raises FrameError for a message that no peer would accept."""
+    """Encode a message as one frame. Raises FrameError if the frame is too large."""
     frame: bytes = msgpack.packb(_fields(message))
     if len(frame) > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {len(frame)} bytes: at most {MAX_FRAME_BYTES}")
@@ -242,31 +244,38 @@ def encode(message: WireMessage) -> bytes:
 
 
 ConsensusDecoder: TypeAlias = Callable[[bytes], tuple[Message | None, int]]
-"""The message and what it counts; raises MessageInvalid."""
+"""A function that returns a consensus message and its rate-limit cost, or raises
+MessageInvalid.
+"""
 
 
 def pass_over(raw: bytes) -> tuple[None, int]:
-    """The decoder for a peer whose consensus messages count for nothing. They cost it
-    what they would cost a validator."""
+    """Skip a consensus message without decoding it, for peers whose votes are ignored.
+    Return the rate-limit cost that a validator would be charged.
+    """
     return None, limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
 
 
 VOTE = b"\x92\x00\xc4"
-"""How the frame of a short consensus message begins; the next byte tells its length."""
+"""The prefix of a short consensus message's frame. The next byte is its length."""
 STATUS = b"\x95\x04"
-"""How the frame of a status begins."""
+"""The prefix of a status frame."""
 MAX_STATUS_BYTES = 55
-"""Two numbers of up to 9 bytes, and a hash of 32 behind its length."""
+"""Maximum size of a status frame, which holds two integers of up to 9 bytes and a
+length-prefixed 32-byte hash.
+"""
 
 
 def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
-    """The messages of one WebSocket message, in order and one by one: whoever reads
-    them can stop at what it costs. Raises FrameError at the first that is none."""
+    """Yield the frames of one WebSocket message lazily, so that the caller can pause
+    for rate limiting. Raises FrameError at the first invalid frame.
+    """
     count = end = 0
     if data[:2] == STATUS and (told := _first_status(data)):
         yield told
         data, count = data[told.size :], 1
-    if data[:3] == VOTE and len(data) == 4 + sum(data[3:4]):  # most are one vote
+    # Fast path: most WebSocket messages hold a single vote.
+    if data[:3] == VOTE and len(data) == 4 + sum(data[3:4]):
         vote, cost = _consensus(data[4:], consensus)
         yield Received(vote, len(data), cost)
         return
@@ -295,8 +304,9 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
 
 
 def _first_status(data: bytes) -> Received | None:
-    """The status that comes first, read at once; None if `Reader` must tell what is
-    wrong with it."""
+    """Decode a leading status frame on a fast path. Return None if it is malformed, so
+    that `Reader` reports the error.
+    """
     unpacker = msgpack.Unpacker(max_array_len=5, max_map_len=0, max_ext_len=0)
     unpacker.feed(data[:MAX_STATUS_BYTES])
     try:
@@ -316,7 +326,7 @@ def _first_status(data: bytes) -> Received | None:
 
 
 def cost_of(message: WireMessage) -> int:
-    """The number of items to process for the message; 1 for most."""
+    """Return a message's rate-limit cost, which is 1 for most types."""
     match message:
         case TransactionBatch(transactions) | Transactions(_, transactions):
             return 1 + len(transactions) // ITEMS_PER_COST
@@ -514,17 +524,16 @@ DECODERS: dict[int, Callable[[Reader], WireMessage]] = {
 
 
 class ConsensusIntake:
-    """Decodes one peer's consensus messages once each, and charges it for their cost.
-    Pure.
+    """Decodes each consensus message of one peer once, and computes its cost. No I/O.
 
     Recovering the signature is the most expensive part of receiving a message. A
-    validator sends its own messages, and those of others to who has no link with them,
-    each only a few times: repeated while its round waits, and when a peer connects. So
-    the newest messages of each peer are cached by their bytes. A repeated one is
-    recognised without decoding; it is still delivered (as a sign of life) and costs
-    REPEAT_COST. A message signed by another validator costs FOREIGN_COST. Peers that
-    exceed their budget are disconnected (`Peer`). Each connection has its own cache, so
-    that peers cannot evict each other's messages.
+    validator sends its own messages, and relays those of others to peers that have no
+    link to the author. It resends them while its round stalls and when a peer connects.
+    The newest messages of each peer are therefore cached by their bytes. A repeated
+    message is not decoded again, but it is still delivered as a liveness signal and
+    costs REPEAT_COST. A relayed message costs FOREIGN_COST. `Peer` disconnects peers
+    that exceed their budget. Each connection has its own cache, so that peers cannot
+    evict each other's messages.
     """
 
     def __init__(
@@ -534,7 +543,7 @@ class ConsensusIntake:
         verifier: Verifier,
         votes: VoteDecoder | None = None,
     ) -> None:
-        """`votes` may be shared by all peers of a node: they vote for one block."""
+        """All peers of a node may share `votes`, since they vote for the same block."""
         self._sender = sender
         self._votes = votes or VoteDecoder(domain, verifier)
         if type(verifier) is Secp256k1Verifier:
@@ -544,7 +553,7 @@ class ConsensusIntake:
         self._kept_bytes = 0
 
     def decode(self, data: bytes) -> tuple[Message, int]:
-        """The message and its cost. Raises MessageInvalid."""
+        """Return the decoded message and its rate-limit cost. Raises MessageInvalid."""
         known = self._kept.get(data)
         if known is not None:
             return known, limits.REPEAT_COST
@@ -553,7 +562,7 @@ class ConsensusIntake:
         return message, self._cost_of(message)
 
     def _keep(self, data: bytes, message: Message) -> None:
-        """Cache a message, evicting the oldest; too large ones are not cached."""
+        """Cache a message and evict the oldest ones. Oversized messages are skipped."""
         if len(data) > limits.MAX_KEPT_BYTES:
             return
         self._kept[data] = message
@@ -567,7 +576,7 @@ class ConsensusIntake:
             self._kept_bytes -= len(oldest)
 
     def _cost_of(self, message: Message) -> int:
-        """The cost by signatures to recover and hashes to process."""
+        """Return a message's cost, based on its numbers of signatures and hashes."""
         is_own = message.signed.author == self._sender
         cost = limits.VOTE_COST if is_own else limits.FOREIGN_COST
         match message:

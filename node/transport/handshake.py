@@ -48,31 +48,35 @@ DOMAIN = b"chandlery/peer/1"
 CLIENT = b"client"
 SERVER = b"server"
 OTHERS = "Chandlery-Others"
-"""Header of a refusal: lines of nodes that may have a place, separated by blanks."""
+"""The header in which a full node lists alternative peers, separated by spaces."""
 SCHEME = "Chandlery "
-"""How the Authorization header begins that carries the proof."""
+"""The prefix of the Authorization header that carries the proof."""
 NONCE_BYTES = 32
 HELLO_FIELDS = 7
 
 
 NEWEST_WIRE = 5
-"""This grows with every kind of message (`frames.SINCE`) and every hard fork
-(`SINCE_WIRE`) that an earlier release does not know. A change that it could not ignore
-needs another WIRE_VERSION."""
+"""The newest wire version that this release understands. It increases with each new
+message type (`frames.SINCE`) and hard fork (`SINCE_WIRE`). A change that older releases
+cannot ignore needs a new WIRE_VERSION instead.
+"""
 AGENT_OF = "chandlery wire/{}"
 AGENT = AGENT_OF.format(NEWEST_WIRE)
-"""What a node calls itself in the upgrade: as User-Agent, or as Server. The first
-release ignores it, and names no wire version."""
+"""The value of the User-Agent or Server header in the WebSocket upgrade. The first
+release ignores these headers and sends no wire version.
+"""
 SPARE = "spare"
-"""Follows the agent of a follower that has another link: others need the place more."""
+"""The User-Agent suffix of a follower that already has another connection, and
+therefore has a lower priority for a slot.
+"""
 AGENT_WIRE = re.compile(r"(?:^| )wire/([0-9]{1,9})(?= |$)", re.ASCII)
 
 
 class HandshakeRefused(Exception):
-    """The other side may not be a peer; the text says why and is sent to it.
+    """The handshake was refused. The message gives the reason and is sent to the peer.
 
-    `is_permanent` means that only an operator can fix it, so retries can be rare.
-    `kind` is the reason without values chosen by the other side, so that made-up
+    `is_permanent` means that only an operator can fix the cause, so retries can be
+    rare. `kind` is the reason without values chosen by the other side, so that forged
     addresses do not count as separate reasons.
     """
 
@@ -83,7 +87,7 @@ class HandshakeRefused(Exception):
 
 
 class Full(HandshakeRefused):
-    """There is no place; `others` are lines of nodes that may have one."""
+    """The node has no free slot. `others` lists the peer lines of alternative nodes."""
 
     def __init__(self, reason: str, others: tuple[str, ...] = ()) -> None:
         super().__init__(reason, is_permanent=False, kind="full")
@@ -102,7 +106,7 @@ class ChainIdentity:
 
     @classmethod
     def of(cls, genesis: Genesis, tls: bool = True) -> "ChainIdentity":
-        """The identity of a genesis file's network."""
+        """Return the identity of the network that a genesis defines."""
         schedule = [
             [rlp.from_int(entry.height), entry.fork.encode()]
             for entry in genesis.consensus.fork_schedule
@@ -120,14 +124,14 @@ class Hello:
     nonce: bytes
 
     def encode(self) -> bytes:
-        """Msgpack array; `decode_hello` reads it."""
+        """Encode the hello as a msgpack array, which `decode_hello` parses."""
         encoded: bytes = msgpack.packb(_hello_fields(self))
         return encoded
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """The server's answer."""
+    """The server's response to a hello."""
 
     address: Address
     nonce: bytes
@@ -135,7 +139,7 @@ class Challenge:
     signature: Signature
 
     def encode(self) -> bytes:
-        """Msgpack array; `decode_challenge` reads it."""
+        """Encode the challenge as a msgpack array, which `decode_challenge` parses."""
         encoded: bytes = msgpack.packb(
             [self.address, self.nonce, self.fingerprint, self.signature]
         )
@@ -151,13 +155,13 @@ class ClientProof:
     signature: Signature
 
     def header(self) -> str:
-        """Value of the Authorization header; `decode_proof` reads it."""
+        """Return the Authorization header's value, which `decode_proof` parses."""
         fields = [*_hello_fields(self.hello), self.server_nonce, self.signature]
         return SCHEME + base64.b64encode(msgpack.packb(fields)).decode("ascii")
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Parse. Raises HandshakeRefused."""
+    """Parse a client's hello. Raises HandshakeRefused if it is malformed."""
     try:
         reader = Reader(data, MAX_HELLO_BYTES)
         reader.exactly(HELLO_FIELDS)
@@ -170,7 +174,7 @@ def decode_hello(data: bytes) -> Hello:
 
 
 def decode_challenge(data: bytes) -> Challenge:
-    """Parse. Raises HandshakeRefused."""
+    """Parse a server's challenge. Raises HandshakeRefused if it is malformed."""
     try:
         reader = Reader(data, MAX_HELLO_BYTES)
         reader.exactly(4)
@@ -187,7 +191,7 @@ def decode_challenge(data: bytes) -> Challenge:
 
 
 def decode_proof(header: str) -> ClientProof:
-    """Parse the header's value. Raises HandshakeRefused."""
+    """Parse an Authorization header. Raises HandshakeRefused if it is malformed."""
     if not header.startswith(SCHEME) or len(header) > MAX_HEADER_BYTES:
         raise HandshakeRefused("no proof: POST /hello comes first")
     try:
@@ -205,8 +209,10 @@ def decode_proof(header: str) -> ClientProof:
 
 
 def wire_version_with(newest_fork: Hardfork) -> int:
-    """What a node tells whose executor runs no later fork: it may understand more, but
-    others would take it for one that goes on over the height of such a fork."""
+    """Return the wire version to advertise if the executor supports no fork after
+    `newest_fork`. With a higher version, peers would assume that this node can continue
+    past the activation of a later fork.
+    """
     later = [
         since - 1
         for name, since in SINCE_WIRE.items()
@@ -216,7 +222,7 @@ def wire_version_with(newest_fork: Hardfork) -> int:
 
 
 def wire_version_of(agent: str) -> int:
-    """The newest wire version that a peer understands, by what it calls itself."""
+    """Return the newest wire version that a peer's agent string advertises."""
     found = AGENT_WIRE.search(agent)
     return max(WIRE_VERSION, int(found[1])) if found else WIRE_VERSION
 
@@ -256,17 +262,17 @@ class ServerSide:
         self._used: dict[bytes, int] = {}
 
     def challenge(self, hello: Hello, at_ms: int) -> Challenge:
-        """Answer a hello that passed `validate`; creates a signature."""
+        """Return a signed challenge for a hello that has passed `validate`."""
         nonce = self._nonce(hello, at_ms)
         digest = _digest(SERVER, self._fingerprint, hello, nonce, self._signer.address)
         signature = self._signer.sign(digest)
         return Challenge(self._signer.address, nonce, self._fingerprint, signature)
 
     def verify(self, proof: ClientProof, at_ms: int) -> Address:
-        """The authenticated client. Raises HandshakeRefused.
+        """Verify a proof and return the client's address. Raises HandshakeRefused.
 
-        Used nonces are remembered for their lifetime. Only holders of a peer's key can
-        cause that, so admission must be checked before.
+        Used nonces are stored until they expire. Check admission first, so that only
+        admitted peers can consume that memory.
         """
         self.validate(proof.hello)
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")
@@ -316,9 +322,9 @@ def prove(
     signer: Signer,
     verifier: Verifier,
 ) -> ClientProof:
-    """The client's answer to a server with the expected key.
+    """Verify the server's challenge and return the client's proof.
 
-    Raises HandshakeRefused if the server has another key or an invalid signature.
+    Raises HandshakeRefused if the server has an unexpected key or an invalid signature.
     """
     if challenge.address == signer.address:
         raise HandshakeRefused("this is the node itself, or one with its key")

@@ -40,7 +40,9 @@ from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.settings import DialTarget
 
 PARSED_BYTES = 4_096
-"""Bytes that are parsed in one step. As tiny frames they take a few milliseconds."""
+"""Maximum number of bytes parsed in one step. Even if they consist of tiny frames,
+parsing takes only a few milliseconds.
+"""
 UPGRADE_HEADERS = "Connection", "Upgrade", "Sec-WebSocket-Key", "Sec-WebSocket-Version"
 
 _quiet = logging.getLogger(f"{__name__}.websockets")
@@ -52,7 +54,7 @@ class CertificateMismatch(ConnectionError):
 
 
 def _ignore(_: int) -> None:
-    """Nobody reads from the link."""
+    """Discard a read notification while the link has no reader."""
 
 
 class Link(asyncio.Protocol):
@@ -61,7 +63,9 @@ class Link(asyncio.Protocol):
     def __init__(
         self, core: Protocol, previous: asyncio.Protocol | None = None
     ) -> None:
-        """`previous` had the connection before, and is told when it is lost."""
+        """`previous` is the connection's former protocol, which is notified when the
+        connection is lost.
+        """
         self._core = core
         self._previous = previous
         self._transport: asyncio.Transport
@@ -72,9 +76,9 @@ class Link(asyncio.Protocol):
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_too_slow = False
         self.reads = 0
-        """How often anything was received."""
+        """The number of times that data was received."""
         self.on_read: Callable[[int], None] = _ignore
-        """Called with the number of new bytes; with 0 if `next_frame` has an error."""
+        """Called with the number of new bytes, or with 0 if `next_frame` will raise."""
         self.lost = asyncio.Event()
 
     @staticmethod
@@ -105,8 +109,9 @@ class Link(asyncio.Protocol):
         fingerprint: bytes,
         headers: Mapping[str, str],
     ) -> "tuple[Link, Response]":
-        """Connect and ask for the upgrade. The link is open if the response has status
-        101, and closed otherwise. Raises OSError."""
+        """Connect and request the WebSocket upgrade. The link is open if the response
+        has status 101, and closed otherwise. Raises OSError.
+        """
         uri = parse_uri(f"{'wss' if context else 'ws'}://{target.endpoint}/peer")
         core = ClientProtocol(uri, max_size=limits.MAX_FRAME_BYTES, logger=_quiet)
         link = Link(core)
@@ -127,7 +132,7 @@ class Link(asyncio.Protocol):
     async def _connect(
         self, target: DialTarget, context: ssl.SSLContext | None
     ) -> None:
-        """Try each address of the host for its share of the time."""
+        """Try each IP address of the host, splitting the timeout evenly among them."""
         loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(
             target.host, target.port, type=socket.SOCK_STREAM
@@ -167,7 +172,8 @@ class Link(asyncio.Protocol):
     # Callbacks of the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's: no subclass
+        # uvloop's transports do not subclass asyncio.Transport.
+        self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         if self._core.state is State.OPEN or self._core.state is State.CONNECTING:
@@ -186,8 +192,9 @@ class Link(asyncio.Protocol):
     # Receiving
 
     def next_frame(self) -> tuple[Opcode, bytes] | None:
-        """Return the next frame that has arrived; pings are answered already. Raises
-        FrameError."""
+        """Return the next received frame, or None if there is none. Pings have already
+        been answered. Raises FrameError.
+        """
         while not self._events:
             if self._is_too_slow:
                 raise FrameError("WebSocket: a message that comes too slowly")
@@ -229,7 +236,7 @@ class Link(asyncio.Protocol):
             self._watch_progress()
 
     def set_reading(self, is_on: bool) -> None:
-        """Read from the connection, or leave what comes in the system's buffers."""
+        """Resume or pause reading. While paused, data stays in the kernel's buffers."""
         if self._transport.is_closing():
             return
         if is_on:
@@ -246,7 +253,7 @@ class Link(asyncio.Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes that the system has not taken yet."""
+        """The number of buffered bytes that have not been passed to the kernel yet."""
         return self._transport.get_write_buffer_size()
 
     def send(self, data: bytes) -> None:
@@ -258,7 +265,7 @@ class Link(asyncio.Protocol):
         self._send(self._core.send_ping, data)
 
     def pong(self, data: bytes) -> None:
-        """Send a pong that answers no ping."""
+        """Send an unsolicited pong."""
         self._send(self._core.send_pong, data)
 
     def _send(self, frame_of: Callable[[bytes], None], data: bytes) -> None:
@@ -290,7 +297,7 @@ class Link(asyncio.Protocol):
             self._release()
 
     def _release(self) -> None:
-        """Free the buffers now; a node collects reference cycles rarely."""
+        """Free the buffers now, because a node rarely runs the garbage collector."""
         if self._progress_timer is not None:
             self._progress_timer.cancel()
         self._unparsed.clear()

@@ -49,15 +49,14 @@ from chandlery.node.transport.throttle import HandshakeThrottle
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):
-    """Sits before `inner` (TLS, or HTTP without it) from accept until authentication or
-    end, and limits what the client can make us read.
+    """A protocol wrapper that limits a connection until it has authenticated.
 
-    The event loop's TLS keeps reading regardless of the application, also while it
-    waits for a refused client to close. A client that sent endlessly made a node read
-    and decrypt all of it. So bytes are counted between the socket and TLS. The buffer
-    has room for one byte more than MAX_UNAUTHENTICATED_BYTES allows; if that is filled,
-    or HANDSHAKE_TIMEOUT_S ends, the connection is cut. After authentication (`admit`),
-    TLS reads directly.
+    `inner` is TLS, or HTTP if TLS is off. The event loop's TLS layer keeps reading
+    regardless of the application, even while it waits for a refused client to close, so
+    a client could make the node decrypt unlimited data. Bytes are therefore counted
+    between the socket and TLS. The connection is aborted when it exceeds
+    MAX_UNAUTHENTICATED_BYTES or HANDSHAKE_TIMEOUT_S. After authentication (`admit`),
+    TLS reads from the socket directly.
     """
 
     def __init__(
@@ -66,8 +65,9 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         inner: asyncio.Protocol | SSLProtocol,
         on_end: Callable[[str], None],
     ) -> None:
-        """`on_end` is called once it is authenticated or cut, with the reason if it was
-        cut."""
+        """`on_end` is called when the connection is authenticated, closed or aborted.
+        It receives the reason for an abort.
+        """
         self.address = address
         self._inner = inner
         self._on_end = on_end
@@ -88,7 +88,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def admit(self) -> None:
-        """The client has authenticated: its bytes are no longer counted."""
+        """Stop counting the client's bytes, because it has authenticated."""
         self._end()
         if self._transport is not None:
             self._transport.set_protocol(self._inner)
@@ -100,17 +100,18 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     # Callbacks of the socket's transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's: no subclass
+        # uvloop's transports do not subclass asyncio.Transport.
+        self._transport = cast("asyncio.Transport", transport)
         self._inner.connection_made(transport)
         if self._is_cut:
             self._transport.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Room for one byte more than the client may send."""
+        """Return a buffer one byte larger than the client's remaining allowance."""
         return memoryview(self._buffer)[: self._left + 1]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """`nbytes` bytes were received."""
+        """Count the received bytes and pass them on, or abort if there are too many."""
         self._left -= nbytes
         if self._left < 0:
             self.cut("more bytes than a handshake has")
@@ -132,7 +133,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
         self._inner.connection_lost(exc)
-        # aiohttp's error about a bad request holds this object in a cycle.
+        # aiohttp's error for a bad request would keep these in a reference cycle.
         self._transport, self._inner = None, asyncio.Protocol()
         self._buffer = bytearray()
 
@@ -150,16 +151,16 @@ class Gate(Protocol):
         ...
 
     def validate_inbound(self, address: Address, is_spare: bool) -> None:
-        """Raises HandshakeRefused if its connection is not wanted (duplicate)."""
+        """Raise HandshakeRefused if the connection is a duplicate or has no slot."""
         ...
 
     def on_refused(self, who: str, refusal: HandshakeRefused) -> None:
-        """Count it and log it once."""
+        """Count a refusal, and log the first one of each kind."""
         ...
 
 
 class Listener:
-    """Listens from `start` to `stop`; `port` is the bound port."""
+    """Accepts peer connections between `start` and `stop`."""
 
     def __init__(
         self,
@@ -175,12 +176,12 @@ class Listener:
         self._gate = gate
         self._run_peer = run_peer
         self._unauthenticated: dict[object, UnauthenticatedConnection] = {}
-        """Connections by the protocol that serves their requests, the oldest first."""
+        """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
         self._throttle = HandshakeThrottle(self._on_admitted, self._on_expired)
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
-        """The bound port, from `start` on."""
+        """The bound port, or 0 before `start`."""
         self._server = web.Server(
             self._handle,
             access_log=None,
@@ -194,11 +195,11 @@ class Listener:
 
     @property
     def connections(self) -> int:
-        """All open connections after the TLS handshake."""
+        """The number of open connections that have completed the TLS handshake."""
         return len(self._server.connections)
 
     async def start(self) -> None:
-        """Bind and accept. Raises MeshError if the port is taken."""
+        """Bind the port and start accepting. Raises MeshError if the port is taken."""
         host, port = self._endpoint
         try:
             backlog = limits.MAX_ACCEPTS_PER_S
@@ -244,7 +245,7 @@ class Listener:
                 raw, peer_name = await loop.sock_accept(listening)
             except (
                 OSError
-            ) as error:  # out of descriptors, or closed before it was accepted
+            ) as error:  # File descriptors ran out, or the client has already closed.
                 log.warning("accepting a connection failed: %s", error)
                 await asyncio.sleep(limits.ACCEPT_RETRY_S)
                 continue
@@ -285,7 +286,7 @@ class Listener:
             connection.cut(f"no TLS: {type(error).__name__}")
 
     def _forget(self, http: object, reason: str) -> None:
-        """The connection was cut for a reason, closed, or authenticated."""
+        """Stop tracking a connection, and count a refusal if there is a reason."""
         connection = self._unauthenticated.pop(http, None)
         if connection is not None and reason:
             self._gate.on_refused(connection.address, HandshakeRefused(reason))
@@ -361,7 +362,8 @@ class Listener:
             if time.monotonic() - began_s < limits.CUT_SHORT_S:
                 bucket = self._throttle.buckets[connection.address]
                 bucket.spend(limits.EARLY_DISCONNECT_COST)
-            connection.cut("")  # TLS would keep reading for its own close message
+            # Otherwise TLS would keep reading until it receives a close message.
+            connection.cut("")
         return web.Response()  # never sent, because the connection has ended
 
 
@@ -369,7 +371,7 @@ def _refusal(refusal: HandshakeRefused) -> web.Response:
     status = 403 if refusal.is_permanent else 409
     text = str(refusal)[: limits.MAX_REFUSAL_BYTES]
     response = web.Response(status=status, text=text)
-    if isinstance(refusal, Full):  # 409 would be tried again at once
+    if isinstance(refusal, Full):  # A client would retry status 409 immediately.
         response.set_status(503)
         response.headers[OTHERS] = " ".join(refusal.others)
     response.force_close()

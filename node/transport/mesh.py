@@ -1,27 +1,25 @@
 """The peer-to-peer mesh: authenticated connections to all peers of a node.
 
-Implements the driver's `Network` port.
-
-Lifecycle, all on one loop:
+It implements the driver's `Network` port. All calls run on one event loop:
 
     mesh = Mesh(config.p2p, key, genesis, directory / "tls")   # reads the certificate
-    mesh.admit(validators)       # from the driver; before it only observers may connect
-    await mesh.start(inbox)      # binds the port, dials the list; returns at once
+    mesh.admit(validators)       # until this call, only observers may connect
+    await mesh.start(inbox)      # binds the port and dials peers in the background
     mesh.port                    # the bound port (p2p.port = 0: chosen by the system)
     await mesh.stop()            # ends all connections and tasks
 
-The constructor raises MeshError (exit code 2: a setting) or CertificateError (3: the
-certificate is unusable or readable by others), `start` MeshError when the port is
-taken. `create_certificate` (node.transport.certificates) makes what `directory / "tls"`
-must hold; with p2p.tls = false (measurement only, on every node or on none) nothing is
-read from there. `counters()` gives the families of `node.metrics`.
+The constructor raises MeshError (exit code 2) for a bad setting, and
+TlsCertificateError (exit code 3) if the certificate is unusable or its key is readable
+by others. `start` raises MeshError if the port is taken. `create_certificate` fills the
+TLS directory, which is not read if p2p.tls is false (for measurements only, and on all
+nodes or none). `counters()` returns the metric families for `node.metrics`.
 
 Each pair of nodes keeps one connection. If both dialled, the one from the lower address
 is kept. A newer connection in the same direction replaces the older one, since a
 restarted peer reconnects before its old connection times out.
 
-`FollowerSlots` bounds followers and tells them where else to go. Members that moved are
-dialled where the address book says.
+`FollowerSlots` limits the number of followers and refers the rest to other nodes. A
+member that has moved is dialled at the endpoint in the address book.
 """
 
 import asyncio
@@ -82,12 +80,12 @@ _VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
 
 
 def kind_of(reason: str) -> str:
-    """The reason without its values, so that a metric gets few labels."""
+    """Strip the values from a reason, to keep the cardinality of metric labels low."""
     return _VALUE.sub("N", reason.partition(": ")[0])
 
 
 class MeshCounters:
-    """Messages and bytes by kind (the class name), refusals by reason."""
+    """Counters of messages and bytes by message class, and of refusals by reason."""
 
     def __init__(self) -> None:
         self.messages_sent: Counter[str] = Counter()
@@ -98,20 +96,21 @@ class MeshCounters:
         self._told: dict[tuple[str, str], None] = {}
 
     def sent(self, message: WireMessage, size: int, copies: int) -> None:
-        """A message was queued for this many peers."""
+        """Count a message that was queued for `copies` peers."""
         kind = type(message).__name__
         self.messages_sent[kind] += copies
         self.bytes_sent[kind] += size * copies
 
     def received(self, message: WireMessage, size: int) -> None:
-        """A message was decoded."""
+        """Count a received message."""
         kind = type(message).__name__
         self.messages_received[kind] += 1
         self.bytes_received[kind] += size
 
     def refused(self, kind: str, details: str = "") -> bool:
-        """Count a refusal or misbehaviour by its kind; True if these details are new,
-        and worth a line in the log."""
+        """Count a refusal or misbehaviour by kind. Return True if the details are new
+        and should be logged.
+        """
         if kind not in self.refusals and len(self.refusals) >= MAX_LOGGED:
             kind = details = "other"
         self.refusals[kind] += 1
@@ -123,7 +122,7 @@ class MeshCounters:
         return True
 
     def families(self) -> dict[str, dict[str, int]]:
-        """Metric family -> kind -> count, under the names of `node.metrics`."""
+        """Return the counts by metric family and kind, named as in `node.metrics`."""
         return {
             "peer_messages_sent": dict(self.messages_sent),
             "peer_messages_received": dict(self.messages_received),
@@ -134,13 +133,13 @@ class MeshCounters:
 
 
 class Recurrence:
-    """Notices what happens to a peer again and again, such as a replaced connection."""
+    """Detects an event that recurs for a peer, such as a replaced connection."""
 
     def __init__(self) -> None:
         self.at_s: dict[Address, deque[float]] = {}
 
     def note(self, address: Address) -> None:
-        """It happened to a peer; what is long ago is forgotten."""
+        """Record an occurrence for a peer, and drop peers with no recent occurrence."""
         now_s, recent = time.monotonic(), self.at_s
         for other in [a for a in recent if now_s - recent[a][-1] > limits.CONTESTED_S]:
             del recent[other]
@@ -148,7 +147,9 @@ class Recurrence:
         recent.setdefault(address, deque(maxlen=most)).append(now_s)
 
     def is_often(self, address: Address) -> bool:
-        """Whether it happened CONTESTED_REPLACEMENTS times within CONTESTED_S."""
+        """Return whether the event occurred CONTESTED_REPLACEMENTS times within the
+        last CONTESTED_S seconds.
+        """
         now_s = time.monotonic()
         times_s = self.at_s.get(address, ())
         recent = sum(now_s - at_s < limits.CONTESTED_S for at_s in times_s)
@@ -165,18 +166,19 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PeerDetails:
-    """What is known of a peer beside its messages, for `status` and `doctor`."""
+    """Diagnostic information about a peer, for the `status` and `doctor` commands."""
 
     version: str = ""
     clock_ahead_s: float | None = None
     round_trip_ms: int | None = None
-    """To it and back."""
+    """The round-trip time between this node and the peer."""
     round_trips_ms: Mapping[Address, int] = field(default_factory=dict)
-    """From it to other peers and back, as it says."""
+    """The round-trip times that the peer reports to its own peers."""
     is_doubled: bool = False
-    """Two nodes with its key replace each other's connection."""
+    """Whether two nodes use the peer's key and keep replacing each other's connection.
+    """
     unreachable: str = ""
-    """Why it could not be dialled."""
+    """The reason why the peer could not be dialled."""
 
 
 class Mesh:
@@ -192,8 +194,9 @@ class Mesh:
         invited: Callable[[], Iterable[Address]] = tuple,
         revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> None:
-        """`invited` and `revoked` return the nodes that the operator admits and shuts
-        out. They are called for each inbound handshake, and once a second."""
+        """`invited` and `revoked` return the nodes whose invitations the operator has
+        granted and revoked. They are called per inbound handshake and once a second.
+        """
         self.settings = MeshSettings.of(config, signer.address)
         self.count = MeshCounters()
         self._signer = signer
@@ -206,7 +209,7 @@ class Mesh:
         self._poll: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self.book = AddressBook()
-        """Where peers are found; the driver fills it."""
+        """The announced endpoints of other nodes, which the driver fills in."""
         self.book.on_change = self._on_known
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
         self.slots = FollowerSlots(
@@ -238,7 +241,9 @@ class Mesh:
 
     @property
     def open_connections(self) -> int:
-        """Open incoming connections after the TLS handshake, authenticated or not."""
+        """The number of inbound connections past the TLS handshake, authenticated or
+        not.
+        """
         return self._listener.connections
 
     async def start(self, inbox: Inbox) -> None:
@@ -286,7 +291,7 @@ class Mesh:
         ]
 
     def peer_details(self) -> dict[Address, PeerDetails]:
-        """Peers that are connected, cannot be dialled, or fight over a key."""
+        """Return details of peers that are connected, unreachable or share a key."""
         found = {}
         for address in {**self._peers, **self._dial_failures, **self._replaced.at_s}:
             peer = self._peers.get(address)
@@ -308,7 +313,7 @@ class Mesh:
         return found
 
     def _trips(self) -> dict[str, int]:
-        """Round trips to members, by the beginnings of their addresses."""
+        """Return the round-trip times to members, keyed by address prefix."""
         measured = [self._peers.get(a) for a in sorted(self._admission.members)]
         return {
             peer.address.hex()[:8]: peer.round_trip_ms
@@ -355,7 +360,7 @@ class Mesh:
             connected.charge_burst(transactions * limits.REFUSED_COST)
 
     def counters(self) -> dict[str, dict[str, int]]:
-        """Messages and bytes by kind, under the names of `node.metrics`."""
+        """Return message and byte counts by kind, named as in `node.metrics`."""
         return self.count.families()
 
     # Callbacks of listener and dialer
@@ -373,7 +378,7 @@ class Mesh:
             raise HandshakeRefused(text, kind="banned")
 
     def validate_inbound(self, address: Address, is_spare: bool = False) -> None:
-        """Raises HandshakeRefused if the connection is not wanted."""
+        """Raise HandshakeRefused if the connection is a duplicate or has no slot."""
         current = self._peers.get(address)
         if current is None:
             self.slots.validate(address, is_spare, time.monotonic())
@@ -398,17 +403,17 @@ class Mesh:
                 return
 
     async def next_server(self) -> DialTarget:
-        """Return whom a follower should dial beside its list."""
+        """Wait for a node that a follower should dial in addition to its peer list."""
         while (found := self.slots.next_server(time.monotonic())) is None:
             await self._until_changed()
         return found
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
-        """Where the peer may be, the likeliest first."""
+        """Return the peer's known endpoints, the most likely first."""
         return endpoints_of(self.book, target)
 
     def on_full(self, target: DialTarget, others: list[str]) -> None:
-        """The peer has no place, and names others."""
+        """Handle a refusal by a full peer, which suggests `others` instead."""
         self.slots.on_offers(target, others)
         self.on_dial_failed(target, "it has no place for another follower", "full")
         self._notify()
@@ -434,7 +439,7 @@ class Mesh:
         try:
             reason = await peer.run(partial(self._on_data, peer, intake))
             if not peer.ended_by and time.monotonic() - began_s < limits.CUT_SHORT_S:
-                # It may prefer another node with our key.
+                # The peer may have preferred another node that uses our key.
                 self._cut_short.note(peer.address)
         except FrameError as error:
             reason = str(error)
@@ -451,7 +456,7 @@ class Mesh:
     def _adopt(self, peer: Peer) -> bool:
         if self._admission.is_revoked(
             peer.address
-        ):  # It happened during the handshake.
+        ):  # The invitation was revoked during the handshake.
             return False
         current = self._peers.get(peer.address)
         if current is not None:
@@ -476,7 +481,7 @@ class Mesh:
         return peer.inbound and not self._admission.is_member(peer.address)
 
     def _on_known(self) -> None:
-        """Members changed, or it became known where some node is."""
+        """Start dialling members after the membership or the address book changed."""
         if self._inbox is not None:
             for address in sorted(self._admission.members - {self._signer.address}):
                 if self.book.get(address, RecordKind.PEERS) and not self.slots.follows:
@@ -484,8 +489,9 @@ class Mesh:
         self._notify()
 
     async def _until_changed(self) -> None:
-        """Wait for a change of peers or membership; what a follower wants also depends
-        on time."""
+        """Wait for a change of peers or membership. A follower waits at most a second,
+        because its choice of peers also depends on time.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1 if self.slots.follows else None):
                 await self._changed.wait()
@@ -496,7 +502,7 @@ class Mesh:
         self._changed = asyncio.Event()
 
     def _is_preferred(self, address: Address, inbound: bool, current: Peer) -> bool:
-        """True if a new connection replaces the current one."""
+        """Return whether a new connection should replace the current one."""
         if inbound == current.inbound:
             return True
         return inbound == (address < self._signer.address)
@@ -519,12 +525,11 @@ class Mesh:
     def _on_data(
         self, peer: Peer, intake: ConsensusIntake, data: bytes
     ) -> Iterator[int]:
-        """Decode one WebSocket message and deliver its frames; yields the cost of
-        each.
+        """Decode one WebSocket message, deliver its frames and yield the cost of each.
 
-        Only validators send consensus messages, so a follower's are not decoded. If it
-        is one that this node does not know of yet, this node is behind, and gets those
-        blocks by sync.
+        Only validators send consensus messages, so a follower's are not decoded. If the
+        peer is a validator that this node does not know of yet, this node is behind and
+        will get the blocks by sync.
         """
         for item in decode(
             data, pass_over if peer.is_inbound_follower else intake.decode
@@ -540,7 +545,8 @@ class Mesh:
             if isinstance(message, Status):
                 peer.height = message.height
                 self.slots.on_height(message.height, time.monotonic())
-            elif isinstance(message, PrepareMessage):  # it comes more often
+            # Prepares arrive more often than status messages.
+            elif isinstance(message, PrepareMessage):
                 vote = message.signed
                 if vote.author == peer.address:
                     peer.height = max(peer.height, vote.payload.height - 1)
@@ -551,7 +557,7 @@ class Mesh:
             yield item.cost
 
     def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
-        """Deliver a batch so that reading can pause within it."""
+        """Deliver a transaction batch in chunks, so that reading can pause in between."""
         for at in range(0, len(raws), limits.TRANSACTIONS_AT_ONCE):
             inbox = self._inbox_for(peer)
             if inbox is None:
@@ -562,11 +568,11 @@ class Mesh:
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
-        """None once that connection is not the peer's any more."""
+        """Return the inbox, or None if this connection was closed or replaced."""
         return self._inbox if self._peers.get(peer.address) is peer else None
 
     def _enqueue(self, peers: Sequence[Peer], message: WireMessage) -> None:
-        """Queue for those peers whose release knows this kind of message."""
+        """Queue a message for the peers whose wire version supports its type."""
         if since := SINCE.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)

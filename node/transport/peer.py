@@ -1,16 +1,15 @@
 """A connected, authenticated peer: a bounded send queue, and rate-limited receiving.
 
-Sending never blocks. Frames are queued, and those of one iteration of the event loop
-leave as one WebSocket message; large responses have the lowest priority. Frames for an
-inbound follower are flushed every FOLLOWER_FLUSH_S, like CometBFT's flush throttle.
+Sending never blocks. Frames queued in one iteration of the event loop are sent as one
+WebSocket message; large responses have the lowest priority. Frames for an inbound
+follower are flushed every FOLLOWER_FLUSH_S, like CometBFT's flush throttle. Received
+data is processed as it is read. A peer is disconnected when its send queue is full or
+when it keeps exceeding its frame rate. Reading pauses when a peer exceeds its byte
+rate, and a follower's bursts are paced.
 
-What arrives is processed as it is read. A peer is disconnected when its send queue is
-full or when it exceeds its rate of frames for long. Reading pauses when it exceeds its
-rate of bytes, and a follower's bursts are read little by little.
-
-Connected nodes tell each other what they run, what their clock shows and how far others
-are, in pongs that answer no ping (RFC 6455, 5.5.3): releases that know nothing of this
-ignore them. Every release answers pings, which measure the round trip.
+Peers exchange their version, clock and round-trip times in unsolicited pongs (RFC 6455,
+5.5.3), which older releases ignore. Every release answers pings, which measure the
+round-trip time.
 """
 
 import asyncio
@@ -33,18 +32,19 @@ from chandlery.node.transport.frames import FrameError, FramePriority
 from chandlery.node.transport.link import Link
 
 INTRODUCTION = re.compile(rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})")
-"""Version, and milliseconds since 1970."""
+"""The pong payload that carries a peer's version and Unix time in milliseconds."""
 TRIPS = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
-"""Milliseconds to other nodes, by the beginnings of their addresses."""
+"""The pong payload that carries round-trip times in ms, keyed by address prefix."""
 VERSION = version("chandlery")
 EARLIER = "earlier"
-"""The version of a node that tells none."""
+"""The version shown for a peer whose release does not announce one."""
 
 
 class Peer:
-    """A peer from registration until the end of `run`."""
+    """An authenticated connection to a peer, from registration until `run` returns."""
 
-    __deletable__ = ("_on_data", "_fault")  # also when it is compiled
+    # mypyc needs this to allow `del` on these attributes.
+    __deletable__ = ("_on_data", "_fault")
     _on_data: Callable[[bytes], Iterator[int]]
     _fault: asyncio.Future[None]
 
@@ -60,37 +60,38 @@ class Peer:
         self.endpoint = endpoint
         self.inbound = inbound
         self.wire_version = wire_version
-        """The newest that it understands."""
+        """The newest wire version that the peer understands."""
         self.is_inbound_follower = False
-        """It dialled this node, and is neither validator nor candidate."""
+        """Whether the peer dialled this node and is neither validator nor candidate."""
         self.height = 0
         self.version = ""
-        """What release runs there; empty until it had the time to tell."""
+        """The peer's release version, or empty until it has been announced."""
         self.round_trip_ms: int | None = None
-        """From here to the peer and back; None if unknown."""
+        """The round-trip time to the peer, or None if it is unknown."""
         self.reported_rtts_ms: dict[str, int] = {}
-        """The same from there to others, by the beginnings of their addresses."""
+        """The peer's round-trip times to other nodes, keyed by address prefix."""
         self.trips_to_tell: Callable[[], dict[str, int]] = dict
-        """What this node measured to others."""
+        """Returns this node's round-trip times to other nodes, to send to the peer."""
         self._asked = b"", 0.0
-        """The last ping, and when it left."""
+        """The payload and send time of the last ping."""
         self._trips_ms: deque[int] = deque(maxlen=limits.CLOCKS_COMPARED)
         self._told_ahead_ms: deque[int] = deque(maxlen=limits.CLOCKS_COMPARED)
         self.ended_by = ""
-        """Why this side ended the connection; empty while it has not."""
+        """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
-        """Time for an orderly close; 0 for a peer that misbehaved."""
+        """Timeout for a graceful close, which is 0 for a peer that misbehaved."""
         self._link = link
         self._queue: deque[bytes] = deque()
         self._bulk: deque[bytes] = deque()
         self._queued_bytes = 0
         self._writing: asyncio.Handle | None = None
-        """When to write next."""
+        """The scheduled call that flushes the send queue."""
         self._is_reading = True
         self._costs: Iterator[int] = iter(())
-        """What the frames of the message that is being processed cost."""
+        """An iterator that processes the current message and yields each frame's cost.
+        """
         self._resuming: asyncio.Handle | None = None
-        """When to process what waits."""
+        """The scheduled call that resumes processing after a pause."""
         self._end = asyncio.Event()
         self._frames = TokenBucket(limits.FRAMES_PER_S, limits.FRAMES_BURST)
         self._peak = TokenBucket(limits.PEAK_PER_S, limits.PEAK_BURST)
@@ -98,8 +99,9 @@ class Peer:
         self._too_fast_since_s: float | None = None
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
-        """Queue a frame; a peer that cannot keep up is disconnected. False: not
-        queued."""
+        """Queue a frame, or return False if it is dropped. A peer whose queue overflows
+        is disconnected.
+        """
         if self.ended_by:
             return False
         if lane is FramePriority.DROPPABLE and self._queued_bytes > limits.DROP_BYTES:
@@ -170,12 +172,12 @@ class Peer:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            # Cycles would hold its last megabytes until garbage is collected.
+            # Reference cycles would retain megabytes until the next garbage collection.
             del self._on_data, self._fault, task, tasks
             self._costs = iter(())
 
     def _on_read(self, size: int) -> None:
-        """`size` bytes have arrived."""
+        """Handle the arrival of `size` bytes."""
         wait_s = self.charge_burst(size / limits.BYTES_PER_COST)
         if self._resuming is not None or not self._is_reading:
             return
@@ -189,15 +191,16 @@ class Peer:
         self._link.set_reading(False)
 
     def _process(self) -> None:
-        """Process what was received. If that takes too long or came too fast, the rest
-        follows after a pause, in which nothing is read."""
+        """Process received data. If that takes too long or the peer sends too fast,
+        stop reading and continue after a pause.
+        """
         was_paused, self._resuming = self._resuming is not None, None
         try:
             wait_s = self._process_until_pause()
-        except Exception as error:  # ends this connection, and no other
+        except Exception as error:  # An error ends only this connection.
             self._is_reading = False
             self._fault.set_exception(error)
-            self._link.set_reading(False)  # megabytes may be waiting
+            self._link.set_reading(False)  # Megabytes of input may still be pending.
             return
         if wait_s is not None:
             self._pause(wait_s)
@@ -205,7 +208,7 @@ class Peer:
             self._link.set_reading(True)
 
     def _process_until_pause(self) -> float | None:
-        """Return how long to pause before the rest, or None if nothing is left."""
+        """Process frames; return the seconds to pause, or None if no input is left."""
         spent = 0
         while True:
             for cost in self._costs:
@@ -224,7 +227,7 @@ class Peer:
                 return wait_s
 
     def _on_control(self, opcode: Opcode, data: bytes) -> float | None:
-        """Return how long to pause after a frame that holds no messages."""
+        """Handle a WebSocket control frame and return the seconds to pause."""
         if opcode is Opcode.CLOSE:
             self._is_reading = False
             self._fault.set_result(None)
@@ -236,7 +239,7 @@ class Peer:
         return self._charge_rate(limits.PING_COST)
 
     async def _watch(self) -> None:
-        """Ping a peer that is silent. Raises ConnectionError if it stays so."""
+        """Ping the peer when it is silent. Raises ConnectionError if it stays silent."""
         is_pinged = False
         while True:
             heard = self._link.reads
@@ -250,11 +253,12 @@ class Peer:
                 self._link.ping()
 
     def _charge_rate(self, cost: int) -> float:
-        """How long to pause if the peer sends too fast. Raises FrameError if it
-        continues."""
+        """Charge the frame rate limit and return the seconds to pause. Raises
+        FrameError if the peer has exceeded the limit for longer than FLOOD_S.
+        """
         wait_s = self._frames.spend(cost)
         if not wait_s:
-            # Time beyond the required pause does not count as rest.
+            # The flood timer resets only after the token bucket has recovered.
             if self._too_fast_since_s is not None and self._frames.is_rested:
                 self._too_fast_since_s = None
             return 0.0
@@ -271,7 +275,7 @@ class Peer:
         return wait_s if wait_s > limits.PAUSE_S else 0.0
 
     async def _introduce(self) -> None:
-        """Tell version and clock and measure the way, again and again: both change."""
+        """Periodically send this node's version and clock, and measure the round trip."""
         first_s = min(limits.INITIAL_PING_INTERVAL_S, limits.INTRODUCTION_S)
         for number in count(1):
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
@@ -287,7 +291,7 @@ class Peer:
                 self._link.pong(f"round trips {words}".encode())
 
     def _on_introduction(self, data: bytes) -> None:
-        """What a pong says: the answer to a ping, or something that was told."""
+        """Handle a pong, which is either a ping response or an announcement."""
         token, asked_s = self._asked
         if token and data == token:
             self._asked = b"", 0.0
@@ -295,7 +299,7 @@ class Peer:
             self.round_trip_ms = min(self._trips_ms)
         elif told := INTRODUCTION.fullmatch(data):
             self.version = told[1].decode()
-            # What was long on its way makes a clock look slow, never fast.
+            # Network delay can only make the peer's clock appear behind, never ahead.
             self._told_ahead_ms.append(int(told[2]) - _wall_ms())
         elif TRIPS.fullmatch(data):
             words = [word.split(":") for word in data.decode().split()[2:]]
@@ -305,13 +309,13 @@ class Peer:
 
     @property
     def clock_ahead_ms(self) -> int | None:
-        """How far the wall clock there is ahead of this one; None if unknown."""
+        """How far the peer's wall clock is ahead of this node's, or None if unknown."""
         if not self._told_ahead_ms:
             return None
         return max(self._told_ahead_ms) + (self.round_trip_ms or 0) // 2
 
     def _write(self) -> None:
-        """Write what is queued, as far as the connection takes it."""
+        """Write queued frames until the connection's buffer is full."""
         self._writing = None
         while (self._queue or self._bulk) and self._link.is_open:
             if self._link.unsent_bytes > limits.COALESCE_BYTES:
@@ -321,7 +325,7 @@ class Peer:
             self._link.send(self._take())
 
     def _take(self) -> bytes:
-        """The next WebSocket message: queued frames, up to COALESCE_BYTES."""
+        """Dequeue up to COALESCE_BYTES of frames as the next WebSocket message."""
         if not self._queue:
             frame = self._bulk.popleft()
             self._queued_bytes -= len(frame)

@@ -12,7 +12,7 @@ from chandlery.node.primitives.types import Address, address
 
 
 class MeshError(Exception):
-    """The mesh cannot start with these settings; says what to change."""
+    """The mesh cannot start with these settings. The message says what to change."""
 
     exit_code = 2
 
@@ -27,7 +27,7 @@ class DialTarget:
 
     @property
     def endpoint(self) -> str:
-        """host:port, as in URLs."""
+        """The endpoint in the form host:port, as in URLs."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
 
@@ -45,7 +45,7 @@ class MeshSettings:
     max_peers: int
     max_followers: int
     agent: str = ""
-    """What this node calls itself, if not AGENT."""
+    """The agent string sent in the WebSocket upgrade; empty means AGENT."""
 
     @classmethod
     def of(cls, config: P2pConfig, own: Address) -> "MeshSettings":
@@ -126,7 +126,7 @@ class AddressFile:
         return self._found
 
     def read(self) -> frozenset[Address]:
-        """Raises Unreadable."""
+        """Return the addresses in the file. Raises Unreadable."""
         if not self.path.exists():
             return frozenset()
         found = set()
@@ -140,7 +140,7 @@ class AddressFile:
         return frozenset(found)
 
     def add(self, address: Address) -> bool:
-        """Append one; False if it is there already. Raises Unreadable."""
+        """Append an address; return False if it is already listed. Raises Unreadable."""
         if address in self.read():
             return False
         text = read_text(self.path, MAX_BYTES) if self.path.exists() else ""
@@ -175,7 +175,7 @@ class Invitations(AddressFile):
         self._revoked = AddressFile(directory / REVOKED_FILE)
 
     def revoked(self) -> frozenset[Address]:
-        """Return the nodes that were shut out and not invited again."""
+        """Return the nodes whose invitation was revoked and not renewed."""
         return self._revoked() - self()
 
     def allow(self, address: Address) -> bool:
@@ -184,7 +184,9 @@ class Invitations(AddressFile):
         return self.add(address)
 
     def revoke(self, address: Address) -> bool:
-        """Shut a node out; return False if it was already. Raises Unreadable."""
+        """Revoke a node's invitation; return False if it was already revoked. Raises
+        Unreadable.
+        """
         self.read()  # A damaged file is reported before anything is changed.
         is_new = self._revoked.add(address)
         return self.remove(address) or is_new

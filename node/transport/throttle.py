@@ -1,12 +1,12 @@
 """Rate-limits inbound handshakes per source address.
 
-Each accepted connection takes a token of its address, and nothing is read before. A
-peer that authenticates is refunded the tokens of both its connections, so only an
-address whose connections prove nothing runs short.
+Each accepted connection takes a token from its address's bucket before anything is
+read. A peer that authenticates is refunded the tokens of both its connections, so only
+addresses whose connections fail to authenticate run out of tokens.
 
-Of the connections that wait, the newest goes first. A peer's second connection follows
-its hello at once, so it passes the hellos of others, and its refund lets them in. Many
-honest nodes behind one router therefore do not wait as a flood does.
+Queued connections are served newest first. A peer's second connection immediately
+follows its hello, so it overtakes the hellos of other peers, and its refund admits
+them. Many honest nodes behind one NAT router are therefore not throttled like a flood.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ EXPIRY_INTERVAL_S = 0.25
 
 
 class HandshakeThrottle:
-    """One token bucket per address, and a queue for each that has no token left."""
+    """A token bucket per source address, with a queue of connections awaiting tokens."""
 
     def __init__(
         self,
@@ -37,11 +37,13 @@ class HandshakeThrottle:
             limits.MAX_STRANGERS, limits.HANDSHAKES_PER_S, limits.HANDSHAKES_BURST
         )
         self._queues: dict[str, deque[tuple[float, socket.socket]]] = {}
-        """(time of arrival, connection), the oldest first."""
+        """The queued connections of each address with their arrival times, oldest
+        first.
+        """
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, raw: socket.socket, address: str) -> bool:
-        """Take charge of a connection; True if it is admitted immediately."""
+        """Queue a new connection; return True if it is admitted immediately."""
         self._queues.setdefault(address, deque()).append((time.monotonic(), raw))
         if address not in self._timers:
             self._serve(address)
@@ -55,7 +57,7 @@ class HandshakeThrottle:
             self._serve(address)
 
     def close(self) -> None:
-        """Close all connections that wait."""
+        """Close all queued connections."""
         for address, queue in self._queues.items():
             self._timers.pop(address).cancel()
             for _, raw in queue:

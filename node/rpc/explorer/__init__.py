@@ -9,5 +9,5 @@ from pathlib import Path
 
 
 def directory() -> Path:
-    """The folder with index.html and static/."""
+    """Return the folder that contains index.html and static/."""
     return Path(__file__).resolve().parent / "pages"
