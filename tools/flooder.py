@@ -347,7 +347,7 @@ def _own_vote_again(flooder: Flooder) -> bytes:
 
 
 def _justified(flooder: Flooder) -> bytes:
-    """Return ROUND_CHANGE messages with the maximum number of non-validator PREPAREs."""
+    """Return ROUND_CHANGEs with the maximum number of non-validator PREPAREs."""
     digest = Hash32(os.urandom(32))
     draft = PrepareDraft(Prepare(flooder.height, 0, digest))
     signed = sign_draft(draft, flooder.domain, flooder.key).signed

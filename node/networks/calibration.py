@@ -36,7 +36,7 @@ class Calibration:
     gas_per_s: float
 
     def fit(self, consensus: ConsensusConfig, validators: int) -> ConsensusConfig:
-        """Return the configuration with a gas limit and round timeout for this speed."""
+        """Return the configuration with a suitable gas limit and round timeout."""
         shared = max(1.0, validators / (os.cpu_count() or 1))
         cap_s = MAX_ROUND_TIMEOUT_MS * consensus.round_timeout_cap_factor / 1000
         fitting = [

@@ -167,7 +167,7 @@ def own_host(peers: Sequence[str]) -> str | None:
 
 
 def own_line(directory: Path) -> Founder:
-    """Return a node's public peer line. Raises NetworkError, KeyFileError, ConfigError."""
+    """Return a node's peer line. Raises NetworkError, KeyFileError, ConfigError."""
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO:
         host = own_host(config.peers) or UNKNOWN

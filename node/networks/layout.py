@@ -282,7 +282,7 @@ def described_places(directory: Path) -> dict[str, NodePlace]:
 
 
 def read_node(node: Path) -> NodePlace:
-    """Read a node's folder, falling back to descriptor.json if its files are damaged."""
+    """Read a node's folder, or use descriptor.json if its files are damaged."""
     try:
         return _place_as_configured(node)
     except (ConfigError, KeyFileError) as error:

@@ -58,7 +58,7 @@ class ResponseCache:
         self._bytes = 0
 
     def key(self, name: str, params: Any) -> CacheKey | None:
-        """Return the cache key, or None if the result may change before the next block."""
+        """Return the cache key, or None if the result may change between blocks."""
         if name not in CACHEABLE_METHODS or _may_be_pending(name, params):
             return None
         return name, orjson.dumps(params)

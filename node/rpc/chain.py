@@ -118,7 +118,7 @@ class Chain(ABC):
 
     @abstractmethod
     def next_env(self) -> BlockEnv:
-        """Return the environment that the next block would have if it were built now."""
+        """Return the environment of the next block if it were built now."""
 
     @abstractmethod
     def made(self, number: int) -> BlockAndReceipts | None:
@@ -159,7 +159,7 @@ class Chain(ABC):
         return []
 
     def public_nodes(self) -> list[dict[str, Any]]:
-        """Return the nodes that publish a URL, as {address, url, at, signature, role}."""
+        """Return the nodes with a public URL as {address, url, at, signature, role}."""
         return []
 
     # -- reads
@@ -219,7 +219,7 @@ class Chain(ABC):
         return [info.sender for info in found if not isinstance(info, TxError)]
 
     def validators(self, number: int) -> tuple[Address, ...]:
-        """Return the validators of block `number` + 1, read from the preceding state."""
+        """Return the validators that sign the block after block `number`."""
         block = self.block(number)
         if block is None:
             return ()
@@ -308,7 +308,7 @@ class Chain(ABC):
         return found
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
-        """Return a block's header and state, also for the pending tag. Raises RpcError."""
+        """Return a block's header and state, even if pending. Raises RpcError."""
         if block_id.tag == "pending":
             pending = await self.pending()
             return pending.head.block.header, pending.view

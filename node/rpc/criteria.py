@@ -70,7 +70,7 @@ def _masks(criteria: Criteria) -> list[list[int]]:
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """An installed log filter or subscription: its criteria and optional block range."""
+    """The criteria and optional block range of a log filter or subscription."""
 
     criteria: Criteria
     first: int | None = None
@@ -114,7 +114,7 @@ def parse_criteria(request: Mapping[str, Any]) -> Criteria:
 
 
 def _choices(raw: Any) -> frozenset[Hash32]:
-    """Parse the topics for one position. A null is a wildcard, and gives an empty set."""
+    """Parse the topics for one position. A null (wildcard) gives an empty set."""
     listed = raw if isinstance(raw, list) else [raw]
     if len(listed) > MAX_TOPIC_CHOICES:
         raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics a position")

@@ -314,7 +314,7 @@ class _Batch:
                 self._parts[at] = _encode(_failure(_id_of(self.requests[at]), error))
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
-        """Store the response to the request at index `at`; None means a notification."""
+        """Store the response to request number `at`; None means a notification."""
         if answer is None:
             return
         part = _encode(answer)
@@ -325,7 +325,7 @@ class _Batch:
         self._parts[at] = part
 
     def encoded(self) -> bytes | None:
-        """Return the encoded response, or None if the batch holds only notifications."""
+        """Return the encoded response, or None if there are only notifications."""
         given = [part for part in self._parts if part]
         return b"[" + b",".join(given) + b"]" if given else None
 
@@ -356,7 +356,7 @@ def _has_too_many_values(body: bytes) -> bool:
 
 
 def _values_in(body: bytes) -> int:
-    """Estimate the number of JSON values in the body by counting commas and brackets."""
+    """Estimate the number of JSON values by counting commas and brackets."""
     return 1 + sum(map(body.count, (b",", b"[", b"{")))
 
 

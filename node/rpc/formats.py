@@ -63,7 +63,7 @@ def header_json(header: Header) -> dict[str, Any]:
 
 
 def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any]:
-    """Format a block, with full transactions if `senders` is given, else with hashes."""
+    """Format a block, with full transactions only if `senders` is given."""
     transactions: list[Any]
     if senders is None:
         transactions = [hex_data(h) for h in block.transaction_hashes()]

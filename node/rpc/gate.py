@@ -61,7 +61,7 @@ class PendingRequests:
 
 
 class UnreadResponses:
-    """Limits the memory of unread responses. Callers add their sizes to `held_bytes`."""
+    """Limits the memory of unread responses. Callers update `held_bytes`."""
 
     def __init__(self) -> None:
         self.held_bytes = 0

@@ -250,7 +250,7 @@ class RpcServer:
         return await send(request, response, self.gate)
 
     def _refuse(self, request: web.BaseRequest) -> web.Response | None:
-        """Return an error response if the host, origin or token check fails, else None."""
+        """Return an error response if the host, origin or token check fails."""
         host = request.headers.get("Host", "")
         if not (self._hosts.allow(host) or (self._is_public and is_address(host))):
             return refusal(

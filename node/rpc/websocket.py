@@ -310,7 +310,7 @@ class PendingSubscriptions:
         return name
 
     def answered(self) -> None:
-        """Release the notifications, after the response with the ids has been queued."""
+        """Release the notifications once the response with the ids is queued."""
         for name in self._names:
             self._subscriptions.release(name)
 

@@ -159,7 +159,7 @@ class Reader:
         return value
 
     def binaries(self, count: int, most: int) -> tuple[bytes, ...]:
-        """Read an array of at most `count` byte strings of at most `most` bytes each."""
+        """Read an array of at most `count` byte strings of up to `most` bytes."""
         count = self.count(count)
         try:
             values = tuple(islice(self._unpacker, count))

@@ -557,7 +557,7 @@ class Mesh:
             yield item.cost
 
     def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
-        """Deliver a transaction batch in chunks, so that reading can pause in between."""
+        """Deliver a transaction batch in chunks, between which reading can pause."""
         for at in range(0, len(raws), limits.TRANSACTIONS_AT_ONCE):
             inbox = self._inbox_for(peer)
             if inbox is None:

@@ -239,7 +239,7 @@ class Peer:
         return self._charge_rate(limits.PING_COST)
 
     async def _watch(self) -> None:
-        """Ping the peer when it is silent. Raises ConnectionError if it stays silent."""
+        """Ping a silent peer. Raises ConnectionError if it stays silent."""
         is_pinged = False
         while True:
             heard = self._link.reads
@@ -275,7 +275,7 @@ class Peer:
         return wait_s if wait_s > limits.PAUSE_S else 0.0
 
     async def _introduce(self) -> None:
-        """Periodically send this node's version and clock, and measure the round trip."""
+        """Periodically send the version and clock, and measure the round trip."""
         first_s = min(limits.INITIAL_PING_INTERVAL_S, limits.INTRODUCTION_S)
         for number in count(1):
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())

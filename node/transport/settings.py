@@ -140,7 +140,7 @@ class AddressFile:
         return frozenset(found)
 
     def add(self, address: Address) -> bool:
-        """Append an address; return False if it is already listed. Raises Unreadable."""
+        """Append an address; return False if already listed. Raises Unreadable."""
         if address in self.read():
             return False
         text = read_text(self.path, MAX_BYTES) if self.path.exists() else ""

@@ -23,7 +23,7 @@ EXPIRY_INTERVAL_S = 0.25
 
 
 class HandshakeThrottle:
-    """A token bucket per source address, with a queue of connections awaiting tokens."""
+    """A token bucket per source address, with a queue of waiting connections."""
 
     def __init__(
         self,

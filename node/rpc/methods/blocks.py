@@ -38,30 +38,31 @@ from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
 SHORT_FEE_HISTORY = 20
-"""Wallets ask for up to this many of the newest blocks, which are cached."""
+"""Fee histories of up to this many recent blocks, which wallets request, are read
+inline because those blocks are cached.
+"""
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
 FEW_SIGNATURES = 2
-"""So many are recovered sooner than a thread is woken."""
+"""Recovering up to this many signatures inline is faster than using a thread."""
 MAX_REMEMBERED = 64
 
 T = TypeVar("T")
 
 
 class PerBlock(Generic[T]):
-    """A cache of values computed for recent blocks, by digest: at most
-    MAX_REMEMBERED. It may be used from any thread."""
+    """A thread-safe cache of one value per block, for at most MAX_REMEMBERED blocks."""
 
     def __init__(self) -> None:
         self._known: dict[Hash32, T] = {}
         self._lock = Lock()
 
     def get(self, digest: Hash32) -> T | None:
-        """The value for the block, if cached."""
+        """Return the cached value for a block, or None."""
         return self._known.get(digest)
 
     def put(self, digest: Hash32, value: T) -> None:
-        """Cache a value; the oldest is evicted."""
+        """Cache a value, and evict the oldest one if the cache is full."""
         with self._lock:
             self._known[digest] = value
             if len(self._known) > MAX_REMEMBERED:
@@ -69,7 +70,7 @@ class PerBlock(Generic[T]):
 
 
 class BlockMethods:
-    """eth_getBlock*, eth_getTransaction*, receipts, eth_feeHistory."""
+    """Handlers for blocks, transactions, receipts and the fee history."""
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
@@ -78,7 +79,7 @@ class BlockMethods:
         self._paid: PerBlock[list[tuple[int, int]]] = PerBlock()
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_blockNumber": self.block_number,
             "eth_getBlockByNumber": self.get_block,
@@ -216,7 +217,7 @@ class BlockMethods:
         return await self.receipt(Params(raw, 1).hash(0))
 
     async def receipt(self, transaction_hash: Hash32) -> dict[str, Any] | None:
-        """The receipt of a final transaction."""
+        """Return a transaction's receipt, or None if it is not in a block."""
         found = await self._chain.block_with(transaction_hash)
         if found is None:
             return None
@@ -294,7 +295,7 @@ class BlockMethods:
         answer: dict[str, Any] = {
             "oldestBlock": hex(blocks[0].header.number if blocks else 0),
             "gasUsedRatio": [
-                # A dev chain may have a limit of 0.
+                # A dev chain may have a gas limit of 0.
                 b.header.gas_used / max(b.header.gas_limit, 1)
                 for b in blocks
             ],
@@ -315,7 +316,7 @@ class BlockMethods:
         return answer
 
     def _blob_ratio(self, header: Header) -> float:
-        """How much of the room for blobs was used."""
+        """Return the fraction of the block's blob gas limit that was used."""
         if not header.blob_gas_used:
             return 0.0
         rules = BlobRules.of(fork_at(self._chain.forks, header.number))
@@ -333,7 +334,7 @@ class BlockMethods:
     def _tips(
         self, block: Block, newest: BlockAndReceipts, percentiles: list[float]
     ) -> list[int]:
-        """Effective priority fees at percentiles of gas used, as computed by geth."""
+        """Return the effective tips at percentiles of gas used, as geth does."""
         pairs = self._tips_paid(block, newest)
         if not pairs:
             return [0] * len(percentiles)
@@ -350,10 +351,11 @@ class BlockMethods:
     def _tips_paid(
         self, block: Block, newest: BlockAndReceipts
     ) -> list[tuple[int, int]]:
-        """(tip, gas used) of every transaction, by tip."""
+        """Return (tip, gas used) for each transaction, sorted by tip."""
         pairs = self._paid.get(block.digest)
         if pairs is None:
-            raws: Sequence[bytes] = newest.receipts  # it may be the pending block
+            # `newest` may be the pending block.
+            raws: Sequence[bytes] = newest.receipts
             if block is not newest.block:
                 made = self._chain.made(block.header.number)
                 raws = made.receipts if made else ()

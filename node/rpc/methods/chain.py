@@ -42,13 +42,13 @@ MAX_SIGNER_BLOCKS = 10_000
 
 
 class ChainMethods:
-    """Constants, fees, peers, consensus."""
+    """Handlers for node information, fees, peers and consensus."""
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_chainId": self.chain_id,
             "eth_syncing": self.syncing,
@@ -254,7 +254,7 @@ class ChainMethods:
         - `lastProposedBlockNumber`: its newest block in the range, or 0.
         """
         params, head = Params(raw, 2), self._chain.head.number
-        # The oldest block's parent is needed to know whose turn it was.
+        # The first block's parent is needed to determine the expected proposer.
         earliest = BlockId(
             number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_BLOCKS)
         )
@@ -361,7 +361,7 @@ class ChainMethods:
 
 MAX_STORAGE_VALUES = 1_024
 NO_BLOBS = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
-"""Where blob transactions are refused; the fraction is Prague's (EIP-7691)."""
+"""The blob schedule of a chain without blobs. The fraction is Prague's (EIP-7691)."""
 PRECOMPILES = {
     "ECREC": 1,
     "SHA256": 2,
@@ -386,21 +386,22 @@ BEFORE_OSAKA = HARDFORKS[: Hardfork.OSAKA]
 SYSTEM_CONTRACTS = {
     "BEACON_ROOTS_ADDRESS": hex_data(BEACON_ROOTS),
     "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATIONS),
-    "DEPOSIT_CONTRACT_ADDRESS": hex_data(ZERO_ADDRESS),  # there is none
+    # This chain has no deposit contract.
+    "DEPOSIT_CONTRACT_ADDRESS": hex_data(ZERO_ADDRESS),
     "HISTORY_STORAGE_ADDRESS": hex_data(HISTORY),
     "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWALS),
 }
 
 
 class FillingMethods:
-    """eth_fillTransaction, eth_config (EIP-7910), eth_getStorageValues."""
+    """Handlers for eth_fillTransaction, eth_config (EIP-7910), eth_getStorageValues."""
 
     def __init__(self, chain: Chain, gas_cap: int) -> None:
         self._chain = chain
         self._gas_cap = gas_cap
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_fillTransaction": self.fill_transaction,
             "eth_config": self.config,
@@ -436,7 +437,7 @@ class FillingMethods:
         }
 
     def _described(self, forks: Sequence[ForkAt]) -> dict[str, Any]:
-        """The last one of these."""
+        """Return the eth_config entry for the last of `forks`."""
         newest = forks[-1]
         when: dict[str, Any] = {"activationTime": 0}
         if newest.height:
@@ -462,7 +463,7 @@ class FillingMethods:
         return {"baseFeeUpdateFraction": fraction, "max": most, "target": target}
 
     def _fork_hash(self, forks: Sequence[ForkAt]) -> int:
-        """EIP-2124: of the genesis hash and the first blocks of later forks."""
+        """Return the EIP-2124 checksum of the genesis hash and the fork heights."""
         genesis = self._chain.block(0)
         found = 0 if genesis is None else zlib.crc32(genesis.digest)
         for fork in forks[1:]:
@@ -497,17 +498,14 @@ class FillingMethods:
         )
 
 
-# qbft_getReceiptProof: proves a receipt to somebody who only has the genesis file.
-
-
 class ProofMethods:
-    """Proofs for `chandlery verify`, based on the genesis file alone."""
+    """Receipt proofs that `chandlery verify` can check with only the genesis file."""
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {"qbft_getReceiptProof": self.receipt_proof}
 
     async def receipt_proof(self, raw: Any) -> dict[str, Any] | None:
@@ -543,8 +541,9 @@ class ProofMethods:
         return {**self._certified(number), "changes": changes}
 
     def _digest_after(self, number: int) -> bytes:
-        """The digest of who signs the next block: not whom the header names, if others
-        went on."""
+        """Return the digest of the validator set that signs the next block. It differs
+        from the header's after a recovery from lost keys.
+        """
         members = self._chain.validators(number)
         return digest_of(members) if members else self._header(number).extra_data
 

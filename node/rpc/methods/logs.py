@@ -39,18 +39,23 @@ from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_has
 MAX_FILTERS = 1_000
 MAX_FILTER_ITEMS = 100_000
 MAX_FILTERS_BYTES = 64_000_000
-"""What all together hold, about; above it those go that were polled longest ago."""
+"""Approximate memory limit for all filters together. Above it, the least recently
+polled filters are removed.
+"""
 FILTER_LIFETIME_BLOCKS = 3_000
 FILTER_LIFETIME_S = 300.0
-"""As in geth. A filter is forgotten that was not polled for so long and so many blocks:
-a dev chain makes thousands in a second."""
+"""A filter expires when it has not been polled for both this time (geth's timeout) and
+FILTER_LIFETIME_BLOCKS. A dev chain can mine thousands of blocks per second.
+"""
 MAX_ANSWER_BYTES = 100_000_000
-"""What the logs of one answer take in memory, about."""
+"""Approximate memory limit for the logs of one response."""
 SCAN_TIME_S = 10.0
 HASH_BYTES, ITEM_BYTES = 128, 2_000
-"""What a hash that waits takes in Python, and a log or transaction besides its data."""
+"""Estimated memory of a buffered hash, and of a log or transaction without its data."""
 CRITERIA_FACTOR = 4
-"""An address or topic is kept as text and as bytes."""
+"""Memory per byte of a filter's request. Addresses and topics are stored both as text
+and as bytes.
+"""
 
 
 @dataclass(slots=True)
@@ -66,12 +71,12 @@ class _Filter:
 
     @property
     def own_bytes(self) -> int:
-        """The memory of an empty filter."""
+        """The estimated memory of the filter without its buffered items."""
         return CRITERIA_FACTOR * len(orjson.dumps(self.request))
 
 
 class LogMethods:
-    """eth_getLogs, eth_new*Filter, eth_getFilter*, eth_uninstallFilter."""
+    """Handlers for eth_getLogs and the polling filters."""
 
     def __init__(self, chain: Chain, max_blocks: int, max_results: int) -> None:
         self._chain = chain
@@ -86,12 +91,12 @@ class LogMethods:
         )
 
     def stop(self) -> None:
-        """Stop listening for new heads."""
+        """Unsubscribe from the chain's events."""
         for stop in self._stops:
             stop()
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_getLogs": self.get_logs,
             "eth_newFilter": self.new_filter,
@@ -118,7 +123,7 @@ class LogMethods:
         return found + logs_of(to_come.block, to_come.receipts, criteria)
 
     def _range(self, request: Mapping[str, Any], head: int) -> tuple[int, int]:
-        """The first and last existing block that the request names."""
+        """Return the first and last block of the request's range. Raises RpcError."""
         if not check_range_or_hash(request):
             digest = parse_hash(request["blockHash"], "blockHash")
             number = self._chain.number_of(digest)
@@ -134,8 +139,9 @@ class LogMethods:
         return first, min(last, head)
 
     def _heights(self, criteria: Criteria, first: int, last: int) -> Iterable[int]:
-        """The blocks to read. With an index, a query for an address or topic may span
-        the whole chain, and the limit applies to the blocks that it has to read."""
+        """Return the heights to read. With an index, a query for an address or topic
+        may span the whole chain, and the limit applies to the blocks actually read.
+        """
         chain = self._chain
         if isinstance(chain, IndexesLogs) and len(criteria):
             return chain.heights_with_logs(criteria, first, last)
@@ -197,7 +203,8 @@ class LogMethods:
                     f"query returned more than {min(self._max_results, len(answer))} "
                     "results; ask for smaller ranges",
                 )
-        self._chain.check_not_pruned(first)  # pruning may have overtaken the scan
+        # Blocks may have been pruned during the scan.
+        self._chain.check_not_pruned(first)
         return answer
 
     async def new_filter(self, raw: Any) -> str:
@@ -227,7 +234,7 @@ class LogMethods:
         return name
 
     def _forget(self, name: str) -> bool:
-        """Whether it was there."""
+        """Remove a filter; return whether it existed."""
         gone = self._filters.pop(name, None)
         if gone is None:
             return False
@@ -254,7 +261,7 @@ class LogMethods:
             raise server_error("filter not found")
         head = self._chain.head.number
         first, last = found.watched.within(head)
-        if first > last:  # its blocks are yet to come, or the newest is none of them
+        if first > last:  # The filter's range contains no existing block.
             return []
         return await self._find(
             {**found.request, "toBlock": None} if last == head else found.request
@@ -285,7 +292,7 @@ class LogMethods:
         self._make_room()
 
     def _on_removed(self, gone: Sequence[BlockAndReceipts]) -> None:
-        """Logs come again, as removed, in the order that they had: as in geth."""
+        """Report reverted logs as removed, in their original order, as geth does."""
         for known in self._filters.values():
             if known.watched is None:
                 continue
@@ -325,7 +332,7 @@ class LogMethods:
 
 
 def _size(item: Any) -> int:
-    """The memory that a hash, log or transaction takes, about."""
+    """Estimate the memory that a hash, log or transaction takes."""
     if isinstance(item, str):
         return HASH_BYTES
     return ITEM_BYTES + len(item.get("data") or item.get("input") or "")

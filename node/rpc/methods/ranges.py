@@ -1,4 +1,4 @@
-"""The blocks that a search over a range of heights has to read."""
+"""Selects the blocks that a search over a range of heights has to read."""
 
 from collections.abc import Iterator, Sequence
 from typing import Protocol, runtime_checkable
@@ -8,7 +8,7 @@ from chandlery.node.rpc.criteria import Criteria
 
 @runtime_checkable
 class KnowsEmptyBlocks(Protocol):
-    """A chain that can pass over its empty blocks, of which it may have millions."""
+    """A chain that can skip its empty blocks, of which it may have millions."""
 
     def heights_with_transactions(self, heights: range) -> Sequence[int]: ...
 
@@ -20,12 +20,12 @@ class IndexesLogs(Protocol):
     def heights_with_logs(
         self, criteria: Criteria, first: int, last: int
     ) -> Iterator[int]:
-        """The blocks in a range that may have a matching log, ascending."""
+        """Yield the heights that may have a matching log, in ascending order."""
         ...
 
 
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:
-    """The heights from `first` to `last`, without those known to be empty."""
+    """Return the heights from `first` to `last`, skipping blocks known to be empty."""
     heights = range(first, last + 1)
     if isinstance(chain, KnowsEmptyBlocks):
         return chain.heights_with_transactions(heights)

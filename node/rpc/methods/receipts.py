@@ -19,13 +19,13 @@ MAX_HASHES = 200
 """Maximum number of transactions that one subscription names, as in geth."""
 
 Encoded: TypeAlias = dict[Hash32, tuple[int, orjson.Fragment]]
-"""Transaction hash -> its position in the block and its receipt."""
+"""Each transaction's index in the block and its encoded receipt, keyed by hash."""
 _NEWEST: WeakKeyDictionary[Chain, tuple[Hash32, Encoded]] = WeakKeyDictionary()
 """The receipts of each chain's newest block, encoded once for all subscribers."""
 
 
 def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
-    """The transactions that a subscription names; empty means all. Raises RpcError."""
+    """Parse a subscription's transaction hashes; empty means all. Raises RpcError."""
     hashes = request.get("transactionHashes") or []
     if not isinstance(hashes, list) or len(hashes) > MAX_HASHES:
         raise invalid_params(f"transactionHashes is a list of at most {MAX_HASHES}")
@@ -35,7 +35,7 @@ def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
 def matching_receipts(
     chain: Chain, head: BlockAndReceipts, wanted: frozenset[Hash32]
 ) -> list[orjson.Fragment]:
-    """The receipts of a block that a subscription asked for, in the block's order."""
+    """Return a block's receipts that match a subscription, in block order."""
     digest, receipts = _NEWEST.get(chain, (None, {}))
     if digest != head.block.digest:
         receipts = _encoded(chain, head)

@@ -28,14 +28,14 @@ IDLE_S = 60.0
 
 
 class SnapshotMethods:
-    """admin_beginStateExport and admin_readStateExport."""
+    """Handlers for admin_beginStateExport and admin_readStateExport."""
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
         self._exports: dict[str, tuple[Exportable, asyncio.TimerHandle]] = {}
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "admin_beginStateExport": self.begin,
             "admin_readStateExport": self.read,

@@ -43,17 +43,18 @@ T = TypeVar("T")
 RECENT_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
 TURN_S = 0.005
-"""Calls of one batch share a thread for so long; then others have it."""
+"""Time slice for which the calls of one batch may occupy a worker thread."""
 BRIEF_GAS = 300_000
-"""A call that needs less takes no longer than its way to a thread and back, or, if it
-was made to be slow, than a small block."""
+"""Gas limit for calls that run on the event loop. A typical call below it is faster
+than a hand-off to a thread, and the worst case takes as long as a small block.
+"""
 PLAIN = frozenset({"from", "to", "data", "input"})
-"""All that a page says of a call by which it reads a contract."""
+"""The only fields of a plain contract read, as web pages send it."""
 KNOWN_CALLS = 128
 
 
 class StateMethods:
-    """eth_getBalance and similar, eth_call, eth_estimateGas, eth_getProof."""
+    """Handlers for account state, proofs, calls and gas estimates."""
 
     def __init__(
         self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_MS
@@ -62,7 +63,7 @@ class StateMethods:
         self._limits = CallLimits(gas_cap, timeout_ms)
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_getBalance": self.get_balance,
             "eth_getTransactionCount": self.get_transaction_count,
@@ -77,7 +78,7 @@ class StateMethods:
         }
 
     def bulk(self) -> Mapping[str, BulkHandler]:
-        """Name -> handler of many requests at once."""
+        """Return the bulk handlers, which process many requests in one call."""
         return {"eth_call": self.call_many}
 
     async def get_balance(self, raw: Any) -> str:
@@ -119,7 +120,7 @@ class StateMethods:
         header, view = await self._chain.state_at(params.block(1))
 
         def read() -> dict[str, str]:
-            root = ZERO_HASH  # a fork holds only a part of an account's storage
+            root = ZERO_HASH  # A forked chain holds only part of an account's storage.
             with suppress(RemoteFailed):
                 root = view.proof(account, []).storage_root
             return {
@@ -187,8 +188,9 @@ class StateMethods:
         return await self._chain.blocking(lambda: _output(asked))
 
     def call_at_once(self, params: bytes) -> bytes | None:
-        """The result of a brief, plain call at the head, as JSON like its parameters;
-        None leaves it to `call`. For chains whose states are on this machine."""
+        """Run a short, plain eth_call inline at the head. Parameters and result are
+        encoded JSON. Return None if `call` must handle it. Requires local state.
+        """
         call = _plain_call(params, min(BRIEF_GAS, self._limits.gas))
         if call is None:
             return None
@@ -198,8 +200,9 @@ class StateMethods:
         return None if output is None else b'"0x%b"' % hexlify(output)
 
     async def call_many(self, raws: list[Any]) -> list[Any]:
-        """The output of each call, or its RpcError. They go to another thread and back
-        together, since that costs more than a short call itself."""
+        """Return the output or RpcError of each call. The calls go to a worker thread
+        together, because the hand-off costs more than a short call.
+        """
         answers: list[Any] = []
         calls: list[PreparedCall] = []
         for raw in raws:
@@ -212,7 +215,7 @@ class StateMethods:
         return [next(outputs) if answer is None else answer for answer in answers]
 
     async def _outputs(self, calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-        """In turns with other clients, as far as time and size of a batch allow."""
+        """Run the calls in time slices, within a batch's time and size limits."""
         found: list[str | RpcError] = []
         until, size = time.monotonic() + BATCH_TIME_S, 0
         while len(found) < len(calls):
@@ -230,10 +233,11 @@ class StateMethods:
     async def _some_outputs(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
-        """The outputs of the first calls, as many as one turn allows."""
+        """Return the outputs of as many leading calls as fit into one time slice."""
         try:
             return await self._chain.blocking(partial(_outputs_of, calls))
-        except RpcError as error:  # such as another chain that does not answer
+        # For example, a fork's upstream chain did not respond.
+        except RpcError as error:
             return [error] if len(calls) == 1 else await self._some_outputs(calls[:1])
 
     async def _asked(self, raw: Any) -> PreparedCall:
@@ -257,7 +261,7 @@ class StateMethods:
         return hex(result)
 
     async def _prepare(self, params: Params, block_id: BlockId | None) -> PreparedCall:
-        """[call, block, state overrides, block overrides]"""
+        """Prepare a call from [call, block, state overrides, block overrides]."""
         overrides = params.object(2, optional=True), params.object(3, optional=True)
         return await prepare(
             self._chain, self._limits, params.object(0), block_id, overrides
@@ -287,8 +291,7 @@ class StateMethods:
 
 @lru_cache(KNOWN_CALLS)
 def _plain_call(params: bytes, gas: int) -> Call | None:
-    """The call of a contract at the head that the parameters ask for, if they ask for
-    nothing more."""
+    """Return the call if the parameters are a plain read at the head, else None."""
     match orjson.loads(params):
         case [dict(asked)] | [dict(asked), "latest"] if asked.keys() <= PLAIN:
             with suppress(RpcError):
@@ -297,7 +300,7 @@ def _plain_call(params: bytes, gas: int) -> Call | None:
 
 
 def _outputs_of(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-    """Run calls until the turn is over."""
+    """Run calls until the time slice (TURN_S) ends, and return their outputs."""
     found: list[str | RpcError] = []
     until = time.monotonic() + TURN_S
     for asked in calls:
@@ -311,13 +314,13 @@ def _outputs_of(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
 
 
 def _output(asked: PreparedCall) -> str:
-    """What a call returns. Raises RpcError if it fails."""
+    """Run a call and return its output as hex. Raises RpcError if it fails."""
     result = asked.view.call(*asked.arguments)
     raise_on_failure(result)
     return hex_data(result.output)
 
 
 def _proof_key(key: Any) -> Any:
-    """As in geth: whole words are echoed, anything shorter is a quantity."""
+    """Format a proof's key as geth does: echo a full word, else return a quantity."""
     is_word = isinstance(key, str) and len(key) == 66
     return key if is_word else hex(parse_slot(key, "storage key"))

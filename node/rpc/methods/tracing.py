@@ -1,15 +1,16 @@
 """Methods for traces of transactions, blocks and calls: debug_trace* and trace_*.
 
-A transaction is traced by executing its block again on the parent's state, up to it. So
-the state must be available ([storage] archive). The executor limits the duration and
-the size of the answer.
+A transaction is traced by re-executing its block up to that transaction, so the
+parent's state must be available ([storage] archive). The executor limits the duration
+and the size of a trace.
 
-geth's prestateTracer is made of what a run touched (`TOUCH_TRACER`): the accounts that
-a transaction needs, as they were before it, or with `diffMode` those it changed.
-Parity's format has one row for each call but those of precompiles, with its position in
-the call tree, as ape and explorers read it.
+geth's prestateTracer is derived from the accounts that execution touched
+(`TOUCH_TRACER`). It reports their state before the transaction, or only the changes
+with `diffMode`. Parity's format, which ape and explorers read, has one row per call
+with its position in the call tree, and omits calls to precompiles.
+
 Sources: go-ethereum eth/tracers/native/{prestate,call_flat}.go; OpenEthereum's trace
-module, whose `trace_replay*` answers Blockscout reads.
+module, whose `trace_replay*` responses Blockscout reads.
 """
 
 import asyncio
@@ -55,13 +56,14 @@ from chandlery.node.rpc.params import (
 )
 
 Touched = Mapping[str, Any]
-"""{"accounts": {address: {"before", "after", "slots"}}}, see `TouchTracer`."""
+"""The output of `TouchTracer`: {"accounts": {address: {"before", "after", "slots"}}}.
+"""
 
 PRESTATE_OPTIONS = ("diffMode", "disableCode", "disableStorage", "includeEmpty")
 
 
 def prestate_of(touched: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
-    """The tracer's answer."""
+    """Convert the touched accounts into the output of geth's prestateTracer."""
     accounts = {at: touched["accounts"][at] for at in sorted(touched["accounts"])}
     if options.get("diffMode"):
         return _difference(accounts, options)
@@ -106,7 +108,7 @@ def _before(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _after(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Only the changes, None if there are none; slots that became zero are omitted."""
+    """Return an account's changed fields, or None. Slots set to zero are omitted."""
     before, after = entry["before"], entry["after"]
     answer: dict[str, Any] = {}
     if after["balance"] != before["balance"]:
@@ -130,7 +132,9 @@ def _code_hash(account: Mapping[str, str]) -> str:
 
 
 def _storage(entry: Touched, at: int) -> dict[str, str]:
-    """Slot -> word, in order; of words after the run without zeros."""
+    """Return sorted storage before (`at` 0) or after (`at` 1) execution. Zero values
+    are omitted from the latter.
+    """
     words = {
         f"0x{int(slot, 16):064x}": int(pair[at], 16)
         for slot, pair in entry["slots"].items()
@@ -143,7 +147,7 @@ def _storage(entry: Touched, at: int) -> dict[str, str]:
 
 
 def is_empty(account: Mapping[str, str]) -> bool:
-    """True if it counts as no account (EIP-161)."""
+    """Return whether an account is empty as defined by EIP-161."""
     no_balance = not int(account["balance"], 16) and not int(account["nonce"], 16)
     return no_balance and account["code"] == "0x"
 
@@ -158,9 +162,10 @@ WORDS = {
     "stack limit reached": "Out of stack",
     "write protection": "Mutable Call In Static Context",
 }
-"""Parity's, for errors that begin like this; others stay as they are."""
+"""Parity's error messages, keyed by the prefix of geth's. Other errors are unchanged.
+"""
 REPLAYED = ("trace", "stateDiff")
-"""What `trace_replay*` can answer."""
+"""The trace types that `trace_replay*` supports."""
 SAME = "="
 HIDDEN = frozenset(hex_data(at) for at in PRECOMPILES)
 HIDDEN_SINCE_OSAKA = HIDDEN | {hex_data(P256VERIFY)}
@@ -169,7 +174,7 @@ HIDDEN_SINCE_OSAKA = HIDDEN | {hex_data(P256VERIFY)}
 def flat_rows(
     root: Mapping[str, Any], parity_words: bool, fork: Hardfork = Hardfork.PRAGUE
 ) -> list[dict[str, Any]]:
-    """The rows of a call tree, callers before callees."""
+    """Flatten a call tree into Parity rows, with callers before callees."""
     hidden = HIDDEN_SINCE_OSAKA if fork >= Hardfork.OSAKA else HIDDEN
     rows = list(_rows(root, [], hidden))
     if parity_words:
@@ -182,7 +187,7 @@ def flat_rows(
 def placed(
     rows: list[dict[str, Any]], block: Block, position: int
 ) -> list[dict[str, Any]]:
-    """The rows of a transaction, with its position; these numbers are not hex."""
+    """Add a transaction's block and position to its rows, as plain JSON numbers."""
     place = {
         "blockHash": hex_data(block.digest),
         "blockNumber": block.header.number,
@@ -195,8 +200,9 @@ def placed(
 def replayed(
     rows: list[dict[str, Any]], touched: Mapping[str, Any], kinds: Collection[str]
 ) -> dict[str, Any]:
-    """The answer of `trace_replay*` for one transaction; what was not asked for is
-    empty."""
+    """Return the `trace_replay*` result for one transaction. Trace types that were not
+    requested are empty.
+    """
     result = rows[0].get("result") or {}
     return {
         "output": result.get("output") or result.get("code") or "0x",
@@ -207,8 +213,9 @@ def replayed(
 
 
 def state_diff(accounts: Mapping[str, Any]) -> dict[str, Any]:
-    """Changed accounts: each field is "=", or was added (+), removed (-) or changed
-    (*)."""
+    """Return Parity's stateDiff, which marks each field of a changed account as
+    unchanged (=), added (+), removed (-) or changed (*).
+    """
     diffs = {at: _account_diff(accounts[at]) for at in sorted(accounts)}
     return {at: diff for at, diff in diffs.items() if _is_change(diff)}
 
@@ -295,7 +302,7 @@ NOT_OPTIONS = (
     "blockOverrides",
     "txIndex",
 )
-"""What geth's configuration holds beside the struct logger's options."""
+"""The keys of geth's trace configuration that are not struct logger options."""
 MAX_FILTERED_BLOCKS = 10_000
 MAX_FILTERED_ROWS = 50_000
 FILTER_TIME_S = 10.0
@@ -308,9 +315,7 @@ PARITY = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
 
 
 class TracingMethods:
-    """debug_traceTransaction, debug_traceCall, debug_traceBlockByNumber and ByHash;
-    trace_transaction, trace_block, trace_filter, trace_get, trace_replayTransaction and
-    trace_replayBlockTransactions."""
+    """Handlers for geth's debug_trace* methods and Parity's trace_* methods."""
 
     def __init__(
         self,
@@ -324,7 +329,7 @@ class TracingMethods:
         self._limits = CallLimits(gas_cap, timeout_ms)
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "debug_traceTransaction": self.trace_transaction,
             "debug_traceCall": self.trace_call,
@@ -422,7 +427,7 @@ class TracingMethods:
         height = await self._chain.read(lambda: self._chain.height_of(block_id))
         if height is None and block_id.digest is not None:
             raise server_error("unknown block")
-        if height is None:  # it is yet to come
+        if height is None:  # The block does not exist yet.
             return block_id.number or self._chain.head.number + 1
         return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
 
@@ -458,8 +463,9 @@ class TracingMethods:
     async def _parity_rows(
         self, block: Block, only: int | None = None
     ) -> list[tuple[list[dict[str, Any]], Mapping[str, Any]]]:
-        """The rows of each transaction, and what it touched. Here the first call's gas
-        excludes the transaction's intrinsic gas, while geth's tracer includes it."""
+        """Return each transaction's Parity rows and touched accounts. Unlike in geth's
+        tracer, the top-level call's gas excludes the intrinsic gas.
+        """
         trees = await self._trace(block, CALL_TREE, only)
         traces: list[Any] = await self._converted(PARITY, trees, block.header.number)
         touched = await self._trace(block, TOUCHED, only)
@@ -506,7 +512,7 @@ class TracingMethods:
     async def _trace(
         self, block: Block, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """One answer per transaction, or only that at a position."""
+        """Trace all transactions of a block, or just the one at index `only`."""
         parent = BlockId(digest=block.header.parent_hash)
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
@@ -551,7 +557,9 @@ class TracingMethods:
     async def _converted(
         self, tracer: TracerConfig, answers: Sequence[Any], height: int
     ) -> list[Any]:
-        """The tracer's answers on a block, whose fork says what is a precompile."""
+        """Convert the executor's traces into the requested tracer's format. The fork at
+        `height` determines which addresses are precompiles.
+        """
         fork = Hardfork.PRAGUE
         if tracer.name == FLAT_TRACER:
             forks = await self._chain.read(lambda: self._chain.forks)
@@ -562,7 +570,7 @@ class TracingMethods:
 
 
 def page_of(request: Mapping[str, Any]) -> slice:
-    """The rows that `after` and `count` of trace_filter select. Raises RpcError."""
+    """Return the slice that trace_filter's `after` and `count` select."""
     after = parse_quantity(request.get("after") or 0, "after")
     count = request.get("count")
     return slice(
@@ -571,8 +579,9 @@ def page_of(request: Mapping[str, Any]) -> slice:
 
 
 def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
-    """A test of whether a row has one of the senders or one of the recipients, or with
-    the mode "intersection" both. An empty list is no condition. Raises RpcError."""
+    """Return a predicate for rows that match fromAddress or toAddress, or both in
+    "intersection" mode. An empty list imposes no condition. Raises RpcError.
+    """
     mode = request.get("mode") or "union"  # as in anvil
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
@@ -601,7 +610,7 @@ def _too_much(what: str) -> RpcError:
 
 
 def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
-    """The executor's tracer that provides the data for this tracer."""
+    """Return the executor's tracer that provides the data for the requested one."""
     if tracer.name == FLAT_TRACER:
         return CALL_TREE
     return TracerConfig(TOUCH_TRACER) if tracer.name == PRESTATE_TRACER else tracer
@@ -610,7 +619,7 @@ def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
 def answer_of(
     tracer: TracerConfig, answer: Any, fork: Hardfork = Hardfork.PRAGUE
 ) -> Any:
-    """The tracer's answer, converted from the executor's."""
+    """Convert the executor's trace into the requested tracer's format."""
     if tracer.name == PRESTATE_TRACER:
         return prestate_of(answer, tracer.options)
     if tracer.name == FLAT_TRACER:
@@ -620,7 +629,7 @@ def answer_of(
 
 
 def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
-    """The tracer and its options. Raises RpcError."""
+    """Parse a trace configuration into a tracer and its options. Raises RpcError."""
     name = options.get("tracer") or ""
     if not isinstance(name, str):
         raise invalid_params("invalid tracer: expected a name")
@@ -639,7 +648,7 @@ def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
 
 
 def _kinds_of_replay(kinds: Any) -> Collection[str]:
-    """What to answer of a replayed transaction. Raises RpcError."""
+    """Validate and return the trace types of a replay request. Raises RpcError."""
     if not isinstance(kinds, list) or not all(isinstance(k, str) for k in kinds):
         raise invalid_params('invalid trace types: expected a list such as ["trace"]')
     for kind in kinds:

@@ -30,7 +30,7 @@ GetReceipt = Callable[[Hash32], Awaitable[dict[str, Any] | None]]
 
 
 class TransactionMethods:
-    """eth_sendRawTransaction(Sync) and txpool_*."""
+    """Handlers for sending transactions and inspecting the pool."""
 
     def __init__(self, chain: Chain, receipt: GetReceipt) -> None:
         self._chain = chain
@@ -39,7 +39,7 @@ class TransactionMethods:
         self.stop = chain.heads.subscribe(self._on_head)
 
     def table(self) -> Methods:
-        """Name -> handler."""
+        """Return the handlers by method name."""
         return {
             "eth_sendRawTransaction": self.send_raw,
             "eth_sendRawTransactionSync": self.send_raw_sync,
@@ -48,13 +48,13 @@ class TransactionMethods:
             "txpool_content": self.content,
             "txpool_contentFrom": self.content_from,
             "txpool_inspect": self.inspect,
-            # As explorers ask Besu and Nethermind.
+            # Block explorers use these Besu and Nethermind method names.
             "txpool_besuPendingTransactions": self.waiting,
             "parity_pendingTransactions": self.waiting,
         }
 
     def bulk(self) -> Mapping[str, BulkHandler]:
-        """Name -> handler of many requests at once."""
+        """Return the bulk handlers, which process many requests in one call."""
         return {"eth_sendRawTransaction": self.send_raw_many}
 
     async def send_raw(self, raw: Any) -> str:
@@ -75,7 +75,9 @@ class TransactionMethods:
         ]
 
     async def _submit_all(self, raws: list[bytes]) -> list[Hash32 | TxError]:
-        """One answer each; transactions of unknown types are refused at once."""
+        """Submit transactions and return a hash or an error for each. Unsupported types
+        are rejected without reaching the pool.
+        """
         words = [unknown_type(raw, self._chain.has_blobs) for raw in raws]
         known = [raw for raw, refusal in zip(raws, words, strict=True) if not refusal]
         submitted = iter(await self._chain.submit(known) if known else ())
@@ -99,7 +101,7 @@ class TransactionMethods:
         final: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters[submitted].append(final)
         try:
-            # It may have become final since its admission.
+            # The transaction may have been included since it was admitted.
             receipt = await self._receipt(submitted)
             if receipt is None:
                 await asyncio.wait_for(final, timeout_ms / 1000)
@@ -213,8 +215,9 @@ class TransactionMethods:
 
 
 def receipt_timeout_ms(params: Params) -> int:
-    """How long eth_sendRawTransactionSync waits. As EIP-7966 and geth have it, a
-    timeout that is not positive means the default, and a longer one the maximum."""
+    """Return the timeout of eth_sendRawTransactionSync. As in EIP-7966 and geth, a
+    value that is not positive selects the default, and large values are capped.
+    """
     given = params.raw(1)
     if given is None or (type(given) is int and given < 0):
         return DEFAULT_RECEIPT_TIMEOUT_MS

@@ -20,7 +20,7 @@ const lookUp = (kind, key) => {
   return null;
 };
 
-// { contract, name, values: [[name, value], ...] }, null for an unknown call.
+// Returns { contract, name, values: [[name, value], ...] }, or null for an unknown call.
 export function decodeCall(input) {
   const entry = lookUp("functions", input.slice(0, 10));
   if (!entry) return null;
@@ -28,7 +28,7 @@ export function decodeCall(input) {
     const values = decodeTuple(entry.inputs.map(({ type }) => type), bytesOf(input.slice(10)), 0);
     return { ...entry, values: entry.inputs.map(({ name }, at) => [name, values[at]]) };
   } catch {
-    return null; // the call data only begins like one of ours
+    return null; // The selector matches, but the arguments do not decode.
   }
 }
 
@@ -50,10 +50,10 @@ export function decodeEvent(log) {
   }
 }
 
-// What a function returned, by the types that its documentation names.
+// Decodes a function's return data with the given types.
 export const decodeResult = (types, data) => decodeTuple(types, bytesOf(data.slice(2)), 0);
 
-// The selector or topic of a contract's function or event; null where nobody publishes it.
+// Returns a function's selector or an event's topic, or null if no package publishes it.
 export function keyOf(contract, kind, name) {
   const found = Object.entries(known.contracts[contract]?.[kind] ?? {});
   return found.find(([, entry]) => entry.name === name)?.[0] ?? null;
@@ -112,7 +112,7 @@ const isDynamic = (type) =>
   type === "string" ||
   (type.startsWith("(") && split(type.slice(1, -1)).some(isDynamic));
 
-// Types at the top level of a list: commas inside parentheses do not part them.
+// Splits a list of types at its top-level commas, ignoring those inside parentheses.
 function split(list) {
   const found = [];
   let depth = 0;

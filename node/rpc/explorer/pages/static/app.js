@@ -1,4 +1,4 @@
-// Routes, the search, and the pages that follow the chain as it grows.
+// Routing, search, and live refresh of the current view.
 
 import { loadInterfaces } from "./abi.js";
 import { h } from "./dom.js";
@@ -36,7 +36,7 @@ function route() {
   return { name: name in VIEWS ? name : "", argument: rest.join("/") };
 }
 
-// Shows the view of the address; `follow` keeps focus and place where they are.
+// Renders the view for the URL's hash. `follow` preserves the focus and scroll position.
 async function render(follow = false) {
   const { name, argument } = route();
   turn += 1;
@@ -76,7 +76,7 @@ function mark(name) {
   }
 }
 
-// At most one refresh in REFRESH_MS, however fast blocks come.
+// Schedules a refresh, at most once per REFRESH_MS however fast blocks arrive.
 function refresh() {
   if (!VIEWS[route().name].live || planned !== null) return;
   planned = setTimeout(() => {
@@ -95,7 +95,7 @@ async function find(event) {
   else if (/^\d+$/.test(wanted)) location.hash = `block/${wanted}`;
   else if (/^0x[0-9a-f]{40}$/.test(wanted)) location.hash = `address/${wanted}`;
   else if (/^0x[0-9a-f]{64}$/.test(wanted)) {
-    // When the node does not answer, the page of the transaction says so.
+    // If this request fails, the transaction view reports the error.
     const found = await one("eth_getBlockByHash", wanted, false).catch(() => null);
     location.hash = `${found ? "block" : "tx"}/${wanted}`;
   } else location.hash = `search/${encodeURIComponent(wanted)}`;
@@ -118,12 +118,12 @@ function onState(isOpen) {
 }
 
 function say(words, isGood) {
-  if (live.textContent === words) return; // it is read aloud when it changes
+  if (live.textContent === words) return; // Screen readers announce every change.
   live.textContent = words;
   live.className = isGood ? "chip good" : "chip bad";
 }
 
-// A connected node is not a living chain: that one makes blocks.
+// Shows a warning if the node is connected but the chain has stalled.
 async function look() {
   const { head } = await one("qbft_status").catch(() => ({}));
   if (!isConnected || !head) return;

@@ -1,4 +1,4 @@
-// Making elements: h("a", { href }, "text"). Text is always text, never markup.
+// Helpers that create elements: h("a", { href }, "text"). Strings are never parsed as HTML.
 
 /**
  * @template {keyof HTMLElementTagNameMap} Tag
@@ -17,7 +17,7 @@ export function h(tag, attributes, ...children) {
   return element;
 }
 
-// A table that scrolls by itself: columns are [title, class], rows lists of cells.
+// Returns a scrollable table. Each column is [title, class], and each row is a list of cells.
 export function table(columns, rows, caption) {
   const cell = (tag, content, style) => h(tag, style ? { class: style } : {}, content);
   const line = (cells) => h("tr", {}, cells.map((content, at) => cell("td", content, columns[at][1])));
@@ -29,11 +29,11 @@ export function table(columns, rows, caption) {
   );
 }
 
-// Bytes in a box that scrolls by itself, however many they are.
+// Returns a scrollable box for hex data of any length.
 export const bytes = (hex, caption) =>
   h("div", { class: "bytes", tabindex: "0", role: "region", "aria-label": caption }, h("code", {}, hex));
 
-// Names and values, those without a value left out.
+// Returns a list of names and values, omitting entries without a value.
 export function facts(pairs) {
   const shown = pairs.filter(([, value]) => value !== null && value !== undefined);
   return h("dl", { class: "facts" }, shown.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));

@@ -1,17 +1,17 @@
-// JSON-RPC with the node that served this page: questions by POST, news by WebSocket.
+// A JSON-RPC client for the node that served this page: requests by POST, events by WebSocket.
 
 const TIMEOUT_MS = 15_000;
 const FIRST_RETRY_MS = 500;
 const LAST_RETRY_MS = 10_000;
 const MAX_BATCH = 40;
-// The folder above the page, which is not the root behind a proxy with a sub-path.
+// The node's URL is the page's parent folder, which also works behind a proxy with a sub-path.
 const ENDPOINT = new URL("../", location.href).href;
 
 export class Refused extends Error {}
 
 let serial = 0;
 
-// Answers in the order of the questions: [[method, ...params], ...].
+// Sends the requests [[method, ...params], ...] and returns their results in order.
 export async function ask(questions) {
   const answers = [];
   for (let from = 0; from < questions.length; from += MAX_BATCH) {
@@ -42,7 +42,7 @@ async function batch(questions) {
   });
 }
 
-// Hears of new heads and pending transactions for as long as the page is open.
+// Subscribes to new heads and pending transactions for as long as the page is open.
 export function listen({ onHead, onPending, onState }) {
   let wait_ms = FIRST_RETRY_MS;
   const open = () => {

@@ -1,11 +1,11 @@
-// The candle shop on this chain, where there is one: its orders, and its words for what the
-// contract writes as numbers.
+// Support for the candle shop, if this chain has one: finds its orders, and translates the
+// contract's numeric codes into names.
 
 import { decodeResult, keyOf } from "./abi.js";
 import { one } from "./rpc.js";
 import { amount, moment, names } from "./show.js";
 
-const BLOCKS_A_QUERY = 1_000; // the first query, and all if the node refuses a wider one
+const BLOCKS_A_QUERY = 1_000; // Range of the first query, and of all if the node refuses wider ones.
 const CATALOGUE = ["(uint256,bool,string[],string[],string[])"];
 const KINDS = ["shape", "size", "scent"];
 const MONEY = ["price", "unit_price", "maximum_price", "total", "amount", "value"];
@@ -15,7 +15,7 @@ export const STATUSES =
 let shop = null; // {address, block}
 let options = {}; // names of shapes, sizes and scents
 
-// Also learns what the nodes are called.
+// Loads the shop's address and catalogue, and the names of the nodes.
 export async function findShop() {
   const response = await fetch("../shop/static/config.json").catch(() => null);
   const config = response?.ok ? await response.json() : {};
@@ -31,7 +31,7 @@ export async function findShop() {
 
 export const hasShop = () => shop !== null;
 
-// A value of the shop's calls and events in words; null where the number says it best.
+// Formats an argument of a shop call or event, or returns null to show it as it is.
 export function inWords(name, value) {
   if (typeof value !== "bigint") return null;
   if (KINDS.includes(name)) return options[name]?.[Number(value)] ?? null;
@@ -40,7 +40,7 @@ export function inWords(name, value) {
   return MONEY.includes(name) ? amount(value) : null;
 }
 
-// What happened to an order, as logs, the oldest first. After the newest blocks, all older
+// Returns an order's logs, oldest first. The newest blocks are searched first, then all older
 // ones are searched in one request, which the node answers from its log index.
 export async function orderLogs(id) {
   const topics = ["OrderPlaced", "OrderMoved"].map((name) => keyOf("shop", "events", name));

@@ -1,11 +1,11 @@
-// Values of the chain as people read them, and links to what they name.
+// Formats chain values for display, and links to blocks, transactions and addresses.
 
 import { h } from "./dom.js";
 
 const WEI_IN_ETHER = 10n ** 18n;
 const WEI_IN_GWEI = 10n ** 9n;
 
-export const names = new Map(); // of nodes, by their address
+export const names = new Map(); // Node names by address.
 
 export const number = (quantity) => Number(BigInt(quantity)).toLocaleString("en");
 
@@ -18,7 +18,7 @@ function decimal(wei, unit) {
   return `${whole.toLocaleString("en")}${fraction ? `.${fraction}` : ""}`;
 }
 
-// An amount in the unit that suits it.
+// Formats an amount in wei, gwei or ether, depending on its size.
 export function amount(quantity) {
   const wei = BigInt(quantity);
   if (wei === 0n) return "0";
@@ -27,7 +27,7 @@ export function amount(quantity) {
   return `${decimal(wei, WEI_IN_ETHER)} ether`;
 }
 
-// With as many decimals as tell fees apart; the tooltip has all of them.
+// Formats a fee in gwei with up to four decimals. The tooltip shows the exact value in wei.
 export function gwei(quantity) {
   const wei = BigInt(quantity);
   const rounded = Number(wei) / Number(WEI_IN_GWEI);
@@ -35,7 +35,7 @@ export function gwei(quantity) {
   return h("span", { title: `${wei.toLocaleString("en")} wei` }, `${words} gwei`);
 }
 
-// How long ago it was, `isShort`, or when; the tooltip has the other.
+// Formats a timestamp as an age if `isShort`, else as a date. The tooltip shows the other form.
 export function moment(quantity, isShort = false) {
   const date = new Date(Number(BigInt(quantity)) * 1000);
   const whole = date.toLocaleString("en", { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
@@ -52,7 +52,7 @@ function age(date) {
   return `${Math.floor(seconds / 86_400)} days ago`;
 }
 
-// Ages go on while a page is open.
+// Updates the ages that are shown on the page.
 export function grow() {
   for (const shown of document.querySelectorAll("time.age")) {
     const words = age(new Date(shown.getAttribute("datetime")));

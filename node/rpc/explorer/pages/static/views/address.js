@@ -1,4 +1,4 @@
-// One account as it is now, and its newest transactions.
+// An account's current state and its most recent transactions.
 
 import { decodeCall } from "../abi.js";
 import { bytes, facts, h, table } from "../dom.js";
@@ -6,9 +6,9 @@ import { ask } from "../rpc.js";
 import { addressLink, amount, blockLink, code, moment, names, number, transactionLink } from "../show.js";
 import { what } from "./block.js";
 
-const BLOCKS = 200; // that are looked through at once, from the newest back
+const BLOCKS = 200; // Number of blocks scanned per request, newest first.
 const ENOUGH = 25;
-const looked = new Map(); // address -> {from, to, found}: blocks do not change
+const looked = new Map(); // Caches {from, to, found} by address; blocks are immutable.
 
 export async function address(at) {
   const [balance, nonce, runtime, head] = await ask([
@@ -34,7 +34,7 @@ export async function address(at) {
   ];
 }
 
-// No node keeps a list of them by account, so blocks are looked through.
+// Nodes do not index transactions by account, so the blocks are scanned.
 async function transactions(at, head) {
   const seen = looked.get(at) ?? { from: head + 1, to: head, found: [] };
   looked.set(at, seen);
@@ -72,7 +72,7 @@ async function transactions(at, head) {
   return part;
 }
 
-// Newest first.
+// Returns the account's transactions in a block range, newest first.
 async function between(at, from, to) {
   const numbers = Array.from({ length: Math.max(0, to - from + 1) }, (_, n) => `0x${(to - n).toString(16)}`);
   const blocks = await ask(numbers.map((number) => ["eth_getBlockByNumber", number, true]));

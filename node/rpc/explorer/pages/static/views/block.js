@@ -1,4 +1,4 @@
-// One block: its header, its transactions, who signed it.
+// A block: its header, its transactions and the validators that signed it.
 
 import { decodeCall } from "../abi.js";
 import { facts, h, table } from "../dom.js";

@@ -1,4 +1,4 @@
-// The newest blocks, and what the chain does now.
+// The most recent blocks and the chain's current status.
 
 import { h, table } from "../dom.js";
 import { ask } from "../rpc.js";

@@ -1,4 +1,4 @@
-// An order of the candle shop: every step, with the transaction that made it.
+// A shop order: each status change, with the transaction that caused it.
 
 import { decodeEvent } from "../abi.js";
 import { facts, h, table } from "../dom.js";

@@ -1,4 +1,4 @@
-// Transactions that wait for a block.
+// The pending and queued transactions in the pool.
 
 import { decodeCall } from "../abi.js";
 import { h, table } from "../dom.js";

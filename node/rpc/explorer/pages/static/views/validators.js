@@ -1,4 +1,4 @@
-// Who makes the blocks, what they said in this round, and the rounds of late.
+// The validators, their messages in the current round, and the rounds of recent blocks.
 
 import { facts, h, table } from "../dom.js";
 import { ask } from "../rpc.js";
