@@ -39,7 +39,7 @@ from chandlery.bench.load.generator import set_slice
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import SYSTEM_FILES
-from chandlery.node.transport.limits import BAN_MS
+from chandlery.node.transport.rate_limits import BAN_MS
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery
 from tools.flooder import FLOODS, TRANSFER, Tally
 
@@ -247,7 +247,7 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
         *(sys.executable, "-m", "tools.flooder"),
         *(str(directory), kind, str(seconds)),
         stdout=asyncio.subprocess.PIPE,
-        preexec_fn=_be_last,
+        preexec_fn=_lower_priority,
     )
     assert process.stdout is not None, "asked for above"
     await process.stdout.readline()
@@ -259,7 +259,7 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
     return asyncio.create_task(told())
 
 
-def _be_last() -> None:
+def _lower_priority() -> None:
     """Give this process the lowest scheduling priority.
 
     Linux divides CPU time among sessions first, and each node has its own session, so a

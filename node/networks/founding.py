@@ -244,7 +244,7 @@ def settle(
     Raises NetworkError.
     """
     own = node_address(directory)
-    _leave_former(directory, genesis)
+    _remove_former_stores(directory, genesis)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     (directory / "genesis.json").write_text(text)
     others = [peer.line for peer in peers if peer.address != own]
@@ -254,7 +254,7 @@ def settle(
     give_to_owner(directory)
 
 
-def _leave_former(directory: Path, genesis: Genesis) -> None:
+def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
     """Remove the empty stores of another genesis, such as one with a mistyped time."""
     if not (directory / "VERSION").exists():
         return

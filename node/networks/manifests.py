@@ -25,7 +25,7 @@ from chandlery.node.networks.layout import NetworkError
 
 METRICS_PORT = 9545
 STOP_S = 60
-TMP_OF_ALL = "ReadWritePaths=/tmp"
+SHARED_TMP = "ReadWritePaths=/tmp"
 """Replaces PrivateTmp for a node under /tmp, whose files PrivateTmp would hide."""
 STAYS_DOWN = (2, 3)
 """Exit codes of `chandlery start` for errors that a restart cannot fix."""
@@ -234,7 +234,7 @@ def _systemd(directory: Path, config: NodeConfig) -> str:
         command=" ".join(_quoted(word).replace("$", "$$") for word in words),
         folder_quoted=_quoted(str(directory)),
         folder_plain=str(directory).replace("%", "%%"),
-        temporary=TMP_OF_ALL if is_in_tmp else "PrivateTmp=yes",
+        temporary=SHARED_TMP if is_in_tmp else "PrivateTmp=yes",
         stays_down=" ".join(map(str, STAYS_DOWN)),
         ports_below_1024="AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if low else "",
     )

@@ -35,7 +35,7 @@ from chandlery.node.storage.keystore import node_address
 def mend(directory: Path) -> list[str]:
     """Restore the lost files of a stopped network, and return a message per repair."""
     nodes = sorted(path for path in directory.iterdir() if NODE_NAME.match(path.name))
-    return [*_mend_genesis([directory, *nodes]), *_mend_settings(directory, nodes)]
+    return [*_repair_genesis([directory, *nodes]), *_repair_settings(directory, nodes)]
 
 
 def lost_nodes(directory: Path) -> list[str]:
@@ -50,7 +50,7 @@ def lost_nodes(directory: Path) -> list[str]:
     ]
 
 
-def _mend_genesis(folders: list[Path]) -> list[str]:
+def _repair_genesis(folders: list[Path]) -> list[str]:
     found: dict[Path, bytes] = {}
     for folder in folders:
         try:
@@ -71,7 +71,7 @@ def _mend_genesis(folders: list[Path]) -> list[str]:
     ]
 
 
-def _mend_settings(directory: Path, nodes: list[Path]) -> list[str]:
+def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
     configs = {node: _settings(node) for node in nodes}
     whole = [config for config in configs.values() if config and config.p2p.peers]
     said = []

@@ -258,7 +258,7 @@ def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
         return {}  # The supervisor is not listening yet.
     ended = {row["name"] for row in rows if row["state"] == "dead"}
     return {
-        place.name: f"{place.name}: {_last_words(place.directory / 'logs/node.log')}"
+        place.name: f"{place.name}: {_exit_reason(place.directory / 'logs/node.log')}"
         for place in waiting
         if place.name in ended
     }
@@ -273,7 +273,7 @@ def _answers(url: str) -> bool:
     return True
 
 
-def _last_words(path: Path) -> str:
+def _exit_reason(path: Path) -> str:
     """Return the error with which a node exited, or else the tail of its log."""
     tail = _tail(path)
     try:

@@ -29,7 +29,7 @@ OTHER_SITES = ("cross-site", "same-site")
 """The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
 machine is "same-site", but has a different origin.
 """
-MAX_TOLD = 16
+MAX_LOGGED_ORIGINS = 16
 """Maximum number of refused origins that are logged, once each."""
 MAX_PROXIES = 16
 """Maximum number of X-Forwarded-For entries that are read."""
@@ -190,7 +190,7 @@ class Origins:
         """Log how to allow a refused origin, which the browser console does not
         explain.
         """
-        if origin in self._told or len(self._told) >= MAX_TOLD:
+        if origin in self._told or len(self._told) >= MAX_LOGGED_ORIGINS:
             return
         self._told.add(origin)
         logger.warning(
@@ -221,7 +221,7 @@ READS = (
 )
 """Name prefixes of the read-only methods that the public port serves."""
 SENDING = "eth_sendRawTransaction"
-OF_FILTERS = "eth_getFilter"
+FILTER_PREFIX = "eth_getFilter"
 """The prefix of filter methods. Filters and synchronous sends occupy a limited number
 of slots that the operator needs, so the public port does not offer them.
 """
@@ -245,7 +245,7 @@ def public_methods(methods: Iterable[str]) -> list[str]:
         name
         for name in methods
         if name == SENDING
-        or (name.startswith(READS) and not name.startswith(OF_FILTERS))
+        or (name.startswith(READS) and not name.startswith(FILTER_PREFIX))
     ]
 
 
@@ -319,7 +319,7 @@ def _no_password() -> str:
     raise ValueError("the key is encrypted")
 
 
-ASKING = ("/", "/ws")
+RPC_PATHS = ("/", "/ws")
 MIN_TOKEN_CHARACTERS = 16
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
@@ -357,7 +357,7 @@ class Token:
         """Return a 401 response if the request lacks a required token, else None."""
         if not self._expected or request.method == "OPTIONS":
             return None
-        if request.path not in ASKING:
+        if request.path not in RPC_PATHS:
             return None
         given = request.headers.get("authorization", "").encode(errors="replace")
         if hmac.compare_digest(given, self._expected):

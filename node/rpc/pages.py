@@ -135,7 +135,7 @@ class _Page:
             location = f"{self._name}/?{query}" if query else f"{self._name}/"
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
-            answer = _json({**self._facts, **self._left_note()})
+            answer = _json({**self._facts, **self._page_settings()})
             # The page reads this header to learn which resources it may load.
             answer.headers[POLICY] = self._policy()
             return answer
@@ -165,7 +165,7 @@ class _Page:
         parts = (SECURITY[POLICY], file.policy if file else "", asked)
         return "; ".join(filter(None, parts))
 
-    def _left_note(self) -> dict[str, Any]:
+    def _page_settings(self) -> dict[str, Any]:
         """Read the page's NAME.json. It is not cached, so changes need no restart."""
         if self._note is None or not self._note.exists():
             return {}

@@ -19,7 +19,7 @@ from chandlery.common.connections import server_tls
 from chandlery.common.ports import EVERYWHERE, listen_everywhere, remedy, why_taken
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
-    ASKING,
+    RPC_PATHS,
     Hosts,
     Origins,
     Siblings,
@@ -292,12 +292,12 @@ class RpcServer:
             for name in FRONT_PAGES:
                 if request.path == "/" and name in self._pages.names:
                     return web.Response(status=302, headers={"Location": f"{name}/"})
-        if request.path in ASKING or request.method == "CONNECT":
+        if request.path in RPC_PATHS or request.method == "CONNECT":
             return refusal(405, HOW_TO_ASK)
         return refusal(404, "JSON-RPC is served at /")
 
     def _refuse_websocket(self, request: web.BaseRequest) -> web.Response | None:
-        if request.path not in ASKING:
+        if request.path not in RPC_PATHS:
             return refusal(404, "JSON-RPC is served at /")
         if not self._origins.is_trusted(request):
             origin = _origin_of(request)

@@ -223,20 +223,20 @@ class Subscriptions:
             result = header_json(head.block.header)
             for name in self._heads:
                 self._notify(name, result)
-        self._tell_logs(head, are_removed=False)
+        self._notify_logs(head, are_removed=False)
         for name, wanted in self._receipts.items():
             if not self._stops:  # the queue has overflowed
                 return
             if receipts := matching_receipts(self._chain, head, wanted):
                 self._notify(name, receipts)
         if self._syncing:
-            self._tell_sync_state()
+            self._notify_sync_state()
 
     def _on_removed(self, gone: Sequence[BlockAndReceipts]) -> None:
         for head in gone:
-            self._tell_logs(head, are_removed=True)
+            self._notify_logs(head, are_removed=True)
 
-    def _tell_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
+    def _notify_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
         for name, watched in self._logs.items():
             if not self._stops:  # the queue has overflowed
                 return
@@ -248,7 +248,7 @@ class Subscriptions:
         status = self._chain.status().get("syncing")
         return {"syncing": True, "status": status} if status else False
 
-    def _tell_sync_state(self) -> None:
+    def _notify_sync_state(self) -> None:
         state = self._sync_state()
         for name, told in self._syncing.items():
             if bool(told) != bool(state):

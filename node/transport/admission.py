@@ -18,12 +18,8 @@ from chandlery.node.gossip.records import AddressBook, RecordKind, is_near
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.handshake import Full
-from chandlery.node.transport.limits import (
-    BAN_MS,
-    MAX_SCORE,
-    MAX_STRANGERS,
-    SCORE_RECOVERY_PER_S,
-)
+from chandlery.node.transport.limits import MAX_STRANGERS
+from chandlery.node.transport.rate_limits import BAN_MS, MAX_SCORE, SCORE_RECOVERY_PER_S
 from chandlery.node.transport.settings import (
     DialTarget,
     MeshError,
@@ -131,7 +127,7 @@ class PeerAdmission:
             table.pop(next(strangers, address))
 
 
-ENOUGH = 2
+MIN_OUTBOUND = 2
 """Number of outbound connections that a follower maintains."""
 
 
@@ -150,7 +146,7 @@ class FollowerSlots:
     and candidates. When it is full, it refers new followers to other followers that
     accept connections.
 
-    A follower maintains ENOUGH outbound connections. It prefers other followers, and
+    A follower maintains MIN_OUTBOUND outbound connections. It prefers other followers, and
     does not dial its configured validators while those followers deliver new blocks.
     """
 
@@ -263,9 +259,9 @@ class FollowerSlots:
         age_s = now_s - self._news_s
         if self._height == 0 and age_s < limits.PREFER_S:
             # Give the other followers time to respond first.
-            return bool(self._able(self._servers()))
+            return bool(self._dialable(self._servers()))
         served = [a for a in self._dialled() if not self._is_member(a)]
-        return len(served) >= ENOUGH and age_s < self._stale_s
+        return len(served) >= MIN_OUTBOUND and age_s < self._stale_s
 
     def next_server(self, now_s: float) -> DialTarget | None:
         """Return the next node that a follower should dial in addition to its
@@ -273,13 +269,15 @@ class FollowerSlots:
         called.
         """
         dialling = sum(address not in self._links for address in self._dialling)
-        if not self.follows or len(self._dialled()) + dialling >= ENOUGH:
+        if not self.follows or len(self._dialled()) + dialling >= MIN_OUTBOUND:
             return None
         rested_s = now_s - limits.BACKOFF_FULL_S
         self._tried_s = {a: s for a, s in self._tried_s.items() if s > rested_s}
-        able = self._able(self._offers) or self._able(self._servers())
+        able = self._dialable(self._offers) or self._dialable(self._servers())
         if not able and self._is_isolated(now_s):
-            able = self._able(a for a in self._admission.members if self._is_told(a))
+            able = self._dialable(
+                a for a in self._admission.members if self._has_endpoint(a)
+            )
         if not able:
             return None
         address = random.choice(able)
@@ -287,7 +285,7 @@ class FollowerSlots:
         self._dialling[address] = None
         return self._offers.pop(address, None) or self._target(address)
 
-    def _able(self, addresses: Iterable[Address]) -> list[Address]:
+    def _dialable(self, addresses: Iterable[Address]) -> list[Address]:
         """Return the nodes that are not connected, revoked or recently dialled."""
         busy = {**self._links, **self._tried_s, self._own: None}
         is_revoked = self._admission.is_revoked
@@ -315,7 +313,7 @@ class FollowerSlots:
         others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]
         return [a for a in others if not self._is_member(a) and a != self._own]
 
-    def _is_told(self, address: Address) -> bool:
+    def _has_endpoint(self, address: Address) -> bool:
         record = self._book.get(address, RecordKind.PEERS)
         return bool(record and record.location)
 

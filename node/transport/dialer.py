@@ -18,7 +18,7 @@ import aiohttp
 from chandlery.node.chain.validators import Signer, Verifier
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import ENOUGH, FollowerSlots
+from chandlery.node.transport.admission import MIN_OUTBOUND, FollowerSlots
 from chandlery.node.transport.certificates import client_context
 from chandlery.node.transport.handshake import (
     AGENT,
@@ -90,7 +90,7 @@ class Dialer:
         """Start dialling the targets."""
         for target in targets:
             self.aim(target)
-        for number in range(ENOUGH):
+        for number in range(MIN_OUTBOUND):
             self._tasks[number] = asyncio.ensure_future(self._follow())
 
     def aim(self, target: DialTarget) -> None:

@@ -69,14 +69,16 @@ from chandlery.node.gossip.records import (
     read_ip,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.limits import (
-    COLLECTION_COST,
-    ITEMS_PER_COST,
     MAX_FRAME_BYTES,
     MAX_FRAMES_PER_MESSAGE,
     MAX_ITEM_BYTES,
-    QUESTION_COST,
+)
+from chandlery.node.transport.rate_limits import (
+    COLLECTION_COST,
+    ITEMS_PER_COST,
+    REQUEST_COST,
 )
 
 MAX_NUMBER = 2**63 - 1
@@ -253,7 +255,7 @@ def pass_over(raw: bytes) -> tuple[None, int]:
     """Skip a consensus message without decoding it, for peers whose votes are ignored.
     Return the rate-limit cost that a validator would be charged.
     """
-    return None, limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
+    return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
 
 
 VOTE = b"\x92\x00\xc4"
@@ -331,13 +333,13 @@ def cost_of(message: WireMessage) -> int:
         case TransactionBatch(transactions) | Transactions(_, transactions):
             return 1 + len(transactions) // ITEMS_PER_COST
         case GetTransactions(hashes=hashes):
-            return QUESTION_COST + len(hashes) // ITEMS_PER_COST
+            return REQUEST_COST + len(hashes) // ITEMS_PER_COST
         case CollectSignatures():
             return COLLECTION_COST
         case NodeRecords(_, records):
             return 1 + len(records)
         case GetBlocks() | GetBlockByDigest() | GetSignatures():
-            return QUESTION_COST
+            return REQUEST_COST
         case _:
             return 1
 
@@ -556,7 +558,7 @@ class ConsensusIntake:
         """Return the decoded message and its rate-limit cost. Raises MessageInvalid."""
         known = self._kept.get(data)
         if known is not None:
-            return known, limits.REPEAT_COST
+            return known, rate_limits.REPEAT_COST
         message = self._votes.decode(data, self._verifier)
         self._keep(data, message)
         return message, self._cost_of(message)
@@ -578,13 +580,15 @@ class ConsensusIntake:
     def _cost_of(self, message: Message) -> int:
         """Return a message's cost, based on its numbers of signatures and hashes."""
         is_own = message.signed.author == self._sender
-        cost = limits.VOTE_COST if is_own else limits.FOREIGN_COST
+        cost = rate_limits.VOTE_COST if is_own else rate_limits.FOREIGN_COST
         match message:
             case ProposalMessage(round_changes=changes, prepares=prepares):
                 signatures = len(changes) + len(prepares)
-                cost += len(message.block.transaction_hashes) // limits.ITEMS_PER_COST
+                cost += (
+                    len(message.block.transaction_hashes) // rate_limits.ITEMS_PER_COST
+                )
             case RoundChangeMessage(prepares=prepares):
                 signatures = len(prepares)
             case _:
                 signatures = 0
-        return cost + signatures * limits.JUSTIFICATION_COST
+        return cost + signatures * rate_limits.JUSTIFICATION_COST

@@ -30,7 +30,7 @@ from chandlery.common.ports import (
 )
 from chandlery.node.gossip.records import ip_of
 from chandlery.node.primitives.types import Address
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import (
     AGENT,
     OTHERS,
@@ -202,7 +202,7 @@ class Listener:
         """Bind the port and start accepting. Raises MeshError if the port is taken."""
         host, port = self._endpoint
         try:
-            backlog = limits.MAX_ACCEPTS_PER_S
+            backlog = rate_limits.MAX_ACCEPTS_PER_S
             if host in EVERYWHERE:
                 self._socket = listen_everywhere(port, backlog)
             else:
@@ -217,7 +217,7 @@ class Listener:
         self._socket.setblocking(False)
         if sys.platform == "linux":  # other systems use their own default
             self._socket.setsockopt(
-                socket.IPPROTO_TCP, socket.TCP_SYNCNT, limits.HALF_OPEN_REPEATS
+                socket.IPPROTO_TCP, socket.TCP_SYNCNT, limits.SYN_ACK_RETRIES
             )
         self.port = self._socket.getsockname()[1]
         self._accepting = asyncio.ensure_future(self._accept(self._socket))
@@ -251,8 +251,11 @@ class Listener:
                 continue
             address = ip_of(str(peer_name[0])) or str(peer_name[0])
             accepted += 1
-            if self._throttle.add(raw, address) or accepted == limits.WAITING_AT_ONCE:
-                await asyncio.sleep(accepted / limits.MAX_ACCEPTS_PER_S)
+            if (
+                self._throttle.add(raw, address)
+                or accepted == rate_limits.ACCEPT_BATCH_SIZE
+            ):
+                await asyncio.sleep(accepted / rate_limits.MAX_ACCEPTS_PER_S)
                 accepted = 0
 
     def _on_admitted(self, raw: socket.socket, address: str) -> None:
@@ -359,9 +362,9 @@ class Listener:
         try:
             await self._run_peer(peer)
         finally:
-            if time.monotonic() - began_s < limits.CUT_SHORT_S:
+            if time.monotonic() - began_s < limits.EARLY_DISCONNECT_S:
                 bucket = self._throttle.buckets[connection.address]
-                bucket.spend(limits.EARLY_DISCONNECT_COST)
+                bucket.spend(rate_limits.EARLY_DISCONNECT_COST)
             # Otherwise TLS would keep reading until it receives a close message.
             connection.cut("")
         return web.Response()  # never sent, because the connection has ended

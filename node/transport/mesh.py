@@ -48,7 +48,7 @@ from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status, TransactionBatch
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.admission import (
     FollowerSlots,
     PeerAdmission,
@@ -159,7 +159,9 @@ class Recurrence:
 INVITATIONS_POLL_S = 1.0
 """Interval at which a running node looks for changed invitations."""
 
-UNTOLD = "nobody is told where to dial it: its owner sets [p2p] address in node.toml"
+NO_ENDPOINT = (
+    "nobody is told where to dial it: its owner sets [p2p] address in node.toml"
+)
 
 log = logging.getLogger(__name__)
 
@@ -300,14 +302,14 @@ class Mesh:
                 version=peer.version if peer else "",
                 clock_ahead_s=None if ahead_ms is None else ahead_ms / 1000,
                 round_trip_ms=peer.round_trip_ms if peer else None,
-                round_trips_ms=self._told_trips(peer) if peer else {},
+                round_trips_ms=self._reported_rtts(peer) if peer else {},
                 is_doubled=self._replaced.is_often(address),
                 unreachable="" if peer else self._dial_failures.get(address, ""),
             )
         listed = {target.address for target in self.settings.targets}
         for address in self._admission.members - listed - {self._signer.address}:
             if address not in found and not self.book.get(address, RecordKind.PEERS):
-                found[address] = PeerDetails(unreachable=UNTOLD)
+                found[address] = PeerDetails(unreachable=NO_ENDPOINT)
         if any(map(self._cut_short.is_often, self._cut_short.at_s)):
             found[self._signer.address] = PeerDetails(is_doubled=True)
         return found
@@ -321,13 +323,13 @@ class Mesh:
             if peer is not None and peer.round_trip_ms is not None
         }
 
-    def _told_trips(self, teller: Peer) -> dict[Address, int]:
+    def _reported_rtts(self, teller: Peer) -> dict[Address, int]:
         told = teller.reported_rtts_ms
         members = {a.hex()[:8]: a for a in self._admission.members}
         return {members[who]: ms for who, ms in told.items() if who in members}
 
     def report(self, peer: Address, reason: str) -> None:
-        self._penalize(peer, limits.REPORT_PENALTY, reason)
+        self._penalize(peer, rate_limits.REPORT_PENALTY, reason)
 
     def admit(self, validators: Sequence[Address]) -> None:
         self._admission.set_members(validators)
@@ -357,7 +359,7 @@ class Mesh:
     def on_wasted(self, peer: Address, transactions: int) -> None:
         """Charge an inbound follower for its transactions that the pool refused."""
         if connected := self._peers.get(peer):
-            connected.charge_burst(transactions * limits.REFUSED_COST)
+            connected.charge_burst(transactions * rate_limits.REFUSED_COST)
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return message and byte counts by kind, named as in `node.metrics`."""
@@ -438,12 +440,15 @@ class Mesh:
         reason, began_s = "the node stops", time.monotonic()
         try:
             reason = await peer.run(partial(self._on_data, peer, intake))
-            if not peer.ended_by and time.monotonic() - began_s < limits.CUT_SHORT_S:
+            if (
+                not peer.ended_by
+                and time.monotonic() - began_s < limits.EARLY_DISCONNECT_S
+            ):
                 # The peer may have preferred another node that uses our key.
                 self._cut_short.note(peer.address)
         except FrameError as error:
             reason = str(error)
-            self._penalize(peer.address, limits.FRAME_PENALTY, reason)
+            self._penalize(peer.address, rate_limits.FRAME_PENALTY, reason)
         except Exception:
             # An error while processing a peer's message closes its connection, but must
             # not end the dialling or listening task.
@@ -558,13 +563,13 @@ class Mesh:
 
     def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
         """Deliver a transaction batch in chunks, between which reading can pause."""
-        for at in range(0, len(raws), limits.TRANSACTIONS_AT_ONCE):
+        for at in range(0, len(raws), rate_limits.TRANSACTIONS_PER_CHUNK):
             inbox = self._inbox_for(peer)
             if inbox is None:
                 break
-            part = raws[at : at + limits.TRANSACTIONS_AT_ONCE]
+            part = raws[at : at + rate_limits.TRANSACTIONS_PER_CHUNK]
             inbox.on_message(peer.address, TransactionBatch(part))
-            peer.charge_burst(len(part) / limits.TRANSACTIONS_PER_COST)
+            peer.charge_burst(len(part) / rate_limits.TRANSACTIONS_PER_COST)
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
@@ -585,7 +590,9 @@ class Mesh:
         if self.count.refused(kind_of(reason), f"{who}: {reason}"):
             log.warning("misbehaviour: %s", reason, extra={"peer": who})
         if self._admission.penalize(address, points, _now_ms()):
-            log.warning("banned for %d s", limits.BAN_MS // 1000, extra={"peer": who})
+            log.warning(
+                "banned for %d s", rate_limits.BAN_MS // 1000, extra={"peer": who}
+            )
             peer = self._peers.get(address)
             if peer is not None:
                 peer.close_timeout_s = 0.0

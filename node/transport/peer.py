@@ -27,7 +27,7 @@ from websockets.frames import Opcode
 from chandlery.common.timing import TokenBucket
 from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import FrameError, FramePriority
 from chandlery.node.transport.link import Link
 
@@ -74,8 +74,8 @@ class Peer:
         """Returns this node's round-trip times to other nodes, to send to the peer."""
         self._asked = b"", 0.0
         """The payload and send time of the last ping."""
-        self._trips_ms: deque[int] = deque(maxlen=limits.CLOCKS_COMPARED)
-        self._told_ahead_ms: deque[int] = deque(maxlen=limits.CLOCKS_COMPARED)
+        self._trips_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
+        self._clock_offsets_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
         self.ended_by = ""
         """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
@@ -93,9 +93,9 @@ class Peer:
         self._resuming: asyncio.Handle | None = None
         """The scheduled call that resumes processing after a pause."""
         self._end = asyncio.Event()
-        self._frames = TokenBucket(limits.FRAMES_PER_S, limits.FRAMES_BURST)
-        self._peak = TokenBucket(limits.PEAK_PER_S, limits.PEAK_BURST)
-        self._bytes = TokenBucket(limits.BYTES_PER_S, limits.BYTES_BURST)
+        self._frames = TokenBucket(rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST)
+        self._peak = TokenBucket(rate_limits.PEAK_PER_S, rate_limits.PEAK_BURST)
+        self._bytes = TokenBucket(rate_limits.BYTES_PER_S, rate_limits.BYTES_BURST)
         self._too_fast_since_s: float | None = None
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
@@ -178,7 +178,7 @@ class Peer:
 
     def _on_read(self, size: int) -> None:
         """Handle the arrival of `size` bytes."""
-        wait_s = self.charge_burst(size / limits.BYTES_PER_COST)
+        wait_s = self.charge_burst(size / rate_limits.BYTES_PER_COST)
         if self._resuming is not None or not self._is_reading:
             return
         if wait_s:
@@ -214,7 +214,7 @@ class Peer:
             for cost in self._costs:
                 spent += cost
                 wait_s = max(self._charge_rate(cost), self.charge_burst(cost))
-                if wait_s or spent >= limits.YIELD_FRAMES:
+                if wait_s or spent >= rate_limits.YIELD_FRAMES:
                     return wait_s
             frame = self._link.next_frame()
             if frame is None:
@@ -236,7 +236,7 @@ class Peer:
             self._on_introduction(data)
         elif opcode is not Opcode.PING:
             raise FrameError(f"a WebSocket message of type {opcode.name}")
-        return self._charge_rate(limits.PING_COST)
+        return self._charge_rate(rate_limits.PING_COST)
 
     async def _watch(self) -> None:
         """Ping a silent peer. Raises ConnectionError if it stays silent."""
@@ -265,14 +265,14 @@ class Peer:
         now_s = time.monotonic()
         if self._too_fast_since_s is None:
             self._too_fast_since_s = now_s
-        elif now_s - self._too_fast_since_s > limits.FLOOD_S:
-            raise FrameError(f"more than {limits.FRAMES_PER_S} frames a second")
-        return wait_s if wait_s > limits.PAUSE_S else 0.0
+        elif now_s - self._too_fast_since_s > rate_limits.FLOOD_S:
+            raise FrameError(f"more than {rate_limits.FRAMES_PER_S} frames a second")
+        return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
 
     def charge_burst(self, cost: float) -> float:
         """Charge an inbound follower's burst limit; return how long to pause."""
         wait_s = self._peak.spend(cost) if self.is_inbound_follower else 0.0
-        return wait_s if wait_s > limits.PAUSE_S else 0.0
+        return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
 
     async def _introduce(self) -> None:
         """Periodically send the version and clock, and measure the round trip."""
@@ -281,12 +281,12 @@ class Peer:
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
             self._asked = os.urandom(8), time.monotonic()
             self._link.ping(self._asked[0])
-            is_first = number <= limits.CLOCKS_COMPARED
+            is_first = number <= limits.CLOCK_SAMPLES
             await asyncio.sleep(first_s if is_first else limits.INTRODUCTION_S)
             self.version = self.version or ("" if is_first else EARLIER)
             if told := list(self.trips_to_tell().items()):
-                at = number * limits.MAX_TOLD_TRIPS % len(told)
-                part = (told[at:] + told[:at])[: limits.MAX_TOLD_TRIPS]
+                at = number * limits.MAX_RTTS_PER_PONG % len(told)
+                part = (told[at:] + told[:at])[: limits.MAX_RTTS_PER_PONG]
                 words = " ".join(f"{who}:{ms}" for who, ms in part)
                 self._link.pong(f"round trips {words}".encode())
 
@@ -300,19 +300,19 @@ class Peer:
         elif told := INTRODUCTION.fullmatch(data):
             self.version = told[1].decode()
             # Network delay can only make the peer's clock appear behind, never ahead.
-            self._told_ahead_ms.append(int(told[2]) - _wall_ms())
+            self._clock_offsets_ms.append(int(told[2]) - _wall_ms())
         elif TRIPS.fullmatch(data):
             words = [word.split(":") for word in data.decode().split()[2:]]
             self.reported_rtts_ms |= {who: int(ms) for who, ms in words}
-            while len(self.reported_rtts_ms) > limits.MAX_KEPT_TRIPS:
+            while len(self.reported_rtts_ms) > limits.MAX_KEPT_RTTS:
                 del self.reported_rtts_ms[next(iter(self.reported_rtts_ms))]
 
     @property
     def clock_ahead_ms(self) -> int | None:
         """How far the peer's wall clock is ahead of this node's, or None if unknown."""
-        if not self._told_ahead_ms:
+        if not self._clock_offsets_ms:
             return None
-        return max(self._told_ahead_ms) + (self.round_trip_ms or 0) // 2
+        return max(self._clock_offsets_ms) + (self.round_trip_ms or 0) // 2
 
     def _write(self) -> None:
         """Write queued frames until the connection's buffer is full."""

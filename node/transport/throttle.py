@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 
 from chandlery.common.timing import Buckets
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 
 EXPIRY_INTERVAL_S = 0.25
 """Longest time between two checks for connections that have waited too long."""
@@ -34,7 +34,9 @@ class HandshakeThrottle:
         self._on_admitted = on_admitted
         self._on_expired = on_expired
         self.buckets = Buckets(
-            limits.MAX_STRANGERS, limits.HANDSHAKES_PER_S, limits.HANDSHAKES_BURST
+            limits.MAX_STRANGERS,
+            rate_limits.HANDSHAKES_PER_S,
+            rate_limits.HANDSHAKES_BURST,
         )
         self._queues: dict[str, deque[tuple[float, socket.socket]]] = {}
         """The queued connections of each address with their arrival times, oldest
@@ -67,7 +69,7 @@ class HandshakeThrottle:
     def _serve(self, address: str) -> None:
         self._timers.pop(address, None)
         queue, bucket = self._queues[address], self.buckets[address]
-        earliest_s = time.monotonic() - limits.HANDSHAKE_QUEUE_TIMEOUT_S
+        earliest_s = time.monotonic() - rate_limits.HANDSHAKE_QUEUE_TIMEOUT_S
         while queue and queue[0][0] <= earliest_s:
             queue.popleft()[1].close()
             self._on_expired(address)

@@ -13,8 +13,13 @@ from chandlery.node.gossip.records import AddressBook, RecordKind, sign_record
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import ENOUGH, FollowerSlots, PeerAdmission
-from chandlery.node.transport.limits import BAN_MS, MAX_SCORE, MAX_STRANGERS
+from chandlery.node.transport.admission import (
+    MIN_OUTBOUND,
+    FollowerSlots,
+    PeerAdmission,
+)
+from chandlery.node.transport.limits import MAX_STRANGERS
+from chandlery.node.transport.rate_limits import BAN_MS, MAX_SCORE
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 from tests.node.transport.loopback import (
     KEYS,
@@ -190,7 +195,7 @@ def test_a_follower_prefers_others_that_bring_news() -> None:
     assert node.spares_validator(0)
     assert not node.spares_validator(limits.PREFER_S)
     chosen = {node.slots.next_server(0), node.slots.next_server(0)}
-    assert len({target and target.address for target in chosen}) == ENOUGH
+    assert len({target and target.address for target in chosen}) == MIN_OUTBOUND
     assert node.slots.next_server(0) is None
     for target in chosen:
         assert target

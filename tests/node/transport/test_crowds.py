@@ -15,7 +15,11 @@ from chandlery.node.config import P2pConfig
 from chandlery.node.gossip.records import AddressBook, NodeRecord, RecordKind
 from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.transport import limits
-from chandlery.node.transport.admission import ENOUGH, FollowerSlots, PeerAdmission
+from chandlery.node.transport.admission import (
+    MIN_OUTBOUND,
+    FollowerSlots,
+    PeerAdmission,
+)
 from chandlery.node.transport.handshake import Full
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
@@ -93,7 +97,7 @@ class Node:
             is_wanted = not self.slots.spares(target.address, now_s)
             if target.address not in self.links and is_due and is_wanted:
                 self.dial(target, now_s)
-        for _ in range(ENOUGH):
+        for _ in range(MIN_OUTBOUND):
             server = self.slots.next_server(now_s)
             if server is not None:
                 self.dial(server, now_s)
@@ -129,5 +133,6 @@ def test_each_of_four_validators_serves_sixteen_of_two_hundred(
     assert guests == [BOUND] * VALIDATORS
     assert crowd.reached() == set(crowd.nodes)
     assert (
-        max(len(node.links) for node in crowd.followers) <= BOUND + ENOUGH + VALIDATORS
+        max(len(node.links) for node in crowd.followers)
+        <= BOUND + MIN_OUTBOUND + VALIDATORS
     )

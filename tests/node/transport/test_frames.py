@@ -50,7 +50,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.gossip.records import RecordKind, sign_record
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import (
     FIELDS,
     MAX_NUMBER,
@@ -63,11 +63,10 @@ from chandlery.node.transport.frames import (
     decode,
     encode,
 )
-from chandlery.node.transport.limits import (
+from chandlery.node.transport.limits import MAX_FRAME_BYTES, MAX_FRAMES_PER_MESSAGE
+from chandlery.node.transport.rate_limits import (
     COLLECTION_COST,
-    MAX_FRAME_BYTES,
-    MAX_FRAMES_PER_MESSAGE,
-    QUESTION_COST,
+    REQUEST_COST,
     VOTE_COST,
 )
 from tests.node.transport.loopback import genesis_of
@@ -144,7 +143,7 @@ def test_a_frame_counts_by_what_it_costs() -> None:
     votes = (PrepareMessage, CommitMessage, RoundChangeMessage)
     assert [costs.pop(kind) for kind in votes] == [VOTE_COST] * 3
     questions = (GetTransactions, GetBlocks, GetBlockByDigest, GetSignatures)
-    assert [costs.pop(kind) for kind in questions] == [QUESTION_COST] * 4
+    assert [costs.pop(kind) for kind in questions] == [REQUEST_COST] * 4
     assert costs.pop(CollectSignatures) == COLLECTION_COST
     assert costs.pop(NodeRecords) == 3  # each may have a signature to check
     assert set(costs.values()) == {1}
@@ -369,7 +368,7 @@ def test_what_comes_again_is_known_by_its_bytes(message: Message) -> None:
     again, cost = intake.decode(bytes(bytearray(data)))  # other bytes, equal ones
     assert first == again == message
     assert verifier.count == recovered > 0
-    assert cost == limits.REPEAT_COST
+    assert cost == rate_limits.REPEAT_COST
 
 
 def test_another_signature_of_the_same_is_not_taken_for_it() -> None:
@@ -379,7 +378,7 @@ def test_another_signature_of_the_same_is_not_taken_for_it() -> None:
     forged = data[:-1] + bytes([data[-1] ^ 1])  # the signature's last bit
     message, cost = intake.decode(forged)
     assert message.signed.author != KEY.address
-    assert cost == limits.FOREIGN_COST
+    assert cost == rate_limits.FOREIGN_COST
 
 
 def test_malformed_bytes_are_refused_as_often_as_they_come() -> None:
@@ -394,12 +393,12 @@ def test_a_message_counts_by_its_author_its_signatures_and_its_hashes() -> None:
         intake_of(Counting()).decode(encode_message(message))[1]
         for message in (vote(1), vote(1, OTHER), change(3), proposal(320))
     ]
-    own, foreign = limits.VOTE_COST, limits.FOREIGN_COST
+    own, foreign = rate_limits.VOTE_COST, rate_limits.FOREIGN_COST
     assert costs == [
         own,
         foreign,
-        own + 3 * limits.JUSTIFICATION_COST,
-        own + 320 // limits.ITEMS_PER_COST,
+        own + 3 * rate_limits.JUSTIFICATION_COST,
+        own + 320 // rate_limits.ITEMS_PER_COST,
     ]
     assert own < foreign
 
@@ -412,9 +411,9 @@ def test_the_oldest_are_forgotten_when_there_are_too_many() -> None:
         intake.decode(data)
     before = verifier.count
     for data in votes[1:]:
-        assert intake.decode(data)[1] == limits.REPEAT_COST
+        assert intake.decode(data)[1] == rate_limits.REPEAT_COST
     assert verifier.count == before
-    assert intake.decode(votes[0])[1] == limits.VOTE_COST
+    assert intake.decode(votes[0])[1] == rate_limits.VOTE_COST
 
 
 def test_what_is_kept_is_bounded_in_bytes() -> None:
@@ -423,8 +422,8 @@ def test_what_is_kept_is_bounded_in_bytes() -> None:
     for data in large:
         intake.decode(data)
     costs = [intake.decode(data)[1] for data in reversed(large)]
-    assert costs[:2] == [limits.REPEAT_COST] * 2
-    assert costs[2] > limits.VOTE_COST
+    assert costs[:2] == [rate_limits.REPEAT_COST] * 2
+    assert costs[2] > rate_limits.VOTE_COST
 
 
 def test_what_is_larger_than_all_the_room_pushes_nothing_out() -> None:
@@ -433,5 +432,5 @@ def test_what_is_larger_than_all_the_room_pushes_nothing_out() -> None:
     assert len(large) > limits.MAX_KEPT_BYTES
     intake.decode(small)
     intake.decode(large)
-    assert intake.decode(small)[1] == limits.REPEAT_COST
-    assert intake.decode(large)[1] > limits.VOTE_COST
+    assert intake.decode(small)[1] == rate_limits.REPEAT_COST
+    assert intake.decode(large)[1] > rate_limits.VOTE_COST

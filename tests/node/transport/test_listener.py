@@ -31,7 +31,7 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.gossip.messages import Blocks, TransactionBatch
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.certificates import (
     GROUP,
     client_context,
@@ -142,8 +142,8 @@ async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
 
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a test sends is a flood, however slowly the test runs."""
-    monkeypatch.setattr(limits, "FRAMES_PER_S", 100)
-    monkeypatch.setattr(limits, "FLOOD_S", 0.2)
+    monkeypatch.setattr(rate_limits, "FRAMES_PER_S", 100)
+    monkeypatch.setattr(rate_limits, "FLOOD_S", 0.2)
 
 
 def transport_of(websocket: aiohttp.ClientWebSocketResponse) -> asyncio.Transport:
@@ -317,7 +317,7 @@ def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -
                 websocket = await client.connect(KEYS[2])
                 transport = transport_of(websocket)
                 transport.pause_reading()  # it answers no goodbye
-                for _ in range(limits.MAX_SCORE // limits.REPORT_PENALTY):
+                for _ in range(rate_limits.MAX_SCORE // rate_limits.REPORT_PENALTY):
                     node.mesh.report(KEYS[2].address, "sent nonsense")
                 await none_is_open(node)
                 transport.abort()
@@ -516,7 +516,7 @@ async def test_a_flood_of_good_frames_costs_the_connection(
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
             frames = encode(STATUS) * 1_000
-            for _ in range(1 + limits.FRAMES_BURST // 1_000):
+            for _ in range(1 + rate_limits.FRAMES_BURST // 1_000):
                 await websocket.send_bytes(frames)
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
@@ -536,7 +536,7 @@ BURSTS = {
 async def test_a_followers_burst_waits_and_a_validators_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, burst: str
 ) -> None:
-    monkeypatch.setattr(limits, "PEAK_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
     data, count = BURSTS[burst]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
@@ -551,7 +551,7 @@ async def test_a_followers_burst_waits_and_a_validators_does_not(
             await validator.send_bytes(data)
             await node.inbox.until(lambda: heard(KEYS[2]) == count)
             await is_alive(network, node)
-            assert heard(FOLLOWER) < min(count, limits.PEAK_BURST + 2)
+            assert heard(FOLLOWER) < min(count, rate_limits.PEAK_BURST + 2)
             assert node.inbox.disconnections == []
             follower.abort()
 
@@ -604,7 +604,7 @@ async def test_a_followers_long_batch_comes_in_parts(tmp_path: Path) -> None:
 async def test_no_burst_waits_that_blocks_may_come_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    monkeypatch.setattr(limits, "PEAK_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "PEAK_PER_S", 1e-3)
     async with loopback(tmp_path, KEYS[:3]) as network:
         invited = [FOLLOWER.address, KEYS[5].address].copy
         if why == "it was dialled":
@@ -631,7 +631,7 @@ async def test_a_flood_of_pings_costs_the_connection(
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
             with contextlib.suppress(ConnectionError):
-                for _ in range(2 * limits.FRAMES_BURST):
+                for _ in range(2 * rate_limits.FRAMES_BURST):
                     await websocket.ping()
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
@@ -706,9 +706,12 @@ def justified_by_many(round_: int) -> bytes:
 
 
 COSTLY: dict[str, tuple[Callable[[int], bytes], int]] = {
-    "justified": (justified_by_many, limits.JUSTIFICATION_COST * MAX_JUSTIFICATION),
-    "repeated": (lambda _: encode(prepare_of(KEYS[2])), limits.REPEAT_COST),
-    "foreign": (lambda n: encode(prepare_of(KEYS[0], n)), limits.FOREIGN_COST),
+    "justified": (
+        justified_by_many,
+        rate_limits.JUSTIFICATION_COST * MAX_JUSTIFICATION,
+    ),
+    "repeated": (lambda _: encode(prepare_of(KEYS[2])), rate_limits.REPEAT_COST),
+    "foreign": (lambda n: encode(prepare_of(KEYS[0], n)), rate_limits.FOREIGN_COST),
 }
 """The frame of each number, and what it counts."""
 
@@ -720,8 +723,8 @@ async def test_consensus_messages_count_for_what_they_cost(
     """Fewer than FRAMES_BURST of them are a flood."""
     be_strict(monkeypatch)
     made, cost = COSTLY[name]
-    count = 2 + 2 * limits.FRAMES_BURST // cost
-    assert count < limits.FRAMES_BURST
+    count = 2 + 2 * rate_limits.FRAMES_BURST // cost
+    assert count < rate_limits.FRAMES_BURST
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -737,7 +740,7 @@ async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
-    monkeypatch.setattr(limits, "FRAMES_BURST", 100)
+    monkeypatch.setattr(rate_limits, "FRAMES_BURST", 100)
     vote = encode(prepare_of(KEYS[0]))
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
@@ -754,8 +757,8 @@ async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
 async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
     """As often as it does while this node stands still for a minute."""
     vote, count = prepare_of(KEYS[2]), 4 * 60
-    allowed = limits.FRAMES_BURST + limits.FRAMES_PER_S * limits.FLOOD_S
-    assert limits.REPEAT_COST * count < allowed
+    allowed = rate_limits.FRAMES_BURST + rate_limits.FRAMES_PER_S * rate_limits.FLOOD_S
+    assert rate_limits.REPEAT_COST * count < allowed
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -1033,7 +1036,7 @@ async def test_a_tcp_handshake_that_is_not_completed_is_soon_forgotten(
         listening = node.mesh._listener._socket
         assert listening is not None
         repeats = listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_SYNCNT)
-        assert repeats == limits.HALF_OPEN_REPEATS
+        assert repeats == limits.SYN_ACK_RETRIES
 
 
 async def test_with_too_many_strangers_the_oldest_makes_room(
@@ -1082,9 +1085,9 @@ async def test_a_stranger_cannot_choose_a_costly_key_exchange(tmp_path: Path) ->
 async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 3)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 3)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         tries = [await shakes_hands(node, "127.0.0.2") for _ in range(5)]
@@ -1098,10 +1101,10 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
 async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", turns)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "CUT_SHORT_S", 3600.0)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", turns)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(limits, "EARLY_DISCONNECT_S", 3600.0)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -1115,9 +1118,9 @@ async def test_a_peer_that_hangs_up_at_once_uses_up_turns_too(
 async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-3)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert await shakes_hands(node)
@@ -1131,7 +1134,7 @@ async def test_who_waits_for_a_turn_is_passed_by_other_addresses(
 async def test_a_connection_beyond_the_burst_waits_for_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
@@ -1147,25 +1150,25 @@ async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
 
     noting = SimpleNamespace(**{**vars(asyncio), "sleep": sleep})
     monkeypatch.setattr("chandlery.node.transport.listener.asyncio", noting)
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 1)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
-    counts = [1, limits.WAITING_AT_ONCE, limits.WAITING_AT_ONCE]
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
+    counts = [1, rate_limits.ACCEPT_BATCH_SIZE, rate_limits.ACCEPT_BATCH_SIZE]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         for _ in range(sum(counts)):
             _, writer = await asyncio.open_connection("127.0.0.1", node.mesh.port)
             writer.close()
         await eventually(lambda: len(pauses_s) == len(counts))
-    assert pauses_s == [count / limits.MAX_ACCEPTS_PER_S for count in counts]
+    assert pauses_s == [count / rate_limits.MAX_ACCEPTS_PER_S for count in counts]
 
 
 async def test_peers_of_one_address_let_each_other_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With one turn to spare, and none that comes by waiting."""
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 4)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 4)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:4]) as network:
         node = await network.start(KEYS[3])
         async with hostile(network, node) as client:

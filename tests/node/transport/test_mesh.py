@@ -16,7 +16,7 @@ from chandlery.node.consensus.messages import Prepare, PrepareDraft
 from chandlery.node.gossip.messages import Blocks, Status, TransactionBatch
 from chandlery.node.metrics import LABELS
 from chandlery.node.primitives.types import ZERO_HASH, Address
-from chandlery.node.transport import limits
+from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.limits import MAX_LOGGED
 from chandlery.node.transport.mesh import Mesh, MeshCounters, PeerDetails, kind_of
@@ -149,7 +149,7 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
 def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """So many pings and pongs are no flood, however long a test has to wait."""
     monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
-    monkeypatch.setattr(limits, "PING_COST", 0)
+    monkeypatch.setattr(rate_limits, "PING_COST", 0)
 
 
 async def test_peers_tell_each_other_what_they_run_and_their_clock(
@@ -398,7 +398,7 @@ async def test_reports_lower_the_score_until_the_peer_is_banned(
 ) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
-        times = limits.MAX_SCORE // limits.REPORT_PENALTY
+        times = rate_limits.MAX_SCORE // rate_limits.REPORT_PENALTY
         for _ in range(times - 1):
             a.mesh.report(b.address, "sent nonsense")
         assert a.sees(b)

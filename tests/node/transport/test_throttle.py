@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from chandlery.node.transport import limits, throttle
+from chandlery.node.transport import rate_limits, throttle
 from chandlery.node.transport.throttle import HandshakeThrottle
 from tests.node.transport.loopback import eventually
 
@@ -35,9 +35,9 @@ class Port:
 
 @pytest.fixture
 def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
-    monkeypatch.setattr(limits, "HANDSHAKES_BURST", 2)
-    monkeypatch.setattr(limits, "HANDSHAKES_PER_S", 1e-6)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 2)
+    monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     made = Port()
     yield made
     made.throttle.close()
@@ -65,10 +65,10 @@ async def test_who_has_waited_too_long_is_closed_and_costs_no_token(
 ) -> None:
     monkeypatch.setattr(throttle, "EXPIRY_INTERVAL_S", 0.01)
     port.accept(*[HERE] * 4)
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.02)
     await eventually(lambda: port.closed == [2, 3])
     assert port.refused == [HERE, HERE]
-    monkeypatch.setattr(limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     port.throttle.on_authenticated(HERE)
     assert port.accept(HERE, HERE, HERE) == [True, True, False]
 
