@@ -336,16 +336,18 @@ def main(words: list[str]) -> int:
     # Handle SIGTERM like Ctrl-C, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("seconds", type=float, nargs="?", default=12.0)
-    parser.add_argument("words", nargs="*", default=[""], help="in the names of floods")
+    parser.add_argument(
+        "seconds", type=float, nargs="?", default=12.0, help="seconds per measurement"
+    )
+    parser.add_argument("words", nargs="*", default=[""], help="select floods by name")
     asked = parser.parse_args(words)
     seconds = asked.seconds
     kinds = [kind for kind in FLOODS if any(word in kind for word in asked.words)]
     if not kinds:
-        parser.error(f"no flood has such a name: {', '.join(FLOODS)}")
+        parser.error(f"no flood matches; choose from: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
         found = complaints(run_all(Path(folder), seconds, kinds))
-    print(*(f"! {complaint}" for complaint in found or ["all holds"]), sep="\n")
+    print(*(f"! {complaint}" for complaint in found or ["all checks passed"]), sep="\n")
     return int(bool(found))
 
 

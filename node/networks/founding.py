@@ -175,7 +175,7 @@ def own_line(directory: Path) -> Founder:
     endpoint = config.address or place_of(config.host, config.port)
     if _target(f"0x{'00' * 20}@{endpoint}").host in NOT_THERE:
         raise NetworkError(
-            f"{directory / 'node.toml'} does not tell under which address others reach "
+            f"{directory / 'node.toml'} does not say at which address others reach "
             'this node: add address = "HOST:PORT" below [p2p]'
         )
     return Founder(node_address(directory), endpoint)
@@ -198,7 +198,7 @@ def read_lines(words: Iterable[str]) -> list[Founder]:
             if same.endpoint != found.endpoint:
                 text = (
                     f"0x{found.address.hex()} has two addresses, {same.endpoint} and "
-                    f"{found.endpoint}: ask its owner which one holds"
+                    f"{found.endpoint}: ask its owner which one is correct"
                 )
             raise NetworkError(text)
         if found.endpoint in endpoints:
@@ -207,7 +207,9 @@ def read_lines(words: Iterable[str]) -> list[Founder]:
             )
         founders[found.address] = endpoints[found.endpoint] = found
     if not founders:
-        raise NetworkError("there is no line; one is 0x<node address>@HOST:PORT")
+        raise NetworkError(
+            "no peer line was given; expected 0x<node address>@HOST:PORT"
+        )
     return sorted(founders.values(), key=lambda founder: founder.address)
 
 
@@ -355,7 +357,7 @@ def _record(
     head = store.head()
     if head is None:
         raise NetworkError(
-            "the chain has no block yet: found it anew with `chandlery genesis agree`"
+            "the chain has no block yet: create it again with `chandlery genesis agree`"
         )
     header = Block.decode(head.block).header
     earlier = [c for c in genesis.continued if c.parent != header.digest]
@@ -363,10 +365,10 @@ def _record(
     members = before or store.validators_of(Hash32(header.extra_data))
     assert members is not None, "the store has the set of its newest block"
     if strangers := [who for who in lost if who not in members]:
-        raise NetworkError(f"0x{strangers[0].hex()} is no validator now")
+        raise NetworkError(f"0x{strangers[0].hex()} is not a current validator")
     left = [who for who in members.addresses if who not in lost]
     if not left:
-        raise NetworkError("nobody would be left")
+        raise NetworkError("no validator would remain")
     if len(left) >= members.quorum:
         raise NetworkError(
             f"the other {len(left)} are a quorum: vote the lost ones out with "

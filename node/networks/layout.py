@@ -204,7 +204,7 @@ def _write_accounts(path: Path, keys: Sequence[PrivateKey], balance_wei: int) ->
 
 def render_toml(settings: dict[str, Any]) -> str:
     """Return the text of a node.toml that contains only the given settings."""
-    lines = ["# Settings of one node; what is not here has its default."]
+    lines = ["# Settings of one node; omitted settings have their defaults."]
     for section, factory in SECTIONS.items():
         known = [f.name for f in fields(factory)]
         given = [key for key in known if f"{section}.{key}" in settings]

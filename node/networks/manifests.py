@@ -59,8 +59,8 @@ WantedBy=multi-user.target
 COMPOSE = """\
 # docker compose up --detach
 # The image: `chandlery central manifests single --out image` writes its Dockerfile.
-# Docker starts the container again whatever ended it. A node that ended because going
-# on is unsafe waits for somebody to look: `docker compose logs` says what to do.
+# Docker restarts the container after any exit. A node that halted for safety waits
+# for its operator: `docker compose logs` says what to do.
 # To dial peers by IPv6 it needs a network with `enable_ipv6`, which Docker's own lacks.
 name: $name
 services:
@@ -97,8 +97,8 @@ KUBERNETES = """\
 #   kubectl cp $folder_shell $name-0:/node -c wait
 #   kubectl exec $name-0 -c wait -- mv $copied_shell /node/data
 # The image: `chandlery central manifests single --out image` writes its Dockerfile.
-# Kubernetes starts the container again whatever ended it. A node that ended because
-# going on is unsafe waits for somebody to look: `kubectl logs $name-0` says what to do.
+# Kubernetes restarts the container after any exit. A node that halted for safety
+# waits for its operator: `kubectl logs $name-0` says what to do.
 apiVersion: v1
 kind: Service
 metadata:
@@ -106,7 +106,7 @@ metadata:
 spec:
   type: LoadBalancer
   selector: {app: $name}
-  # A chain that stands still makes no node ready: its peers must find it all the same.
+  # No node is ready while the chain is stalled, but peers must still reach it.
   publishNotReadyAddresses: true
   ports:
     - {name: peers, port: $p2p_port}

@@ -81,8 +81,8 @@ def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
             continue
         (node / "node.toml").write_text(_settings_like(whole[0], described))
         said.append(
-            f"{node / 'node.toml'} was damaged, and is made anew from the settings of "
-            f"{whole[0].directory.name}: look whether you had changed more"
+            f"{node / 'node.toml'} was damaged, and was rebuilt from the settings of "
+            f"{whole[0].directory.name}: reapply any changes of your own"
         )
     return said
 

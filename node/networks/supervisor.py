@@ -130,7 +130,7 @@ def run_foreground(
         for place in places:
             _say(f"{place.name}: JSON-RPC at {place.rpc_url}")
         where = quote(str(directory))
-        _say(f"Ctrl-C stops all; `chandlery network status {where}` looks at them")
+        _say(f"Ctrl-C stops all; `chandlery network status {where}` shows their state")
 
     asyncio.run(supervisor.run(ready, keep_alive))
 

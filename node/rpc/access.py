@@ -194,7 +194,7 @@ class Origins:
             return
         self._told.add(origin)
         logger.warning(
-            "a web page of %s may not ask this node: list its origin in [rpc] "
+            "a web page of %s may not call this node: list its origin in [rpc] "
             "cors_origins (chandlery dev --cors ORIGIN) if it should",
             shown(origin),
         )
@@ -305,9 +305,9 @@ class RenewedCertificate:
         try:
             context.load_cert_chain(certificate, key, password=_no_password)
         except (OSError, ValueError) as error:
-            reason = getattr(error, "strerror", None) or "it is no PEM file"
+            reason = getattr(error, "strerror", None) or "it is not a PEM file"
             if isinstance(error, ssl.SSLError):
-                reason = "the two do not fit, or are no PEM files"
+                reason = "they do not match, or are not PEM files"
             raise CertificateUnusable(
                 f"[public] certificate {certificate} and key {key} cannot be used: "
                 f"{reason}"
@@ -362,7 +362,9 @@ class Token:
         given = request.headers.get("authorization", "").encode(errors="replace")
         if hmac.compare_digest(given, self._expected):
             return None
-        words = "this node wants its token: send the header Authorization: Bearer TOKEN"
+        words = (
+            "this node requires a token: send the header Authorization: Bearer TOKEN"
+        )
         refused = refusal(401, words, UNAUTHORIZED)
         refused.headers["WWW-Authenticate"] = "Bearer"
         return refused

@@ -117,7 +117,7 @@ def _choices(raw: Any) -> frozenset[Hash32]:
     """Parse the topics for one position. A null (wildcard) gives an empty set."""
     listed = raw if isinstance(raw, list) else [raw]
     if len(listed) > MAX_TOPIC_CHOICES:
-        raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics a position")
+        raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics per position")
     found = [parse_hash(item, "topic") for item in listed if item is not None]
     return frozenset(found if len(found) == len(listed) else ())
 

@@ -175,7 +175,7 @@ class Subscriptions:
         kind = params.required(0)
         if sum(map(len, self._all())) >= self._most:
             raise RpcError(
-                LIMIT_EXCEEDED, f"at most {self._most} subscriptions a connection"
+                LIMIT_EXCEEDED, f"at most {self._most} subscriptions per connection"
             )
         name = "0x" + secrets.token_hex(16)
         if kind == "newHeads":
@@ -197,7 +197,7 @@ class Subscriptions:
 
     def _room_for(self, watched: Watched) -> Watched:
         if sum(map(len, (*self._logs.values(), watched))) > MAX_CRITERIA:
-            most = f"at most {MAX_CRITERIA} addresses and topics a connection"
+            most = f"at most {MAX_CRITERIA} addresses and topics per connection"
             raise RpcError(LIMIT_EXCEEDED, most)
         return watched
 

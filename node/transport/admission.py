@@ -146,7 +146,7 @@ class FollowerSlots:
     and candidates. When it is full, it refers new followers to other followers that
     accept connections.
 
-    A follower maintains MIN_OUTBOUND outbound connections. It prefers other followers, and
+    A follower dials and keeps MIN_OUTBOUND connections. It prefers other followers, and
     does not dial its configured validators while those followers deliver new blocks.
     """
 

@@ -278,7 +278,9 @@ class ServerSide:
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")
         expected = self._nonce(proof.hello, issued_ms)
         if not hmac.compare_digest(expected, proof.server_nonce):
-            raise HandshakeRefused("the nonce is not from here", is_permanent=False)
+            raise HandshakeRefused(
+                "the nonce was not issued by this node", is_permanent=False
+            )
         if not 0 <= at_ms - issued_ms <= NONCE_LIFETIME_MS:
             raise HandshakeRefused("the proof came too late", is_permanent=False)
         if proof.server_nonce in self._used:
@@ -346,9 +348,9 @@ def _validate_signature(
     try:
         author = verifier.recover(digest, signature)
     except SignatureError as error:
-        raise HandshakeRefused(f"the signature is none: {error}") from error
+        raise HandshakeRefused(f"the signature is invalid: {error}") from error
     if author != expected:
-        raise HandshakeRefused("the signature is not of the claimed address")
+        raise HandshakeRefused("the signature does not match the claimed address")
 
 
 def _digest(

@@ -205,7 +205,7 @@ class Link(asyncio.Protocol):
             self._parse()
         frame = cast("Frame", self._events.popleft())
         if not frame.fin:
-            raise FrameError("WebSocket: a message in pieces")
+            raise FrameError("WebSocket: fragmented messages are not allowed")
         return frame.opcode, bytes(frame.data)
 
     def _parse(self) -> None:

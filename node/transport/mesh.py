@@ -159,9 +159,7 @@ class Recurrence:
 INVITATIONS_POLL_S = 1.0
 """Interval at which a running node looks for changed invitations."""
 
-NO_ENDPOINT = (
-    "nobody is told where to dial it: its owner sets [p2p] address in node.toml"
-)
+NO_ENDPOINT = "it announces no endpoint: its owner must set [p2p] address in node.toml"
 
 log = logging.getLogger(__name__)
 
@@ -417,7 +415,7 @@ class Mesh:
     def on_full(self, target: DialTarget, others: list[str]) -> None:
         """Handle a refusal by a full peer, which suggests `others` instead."""
         self.slots.on_offers(target, others)
-        self.on_dial_failed(target, "it has no place for another follower", "full")
+        self.on_dial_failed(target, "it has no free slot for another follower", "full")
         self._notify()
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:

@@ -136,7 +136,7 @@ class AddressFile:
             if address is not None:
                 found.add(Address(bytes.fromhex(address[1])))
             elif text:
-                raise Unreadable(f"{self.path}, line {number}, is no node's address")
+                raise Unreadable(f"{self.path}, line {number}, is not a node address")
         return frozenset(found)
 
     def add(self, address: Address) -> bool:

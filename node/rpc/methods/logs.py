@@ -250,7 +250,7 @@ class LogMethods:
         if found.overflowed:
             raise RpcError(
                 LIMIT_EXCEEDED,
-                "too many items waited: make a new filter and poll it more often",
+                "the filter overflowed: create a new one and poll it more often",
             )
         found.polled_at, found.polled_s = self._chain.head.number, time.monotonic()
         return self._take(found)

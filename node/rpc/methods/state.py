@@ -160,7 +160,7 @@ class StateMethods:
         header, view = await self._chain.state_at(params.block(2))
         if header.number > self._chain.head.number:
             raise server_error(
-                "a proof needs a block that is made, as the pending one is not: name "
+                "a proof needs a block that is final, not the pending one: name "
                 '"latest"'
             )
         proof = await self._with_trie(header.number, lambda: view.proof(account, slots))

@@ -342,7 +342,7 @@ async def _certificate(address: tuple[str, int]) -> bytes | None:
 def test_a_certificate_that_cannot_be_used_is_named(tmp_path: Path) -> None:
     create_certificate(tmp_path / "one")
     create_certificate(tmp_path / "two")
-    for key, said in (("two/key.pem", "do not fit"), ("none.pem", "No such file")):
+    for key, said in (("two/key.pem", "do not match"), ("none.pem", "No such file")):
         public = PublicConfig(certificate="one/cert.pem", key=key)
         with pytest.raises(CertificateUnusable, match=said):
             RenewedCertificate(tmp_path, public)

@@ -251,7 +251,7 @@ async def test_an_invited_follower_leaves_room_for_members(
         first = await network.start(KEYS[3], dial=[node])
         await node.inbox.until(lambda: node.sees(first))
         second = await network.start(KEYS[4], dial=[node])
-        await logged.until("no place for another follower")
+        await logged.until("no free slot")
         members = [await network.start(key, dial=[node]) for key in KEYS[1:3]]
         await node.inbox.until(lambda: node.sees(*members))
         assert not node.sees(second)

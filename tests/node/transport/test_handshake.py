@@ -106,7 +106,7 @@ def test_a_server_must_have_the_expected_key() -> None:
     with pytest.raises(HandshakeRefused, match=r"p2p\.peers"):
         prove(HELLO, challenge, OTHER.address, CLIENT, VERIFIER)
     claimed = replace(challenge, address=OTHER.address)
-    with pytest.raises(HandshakeRefused, match="not of the claimed address"):
+    with pytest.raises(HandshakeRefused, match="not match the claimed address"):
         prove(HELLO, claimed, OTHER.address, CLIENT, VERIFIER)
 
 
@@ -127,7 +127,7 @@ def test_a_challenge_that_was_changed_on_the_way_is_refused(field: str) -> None:
 def test_a_challenge_answers_one_hello_only() -> None:
     challenge = server().challenge(HELLO, 0)
     other = replace(HELLO, nonce=b"\x02" * 32)
-    with pytest.raises(HandshakeRefused, match="not of the claimed address"):
+    with pytest.raises(HandshakeRefused, match="not match the claimed address"):
         prove(other, challenge, SERVER.address, CLIENT, VERIFIER)
 
 
@@ -156,10 +156,10 @@ def test_used_proofs_are_forgotten_after_their_lifetime() -> None:
 def test_a_proof_is_bound_to_this_servers_nonce_and_certificate() -> None:
     proof = proof_for(server())
     stranger = ServerSide(IDENTITY, SERVER, VERIFIER, FINGERPRINT, b"another secret")
-    with pytest.raises(HandshakeRefused, match="nonce is not from here"):
+    with pytest.raises(HandshakeRefused, match="nonce was not issued"):
         stranger.verify(proof, 0)
     renewed = server(fingerprint=b"\xfd" * 32)
-    with pytest.raises(HandshakeRefused, match="not of the claimed address"):
+    with pytest.raises(HandshakeRefused, match="not match the claimed address"):
         renewed.verify(proof, 0)
 
 
@@ -171,17 +171,17 @@ def test_a_proof_cannot_be_turned_into_somebody_elses() -> None:
         replace(proof, hello=replace(HELLO, nonce=b"\x09" * 32)),
         replace(proof, server_nonce=bytes(32)),
     ):
-        with pytest.raises(HandshakeRefused, match="nonce is not from here"):
+        with pytest.raises(HandshakeRefused, match="nonce was not issued"):
             side.verify(changed, 0)
     # A server's signature is none of a client's: the role is signed.
     challenge = side.challenge(replace(HELLO, address=OTHER.address), 0)
     reflected = ClientProof(
         replace(HELLO, address=OTHER.address), challenge.nonce, challenge.signature
     )
-    with pytest.raises(HandshakeRefused, match="not of the claimed address"):
+    with pytest.raises(HandshakeRefused, match="not match the claimed address"):
         side.verify(reflected, 0)
     broken = replace(proof, signature=Signature(bytes(65)))
-    with pytest.raises(HandshakeRefused, match="the signature is none"):
+    with pytest.raises(HandshakeRefused, match="the signature is invalid"):
         side.verify(broken, 0)
 
 

@@ -142,5 +142,5 @@ def test_a_line_that_is_no_address_is_named_and_changes_nothing(tmp_path: Path) 
         file.write("0x12\n")
     os.utime(tmp_path / FILE, (1, 1))
     assert invited() == {A}
-    with pytest.raises(Unreadable, match=r"line 2, is no node's address"):
+    with pytest.raises(Unreadable, match=r"line 2, is not a node address"):
         invited.add(B)

@@ -104,7 +104,7 @@ async function find(event) {
 
 async function nothing(wanted) {
   throw new Refused(
-    `“${decodeURIComponent(wanted)}” is no block number, hash or address, and no order: that is found as “order 4”.`,
+    `“${decodeURIComponent(wanted)}” is not a block number, hash or address. To find an order, type for example “order 4”.`,
   );
 }
 

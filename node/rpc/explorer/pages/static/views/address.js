@@ -25,7 +25,7 @@ export async function address(at) {
       ["Name", name ?? null],
       ["Address", code(at)],
       ["Balance", amount(balance)],
-      [size ? "Contracts made" : "Transactions sent", number(nonce)],
+      [size ? "Contracts created" : "Transactions sent", number(nonce)],
       ["Code", size ? `${number(size)} bytes` : "none"],
     ]),
     h("h2", {}, "Newest transactions"),
@@ -54,7 +54,7 @@ async function transactions(at, head) {
     const more = h("button", { type: "button", onclick: () => look(more) }, "Look further back");
     part.replaceChildren(
       rows.length ? table(columns, rows, "Transactions of the account") : h("p", {}, "None."),
-      h("p", {}, `Looked through blocks ${number(seen.from)} to ${number(seen.to)}. `, seen.from > 0 ? more : ""),
+      h("p", {}, `Searched blocks ${number(seen.from)} to ${number(seen.to)}. `, seen.from > 0 ? more : ""),
     );
   };
   const look = async (button = null) => {

@@ -22,8 +22,8 @@ export async function block(wanted) {
     h(
       "p",
       { class: "steps" },
-      at > 0 ? h("a", { href: `#block/${at - 1}` }, "← Block before") : h("span"),
-      at < Number(head) ? h("a", { href: `#block/${at + 1}` }, "Block after →") : h("span"),
+      at > 0 ? h("a", { href: `#block/${at - 1}` }, "← Previous block") : h("span"),
+      at < Number(head) ? h("a", { href: `#block/${at + 1}` }, "Next block →") : h("span"),
     ),
     facts([
       ["Hash", code(found.hash)],
@@ -36,7 +36,7 @@ export async function block(wanted) {
       ["Size", `${number(found.size)} bytes`],
     ]),
     h("h2", {}, "Signed by"),
-    certificate ? signers(certificate) : h("p", {}, "Genesis is signed by nobody: it is where everyone begins."),
+    certificate ? signers(certificate) : h("p", {}, "The genesis block has no signatures."),
     h("h2", {}, `Transactions (${found.transactions.length})`),
     found.transactions.length
       ? table(

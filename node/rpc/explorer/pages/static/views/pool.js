@@ -31,7 +31,7 @@ function part(title, found) {
     amount(tx.value),
     gwei(tx.maxFeePerGas ?? tx.gasPrice),
   ]);
-  const columns = [["Hash"], ["What"], ["From"], ["Nonce", "number"], ["Value", "number"], ["Most for gas", "number"]];
+  const columns = [["Hash"], ["What"], ["From"], ["Nonce", "number"], ["Value", "number"], ["Max fee per gas", "number"]];
   const rest = found.length > SHOWN ? h("p", {}, `The first ${SHOWN} are shown.`) : null;
   return [head, table(columns, rows, title), rest];
 }

@@ -17,7 +17,7 @@ export async function transaction(hash) {
   ]);
   const status = receipt ? null : await one("chandlery_getTransactionStatus", hash);
   if (!tx && status?.status === "dropped") return dropped(hash, status);
-  if (!tx) throw new Refused(`The node knows no transaction ${hash}.`);
+  if (!tx) throw new Refused(`Transaction ${hash} is unknown to this node.`);
   const call = decodeCall(tx.input);
   const failed = receipt?.status === "0x0";
   return [

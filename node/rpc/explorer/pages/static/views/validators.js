@@ -26,12 +26,12 @@ export async function validators() {
       ["Quorum", `${status.quorum} of ${status.validators.length}`],
       ["Peers", number(status.peers.length)],
       ["Settings", settings(status.settings)],
-      ["Settings to come", status.next_settings ? `from block ${number(status.next_settings.height)} on: ${settings(status.next_settings)}` : "none"],
+      ["Scheduled settings", status.next_settings ? `from block ${number(status.next_settings.height)} on: ${settings(status.next_settings)}` : "none"],
       ["Proven misbehaviour", number(evidence.length)],
     ]),
-    h("h2", {}, "The set"),
+    h("h2", {}, "Validator set"),
     table(
-      [["Validator"], ["Reached"], ["Said in this round"]],
+      [["Validator"], ["Connected"], ["Messages in this round"]],
       status.validators.map((member) => [
         [addressLink(member.address), member.self ? " (this node)" : ""],
         h("span", { class: member.connected ? "good" : "bad" }, member.connected ? "yes" : "no"),
@@ -45,7 +45,7 @@ export async function validators() {
 }
 
 const settings = (now) =>
-  `${now.fork}, ${number(now.gas_limit)} gas a block, a block at least every ${number(now.empty_block_period_ms)} ms`;
+  `${now.fork}, ${number(now.gas_limit)} gas per block, a block at least every ${number(now.empty_block_period_ms)} ms`;
 
 async function rounds(head) {
   const numbers = Array.from({ length: Math.min(SHOWN, head) }, (_, at) => `0x${(head - at).toString(16)}`);
