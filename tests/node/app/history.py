@@ -1,4 +1,6 @@
-"""A node folder with a history: a log in every tenth block and a validator change."""
+"""Helpers that build a node directory with a log in every tenth block and a validator
+change.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -20,10 +22,11 @@ from tests.node.execution.signing import Draft, address_of, key_of
 from tools.chain_writer import ChainWriter
 
 LOGGER = Address(b"\xa1" * 20)
-"""Stores the first word of its input in slot 0, and logs it as a topic."""
+"""A contract that stores the first word of its input in slot 0 and logs it as a topic.
+"""
 CHANGE_HEIGHT = 25
 VALIDATORS = ("v1", "v2")
-"""The first one votes the second one in at CHANGE_HEIGHT."""
+"""The first validator votes the second one in at CHANGE_HEIGHT."""
 SETTINGS = {"rpc.port": 0, "metrics.port": 0}
 
 
@@ -34,7 +37,7 @@ class History:
 
 
 def new_node(directory: Path, **settings: Any) -> Path:
-    """A folder of the test chain without blocks, with the first validator's key."""
+    """Create a node directory with no blocks and the first validator's key."""
     plain = genesis_for(("alice", "v2"))
     logger = GenesisAccount(nonce=1, code=bytes.fromhex("5f35805f555f5fa100"))
     genesis = replace(plain, alloc={**plain.alloc, LOGGER: logger})
@@ -69,7 +72,7 @@ def _transactions(height: int) -> list[bytes]:
 
 @asynccontextmanager
 async def opened(directory: Path, **settings: Any) -> AsyncIterator[Node]:
-    """The node in this process; it answers requests and makes no blocks."""
+    """Open the node in this process. It serves requests but produces no blocks."""
     config = load_config(directory, {"p2p.port": 0, **settings})
     key = load_node_key(directory)
     async with open_node(config, load_genesis(directory), key) as node:
@@ -77,7 +80,7 @@ async def opened(directory: Path, **settings: Any) -> AsyncIterator[Node]:
 
 
 async def rpc(node: Node, method: str, *params: Any) -> Any:
-    """Raises RpcError."""
+    """Call a JSON-RPC handler directly. Raises RpcError if the call fails."""
     return await node.rpc.dispatcher.handlers([method])[method](list(params))
 
 

@@ -1,4 +1,4 @@
-"""Answers of qbft_status, made from what is wrong."""
+"""Builders for qbft_status responses of healthy and unhealthy nodes."""
 
 from copy import deepcopy
 from typing import Any
@@ -13,7 +13,7 @@ LATER = {**SETTINGS, "gas_limit": 60_000_000, "height": 50}
 
 
 def well(**changes: Any) -> dict[str, Any]:
-    """One of four healthy validators, with `changes` of its parts."""
+    """Return the status of one of four healthy validators, with `changes` applied."""
     rows = [
         {
             "address": address,
@@ -64,7 +64,9 @@ def well(**changes: Any) -> dict[str, Any]:
 
 
 def changed(status: dict[str, Any], **changes: Any) -> dict[str, Any]:
-    """A copy; fields of parts are given as dicts, those of validators by `row`."""
+    """Return a copy of the status with each section updated from a dict. `rows` updates
+    the per-validator entries.
+    """
     status = deepcopy(status)
     for part, values in changes.items():
         if part == "rows":
@@ -78,7 +80,9 @@ def changed(status: dict[str, Any], **changes: Any) -> dict[str, Any]:
 
 
 def standing(age_s: float = 60.0, round_: int = 4, **changes: Any) -> dict[str, Any]:
-    """The same without a new block for so long; all are heard."""
+    """Return the status of a validator that hears all its peers but has had no new
+    block for `age_s` seconds.
+    """
     rows = {address: {"present": True} for address in MEMBERS}
     status = well(
         head={"age_s": age_s, "overdue": age_s > 15},
@@ -89,7 +93,7 @@ def standing(age_s: float = 60.0, round_: int = 4, **changes: Any) -> dict[str, 
 
 
 def follower(**changes: Any) -> dict[str, Any]:
-    """A healthy node that is no validator, connected to one of them."""
+    """Return the status of a healthy follower that is connected to one validator."""
     rows = {
         address: {"self": False, "connected": address == "0xbb"} for address in MEMBERS
     }
@@ -104,7 +108,9 @@ def follower(**changes: Any) -> dict[str, Any]:
 
 
 def early(left_s: int = 3_540, **changes: Any) -> dict[str, Any]:
-    """A founder that runs before the genesis time, 2027-01-31 18:00 UTC."""
+    """Return the status of a validator started before the genesis time, 2027-01-31
+    18:00 UTC.
+    """
     status = well(
         head={"height": 0, "age_s": 0.0, "timestamp": 1_801_418_400, "ahead_s": left_s},
         consensus={"height": 1, "signing": "not before the genesis time"},

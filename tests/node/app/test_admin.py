@@ -1,4 +1,4 @@
-"""The admin port tells whoever may reach it, and no page that was led here."""
+"""Tests of the admin port's Host header check, which prevents DNS rebinding."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ STATUS = {"ready": True, "head": {"height": 5}}
 
 
 async def status_of(host: str, listening: str = "127.0.0.1") -> int:
-    """What a request for this name is answered with."""
+    """Return the HTTP status of a request with the given Host header."""
     collector: Any = None
     config = MetricsConfig(host=listening)
     server = AdminServer(config, lambda: STATUS, collector, ["node.example"])

@@ -1,4 +1,4 @@
-"""Every sentence of the diagnosis is told when it is true, and only then."""
+"""Tests that each diagnosis is reported exactly when its condition holds."""
 
 from typing import Any
 
@@ -296,7 +296,9 @@ def test_founders_who_are_not_there_yet_are_told_before_the_genesis_time() -> No
 
 
 def spread(trip_ms: dict[str, int], **told: dict[str, int]) -> dict[str, Any]:
-    """How far each is from 0xaa, and what the others told of their distances."""
+    """Return a status with the round-trip times from 0xaa and those its
+    peers reported.
+    """
     rows: dict[str, Any] = {a: {"round_trip_ms": ms} for a, ms in trip_ms.items()}
     for teller, trips in told.items():
         rows[f"0x{teller}"]["round_trips_ms"] = trips

@@ -1,4 +1,6 @@
-"""A node's executor as its operator sets it: states kept, verified, without py-evm."""
+"""Tests of a node's executor settings: state retention, cross-verification and running
+without py-evm.
+"""
 
 import json
 import subprocess
@@ -23,9 +25,8 @@ from tests.common.wording import mentions
 from tests.node.execution.assembler import code, initcode
 from tests.node.execution.signing import CHAIN_ID, Draft, address_of, key_of
 
-# A network of one validator in a process of its own, started through a small program.
-#
-# The program may change things in that process before the node starts in it.
+# The node runs in a subprocess, started by a small program that can patch the process
+# first.
 
 START_S = 60.0
 SETTLED_S = 30.0
@@ -34,7 +35,9 @@ RUN = "\nimport sys\nfrom chandlery.node.cli.main import main\nsys.exit(main())\
 
 
 class OneNode:
-    """`alice` and `bob` (`signing.key_of`) own something; `log` is all it printed."""
+    """A single-validator network in which `alice` and `bob` (`signing.key_of`) are
+    funded. `log` holds the node's output.
+    """
 
     def __init__(self, directory: Path, settings: Mapping[str, Any]) -> None:
         plan = NetworkPlan(
@@ -43,7 +46,7 @@ class OneNode:
             rpc_port=0,
             p2p_port=0,
             account_keys=(key_of("alice"), key_of("bob")),
-            # A proposer leaves out a transaction that outlasts its time to build.
+            # A proposer skips any transaction that exceeds the build time limit.
             consensus=ConsensusConfig(
                 empty_block_period_ms=60_000, build_time_ms=30_000
             ),
@@ -54,7 +57,7 @@ class OneNode:
         self._log = directory / "node.log"
 
     def start(self, *words: str, before: str = "") -> None:
-        """Run `before`, then the node; returns when it answers and is ready."""
+        """Run the code in `before`, start the node and wait until it is ready."""
         with self._log.open("ab") as log:
             starts = len(self.ready_at)
             self.process = subprocess.Popen(
@@ -64,11 +67,11 @@ class OneNode:
                 stderr=log,
             )
         wait_until(self._is_answering, "the node answers", START_S)
-        # It answers a moment before it has said what it runs on, and hears SIGTERM.
+        # The node serves RPC shortly before it logs its executor and handles SIGTERM.
         wait_until(lambda: len(self.ready_at) > starts, "the node is ready", START_S)
 
     def run(self, *words: str, before: str = "") -> "subprocess.CompletedProcess[str]":
-        """The same until it ends by itself; both outputs are in `stdout`."""
+        """Run the node until it exits, with stderr merged into `stdout`."""
         return subprocess.run(
             self._command(words, before),
             stdin=subprocess.DEVNULL,
@@ -92,13 +95,13 @@ class OneNode:
             return False
 
     def stop(self) -> int:
-        """SIGTERM; the exit code."""
+        """Send SIGTERM and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(SETTLED_S)
 
     def end(self) -> None:
-        """Leave no process behind."""
+        """Kill the process if it is still running."""
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
@@ -109,12 +112,12 @@ class OneNode:
 
     @property
     def ready_at(self) -> list[int]:
-        """Its height at each start, before it made any block."""
+        """Return the node's height at each start, before it produced any block."""
         lines = [line for line in self.log.splitlines() if '"message":"ready"' in line]
         return [json.loads(line)["height"] for line in lines]
 
     def answer(self, method: str, *params: Any) -> dict[str, Any]:
-        """The whole answer to a JSON-RPC request. Raises OSError."""
+        """Return the full response to a JSON-RPC request. May raise OSError."""
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
         request = urllib.request.Request(
             self.place.rpc_url,
@@ -125,24 +128,24 @@ class OneNode:
             return dict(json.loads(answered.read()))
 
     def ask(self, method: str, *params: Any) -> Any:
-        """The result of a JSON-RPC request; fails with its error."""
+        """Return the result of a JSON-RPC request, asserting that it succeeded."""
         answer = self.answer(method, *params)
         assert "error" not in answer, answer
         return answer["result"]
 
     def signed(self, to: bytes = b"", **fields: Any) -> str:
-        """The next transaction of alice's, raw."""
+        """Return alice's next transaction, signed and encoded."""
         alice = "0x" + address_of("alice").hex()
         nonce = int(self.ask("eth_getTransactionCount", alice, "pending"), 16)
         draft = Draft(to, nonce, max_fee=10**12, **fields)
         return "0x" + draft.sign("alice").hex()
 
     def send(self, to: bytes = b"", **fields: Any) -> str:
-        """A transaction of alice's; its hash."""
+        """Send a transaction from alice and return its hash."""
         return str(self.ask("eth_sendRawTransaction", self.signed(to, **fields)))
 
     def receipt(self, digest: str) -> dict[str, Any]:
-        """Waits for it."""
+        """Wait for the transaction's receipt and return it."""
         return dict(
             wait_until(
                 lambda: self.ask("eth_getTransactionReceipt", digest),
@@ -152,7 +155,7 @@ class OneNode:
         )
 
     def pay(self, wei: int = 1) -> int:
-        """Alice pays bob; the height of the block that has it."""
+        """Transfer wei from alice to bob and return the block number."""
         receipt = self.receipt(self.send(address_of("bob"), value=wei, gas=21_000))
         assert receipt["status"] == "0x1"
         return int(receipt["blockNumber"], 16)
@@ -162,13 +165,13 @@ pytest.importorskip("chandlery_native", reason="the native executor is not insta
 
 BOB = "0x" + address_of("bob").hex()
 BLOCKS = 6
-# Keccak of a word costs a little more, in py-evm alone.
+# This patch raises Keccak's gas cost per word in py-evm only.
 COSTLIER_KECCAK = """
 import eth.constants
 eth.constants.GAS_SHA3WORD += 1
 """
-HASHING = code(32, 0, "KECCAK256", 0, "SSTORE")  # of a creation
-# What is installed for the sake of py-evm and of nothing else.
+HASHING = code(32, 0, "KECCAK256", 0, "SSTORE")  # init code
+# These packages are installed only because py-evm needs them.
 WITHOUT_PYEVM = """
 import sys
 
@@ -191,7 +194,7 @@ class Without:
 sys.meta_path[:] = [Without(finder) for finder in sys.meta_path]
 """
 
-# Each executor's own tests have both settings; here every night.
+# Each executor's own tests cover both settings, so these variants run only nightly.
 LONG_NATIVE, LONG_PYEVM = (
     pytest.param(kind, marks=pytest.mark.long) for kind in ("native", "pyevm")
 )
@@ -201,7 +204,7 @@ Make = Callable[..., OneNode]
 
 @pytest.fixture
 def node_with(tmp_path: Path) -> Iterator[Make]:
-    """Makes a node that ends with the test."""
+    """Yield a factory for nodes that are stopped when the test ends."""
     made: list[OneNode] = []
 
     def make(**settings: Any) -> OneNode:
@@ -215,7 +218,7 @@ def node_with(tmp_path: Path) -> Iterator[Make]:
 
 
 def balances(node: OneNode) -> list[int | str]:
-    """Bob's wealth after each block from genesis on, or why it is not told."""
+    """Return bob's balance at each block since genesis, or the error for that block."""
     found: list[int | str] = []
     for height in range(BLOCKS + 1):
         answer = node.answer("eth_getBalance", BOB, hex(height))
@@ -268,9 +271,9 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     node = node_with()
     words = ("--executor", "native", "--verify-with", "pyevm")
     node.start(*words, before=COSTLIER_KECCAK)
-    assert node.pay() == 1  # both agree on what hashes nothing
+    assert node.pay() == 1  # The executors agree as long as nothing is hashed.
     hashing = node.signed(data=HASHING, gas=200_000)
-    with suppress(OSError):  # it may halt before it has answered
+    with suppress(OSError):  # The node may halt before it responds.
         node.answer("eth_sendRawTransaction", hashing)
     assert node.process is not None
     assert node.process.wait(SETTLED_S) == 3
@@ -279,9 +282,9 @@ def test_verification_halts_the_node_when_a_gas_constant_differs(
     assert "native says valid, state root 0x" in report
     assert "pyevm says invalid: block 2: " in report
     assert "gas used is" in report
-    # What was not agreed upon was not committed: with the right constant it goes on.
+    # The disputed block was not committed, so the node continues without the patch.
     node.start(*words)
-    assert node.ready_at == [0, 1]  # block 2 follows at once, from the pool's journal
+    assert node.ready_at == [0, 1]  # Block 2 is then built from the pool's journal.
     created = node.receipt(node.send(data=HASHING, gas=200_000))
     assert created["status"] == "0x1"
     assert node.stop() == 0

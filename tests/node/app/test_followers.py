@@ -1,5 +1,5 @@
-"""Followers serve followers: validators give a bounded number of places, and everybody
-gets all blocks.
+"""Tests that validators serve a bounded number of followers, and that the remaining
+followers get all blocks from other followers.
 """
 
 import asyncio
@@ -29,10 +29,8 @@ from chandlery.node.transport.mesh import Mesh
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import news_of
 
-# Many whole nodes in one process: real drivers and real meshes, on loopback.
-#
-# Stores are in memory and blocks are executed by the simulator's ledger, so that
-# hundreds fit into a test.
+# The nodes run in one process, with real drivers and meshes on loopback. They use
+# in-memory stores and the simulator's ledger, so a test can run hundreds of them.
 
 HOST = "127.0.0.1"
 SLOW = ConsensusConfig(
@@ -41,12 +39,12 @@ SLOW = ConsensusConfig(
 
 
 async def inline(work: Callable[[], object]) -> object:
-    """A lane that runs at once."""
+    """Run the work immediately instead of on a worker thread."""
     return work()
 
 
 class Node:
-    """One node; `dial` are lines of others."""
+    """An in-process node with a real driver and mesh."""
 
     def __init__(
         self, key: PrivateKey, genesis: Genesis, port: int, config: P2pConfig
@@ -83,7 +81,7 @@ class Node:
         self.running = asyncio.ensure_future(self.driver.run())
 
     async def reach(self, height: int) -> None:
-        """Wait until it has this block."""
+        """Wait until the node has the block at this height."""
         heads = news_of(self.driver.heads)
         while self.height < height:
             await heads.get()
@@ -96,7 +94,7 @@ class Node:
 
 
 class Crowd:
-    """Validators, and followers that know some of them."""
+    """A network of validators and of followers that each know some validators."""
 
     def __init__(self, validators: int, places: int) -> None:
         self.keys = [
@@ -129,7 +127,7 @@ class Crowd:
             await node.start()
 
     async def follow(self, count: int) -> Sequence[Node]:
-        """Start so many followers; each knows two validators."""
+        """Start `count` followers, each of which knows two validators."""
         lines = [node.line for node in self.validators] * 2
         made = []
         for port in free_ports(count, HOST):
@@ -143,7 +141,7 @@ class Crowd:
         return made
 
     def guests(self, node: Node) -> int:
-        """Followers that a node serves."""
+        """Return the number of followers that the node serves."""
         members = [key.address for key in self.keys]
         peers = node.mesh.peers()
         return sum(peer.address not in members and peer.inbound for peer in peers)
@@ -151,7 +149,7 @@ class Crowd:
 
 @contextlib.asynccontextmanager
 async def crowd(validators: int, places: int) -> AsyncIterator[Crowd]:
-    """Started validators; all nodes are stopped at the end."""
+    """Yield a network with its validators started, and stop all nodes afterwards."""
     made = Crowd(validators, places)
     try:
         await made.found()
@@ -165,13 +163,15 @@ GROUP = 10
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All nodes share one event loop, and nobody is to be taken for dead."""
+    """Raise the timeouts, because all nodes share one event loop and may
+    respond late.
+    """
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 60.0)
     monkeypatch.setattr(limits, "HEARTBEAT_S", 60.0)
 
 
 async def assert_all_follow(made: Crowd, count: int) -> None:
-    """They come in groups; then all get a block that is made when they are there."""
+    """Start followers in groups and assert that all of them receive a new block."""
     while len(made.followers) < count:
         await made.follow(min(GROUP, count - len(made.followers)))
         height = max(node.height for node in made.validators) + 1

@@ -1,4 +1,4 @@
-"""Reads of old blocks, states and logs on a node, and what pruning leaves of them."""
+"""Tests of reading old blocks, states and logs, before and after pruning."""
 
 import asyncio
 import shutil

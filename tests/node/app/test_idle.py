@@ -1,7 +1,7 @@
-"""A node that nobody uses holds what it held: blocks without transactions add nothing.
+"""Tests that an idle node's memory does not grow with empty blocks.
 
-A whole node but for its disk, its network and its virtual machine, in virtual time; all
-that Python allocates is counted.
+The node runs in virtual time with a fake disk, network and EVM. All Python allocations
+are counted.
 """
 
 import asyncio
@@ -41,11 +41,11 @@ PERIOD_S = 5
 WARM_UP_BLOCKS = 80
 BLOCKS = 200
 MOST_BYTES_A_BLOCK = 250
-"""Python remembers a few names that it looked up, up to a quarter of a megabyte."""
+"""Allowed growth per block. Python's name lookup cache can add up to 0.25 MB."""
 
 
 class Disk(MemoryBlockStore):
-    """Remembers the newest block alone: the others would be on a disk."""
+    """A block store that keeps only the newest block, as if the rest were on disk."""
 
     def append(self, final: FinalBlock) -> None:
         super().append(final)
@@ -55,7 +55,7 @@ class Disk(MemoryBlockStore):
 
 
 async def growth(loop: VirtualLoop) -> float:
-    """Bytes a block, once everything is in use."""
+    """Return the memory growth in bytes per block, measured after a warm-up."""
     genesis, key = genesis_of(1, ConsensusConfig()), key_of(0)
     log = MemorySafetyLog(Binding(bytes(16), key.address, genesis.digest))
     clock, pool = NodeClock(loop), TxPool()

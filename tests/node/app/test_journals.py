@@ -1,5 +1,5 @@
-"""The journal of the pool: what was accepted is there after a restart, however it
-ended, and the file stays small.
+"""Tests that the pool's journal stays small and restores accepted transactions after a
+clean shutdown or a crash.
 """
 
 import logging
@@ -49,7 +49,7 @@ def test_what_was_accepted_is_loaded_in_its_order(tmp_path: Path) -> None:
     journal = written(path, *RAWS[:3])
     journal.add(named(RAWS[3]))
     assert journal.is_behind
-    journal.write()  # no `close`: the process was killed
+    journal.write()  # Omitting `close` simulates a killed process.
     assert not journal.is_behind
     assert FilePoolJournal(path).load() == RAWS[:4]
 
@@ -111,7 +111,7 @@ def test_a_disk_that_fails_is_logged_and_made_good(
 ) -> None:
     path = tmp_path / "folder" / "journal"
     with caplog.at_level(logging.ERROR):
-        journal = written(path, RAWS[0])  # there is no such folder
+        journal = written(path, RAWS[0])  # The directory does not exist.
     assert "may not survive a restart" in caplog.text
     path.parent.mkdir()
     journal.add(named(RAWS[1]))

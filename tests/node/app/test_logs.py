@@ -1,4 +1,4 @@
-"""A sentence that repeats is said now and then, with a count."""
+"""Tests that repeated log messages are rate-limited and reported with a count."""
 
 import io
 import json
@@ -14,7 +14,7 @@ from tests.common.wording import figures_in
 
 
 class Log:
-    """What a node would write, by a clock of the test."""
+    """A node's log output, captured with a clock that the test controls."""
 
     def __init__(self) -> None:
         self._out = io.StringIO()

@@ -1,4 +1,4 @@
-"""A state that the block log does not lead to is made anew, and only such a one."""
+"""Tests that a node rebuilds its state only if it does not match the block log."""
 
 import os
 import platform
@@ -50,7 +50,7 @@ async def test_a_state_ahead_of_the_block_log_is_put_aside(tmp_path: Path) -> No
 
 
 async def test_the_mesh_hears_what_the_driver_tells_of_peers(tmp_path: Path) -> None:
-    """These ports have defaults that do nothing, so nobody else would miss them."""
+    """These callbacks default to no-ops, so no other test would notice them missing."""
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""What whole nodes report to senders and operators, through their JSON-RPC methods."""
+"""Tests of what a node reports to senders and operators over JSON-RPC."""
 
 import asyncio
 from collections.abc import AsyncIterator

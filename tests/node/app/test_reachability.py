@@ -1,4 +1,4 @@
-"""Validators on several machines have to be dialled by others, who say so in time."""
+"""Tests of the checks that validators on different machines can reach each other."""
 
 import asyncio
 import socket

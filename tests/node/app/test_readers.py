@@ -1,4 +1,4 @@
-"""How a whole node, put together in this process, serves those who read."""
+"""Tests of how an in-process node serves read requests."""
 
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -29,7 +29,9 @@ READ = {
 
 @pytest.fixture
 async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Node]:
-    """It listens and makes no blocks; its parameter are settings."""
+    """Yield a node that listens but produces no blocks. The parameter
+    holds settings.
+    """
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0)
     (place,) = create_network(tmp_path / "net", plan)
     folder = place.directory
@@ -50,7 +52,7 @@ async def call(node: Node, *params: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def beside(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """What was given to a thread."""
+    """Return a list that records the work handed to worker threads."""
     given: list[object] = []
     blocking = node.chain.blocking
 

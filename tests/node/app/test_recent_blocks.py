@@ -1,4 +1,4 @@
-"""Recent blocks: found while they are kept, kept within the bytes allowed."""
+"""Tests of lookups in the recent-block cache and of its size limit."""
 
 import tracemalloc
 from dataclasses import replace
@@ -88,5 +88,5 @@ def test_what_is_counted_is_what_python_takes(transactions: int) -> None:
         )
     taken = tracemalloc.get_traced_memory()[0] - before
     tracemalloc.stop()
-    assert recent.get(1_000) is not None  # all are here
+    assert recent.get(1_000) is not None  # No block was evicted.
     assert 0.9 * counted < taken <= 1.02 * counted

@@ -1,4 +1,6 @@
-"""A validator whose safety log is lost signs only what the log cannot have held."""
+"""Tests that a validator without its safety log signs only at heights that the log
+cannot have covered.
+"""
 
 import asyncio
 import socket
@@ -30,7 +32,7 @@ OWN = MEMBERS[3]
 
 @dataclass
 class Seen:
-    """Our head, and those of the others who are connected."""
+    """The heights of this node and its connected peers."""
 
     height: int
     is_syncing: bool
@@ -47,7 +49,7 @@ def status(height: int, *others: int, is_syncing: bool = False) -> Seen:
 
 
 def settled(*others: int) -> LostLogRecovery:
-    """One that has looked often enough at the others."""
+    """Return a recovery that has polled its peers often enough to decide."""
     returning = LostLogRecovery(OWN)
     for _ in range(SETTLING_POLLS):
         assert returning.safe_height(status(0, *others, is_syncing=True)) is None

@@ -1,4 +1,4 @@
-"""Snapshots: what they restore, what is refused, and what an interruption leaves."""
+"""Tests of restoring snapshots, including invalid files and interrupted restores."""
 
 import asyncio
 import os
@@ -101,7 +101,7 @@ async def test_a_running_node_gives_the_same_file_as_a_stopped_one(folder, snaps
     async with opened(folder) as node:
         url = f"http://127.0.0.1:{node.rpc.port}"
         await asyncio.to_thread(take_snapshot, load_config(folder), path, None, url)
-        assert run("restore", folder, snapshot) == 3  # in use
+        assert run("restore", folder, snapshot) == 3  # The directory is in use.
     assert path.read_bytes() == snapshot.read_bytes()
 
 
@@ -111,7 +111,7 @@ async def test_a_short_snapshot_is_verified_through_the_validator_changes(
     short, again, joined = (tmp_path / name for name in ("short", "again", "joined"))
     assert run("snapshot", folder, short, "--blocks", 1) == 0
     join = ("join", folder / "genesis.json", "--dir", joined, "--peer", PEER)
-    for _ in range(2):  # the same command starts the node again later
+    for _ in range(2):  # Users repeat the same command to restart the node.
         assert run(*join, "--snapshot", short, "--no-start") == 0
     assert head_and_signing(joined) == (HEIGHT, True)
     async with opened(joined, **{"rpc.port": 0, "metrics.port": 0}) as node:
@@ -196,7 +196,9 @@ def test_a_failed_snapshot_keeps_the_former_file_and_no_other_file_is_replaced(
 
 
 def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
-    """Restore in a child that dies before a rename; whether it finished instead."""
+    """Restore in a child process that is killed after `renames` renames. Return whether
+    the restore finished first.
+    """
     if pid := os.fork():
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     left = count(renames, -1)

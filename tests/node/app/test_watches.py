@@ -1,4 +1,6 @@
-"""A log tells of troubles when they begin, ever more seldom, and when they end."""
+"""Tests that problems are logged when they begin, at growing intervals, and when they
+end.
+"""
 
 from pathlib import Path
 from typing import Any

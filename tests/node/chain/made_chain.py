@@ -1,7 +1,7 @@
-"""A small certified chain made by hand: known keys, chosen receipts, changing sets.
+"""A small certified chain with known keys, chosen receipts and validator changes.
 
-It answers what `ProofMethods` asks of a backend, so that a receipt is assembled by the
-code of a node without one running.
+It implements the backend of `ProofMethods`, so tests can build proofs with the node's
+code without running a node.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,7 +37,7 @@ BUYER = Address(b"\xb1" * 20)
 KEYS = [PrivateKey(bytes([number]) * 32) for number in range(1, 8)]
 FIRST, SECOND = KEYS[:4], KEYS[3:]
 RECORD = "0x5ed3e1c2057f9051bf0f8b0f8e5c8e2f7994fae09480279ae3eb55f06035fd0c"
-"""Of `continued_chain`, for Python and for the page's JavaScript."""
+"""The record of `continued_chain`, shared by the Python and JavaScript tests."""
 
 
 def placed_log(order_id: int, quantity: int = 2) -> Log:
@@ -66,7 +66,7 @@ def receipt_of(*logs: Log, succeeded: bool = True) -> bytes:
 
 
 class MadeChain:
-    """Blocks are added one by one; the last one's set may be another."""
+    """A chain built one block at a time. Any block may change the validator set."""
 
     def __init__(self, keys: Sequence[PrivateKey] = FIRST) -> None:
         self.genesis = make_genesis(
@@ -85,7 +85,7 @@ class MadeChain:
     def add(
         self, *receipts: bytes, next_keys: Sequence[PrivateKey] | None = None
     ) -> int:
-        """A block with these receipts; its height."""
+        """Append a block with these receipts and return its height."""
         signers = self._keys
         if next_keys is not None:
             self._keys = list(next_keys)
@@ -107,14 +107,14 @@ class MadeChain:
         return header.number
 
     def go_on_with(self, left: Sequence[PrivateKey]) -> None:
-        """They sign from now on, whomever the newest header names."""
+        """Sign later blocks with these keys, whichever set the newest header names."""
         self._keys = list(left)
         self._sets[-1] = ValidatorSet.of([key.address for key in left])
 
     def certify(
         self, header: Header, signers: Sequence[PrivateKey]
     ) -> CommitCertificate:
-        """The signatures of as many signers as decide."""
+        """Return a certificate for the header, signed by a quorum."""
         domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
         payload = commit_payload(header.number, 0, header.digest)
         digest = domain.digest(MessageCode.COMMIT, payload)
@@ -125,10 +125,10 @@ class MadeChain:
     def header(self, number: int) -> Header:
         return self._headers[number]
 
-    # What a backend answers
+    # The backend interface of `ProofMethods`
 
     def locate(self, transaction_hash: Hash32) -> tuple[int, int]:
-        """The hash of a made transaction is its place: height, then position."""
+        """Return the height and position, which a fake transaction hash encodes."""
         number = int.from_bytes(transaction_hash[:16], "big")
         return number, int.from_bytes(transaction_hash[16:], "big")
 
@@ -158,8 +158,9 @@ class MadeChain:
 
 
 def continued_chain() -> MadeChain:
-    """Blocks 1 and 2 of four validators, then three of the two that are left, each with
-    an order; the record is RECORD."""
+    """Return a chain with two blocks from four validators, then three blocks with an
+    order each from the two that remain. Its record is RECORD.
+    """
     chain = MadeChain()
     chain.add()
     chain.add()
@@ -170,5 +171,5 @@ def continued_chain() -> MadeChain:
 
 
 def hash_of(number: int, position: int) -> str:
-    """How `locate` is asked for a made transaction."""
+    """Return the fake transaction hash that `locate` maps to this position."""
     return f"0x{number:032x}{position:032x}"

@@ -1,4 +1,6 @@
-"""Blocks, receipts and headers: encodings, hashes, rules that need no execution."""
+"""Tests of the encoding, hashing and stateless validation of blocks, receipts and
+headers.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -72,7 +74,7 @@ def test_blocks_of_another_shape_are_refused() -> None:
         Block.decode(BLOCK.encode()[:-1])
 
 
-# Receipts: what is read in passing is what decoding the whole says.
+# Reading part of a receipt must give the same result as decoding all of it.
 
 LOGS = st.builds(
     Log,

@@ -1,4 +1,4 @@
-"""Commit certificates: what proves finality, and what does not."""
+"""Tests of which commit certificates prove finality."""
 
 import pytest
 
@@ -67,7 +67,7 @@ def test_what_proves_nothing_is_refused_with_its_reason() -> None:
 
 
 def test_seals_bind_kind_chain_genesis_and_round() -> None:
-    """A PREPARE, another chain's COMMIT or another round's seals nothing here."""
+    """A PREPARE, or a COMMIT from another chain or round, is not a valid seal."""
     for wrong in (
         certificate(KEYS[:3], code=MessageCode.PREPARE),
         certificate(KEYS[:3], domain=SigningDomain(1, DOMAIN.genesis_hash)),

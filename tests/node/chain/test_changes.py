@@ -1,4 +1,4 @@
-"""The contract of the settings, and what nodes read of it."""
+"""Tests of the settings contract and of how nodes read it."""
 
 import hashlib
 import json
@@ -54,7 +54,7 @@ def test_the_artifact_is_what_the_source_compiles_to():
 
 
 def test_the_artifact_is_of_this_source_and_its_schedule_where_the_node_reads_it():
-    """A change of the bytecode alone would change the contract's address."""
+    """Any change to the bytecode would change the contract's address."""
     source = hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     assert STORED["source_sha256"] == source
     schedule = STORED["storage_layout"]["schedule"]
@@ -70,7 +70,7 @@ def test_the_contracts_address_follows_from_its_code():
 
 
 class Votes:
-    """The contract on a chain of its own, deployed by a transaction."""
+    """A test chain on which a transaction has deployed the settings contract."""
 
     def __init__(self, directory: Path) -> None:
         genesis = genesis_for((*MEMBERS, "new"), MEMBERS, CONSENSUS)
@@ -81,7 +81,7 @@ class Votes:
         assert receipt.succeeded
 
     def want(self, word: str, change: Change | int) -> str:
-        """Vote in a block of its own; empty on success, else the contract's reason."""
+        """Vote in a new block. Return the revert reason, or "" on success."""
         number = change if isinstance(change, int) else change.word
         data = WANT + number.to_bytes(32, "big")
         draft = Draft(CHANGES_CONTRACT, data=data, gas=2_000_000)
@@ -93,7 +93,7 @@ class Votes:
         return str(abi_decode(["string"], output[4:])[0])
 
     def about(self, word: str, function: str, subject: str) -> None:
-        """A vote about a validator."""
+        """Send a vote about a validator."""
         data = keccak256(f"{function}(address)".encode())[:4]
         data += address_of(subject).rjust(32, b"\0")
         draft = Draft(VALIDATOR_CONTRACT, data=data, gas=10**6)
@@ -222,7 +222,7 @@ def test_a_hard_fork_holds_from_its_height_on_and_is_known_before():
     for height in (1, 39, 40, 59, 60, 89, 90, 1_000):
         fork = schedule.at(height).rules.fork
         assert fork == (Hardfork.OSAKA if height >= 60 else Hardfork.PRAGUE)
-        # Executors read a slot or two of the same state.
+        # Executors derive the same fork from one or two storage slots.
         assert fork_in(words.__getitem__, height) in (fork, None)
     assert fork_in(words.__getitem__, 39) is None
     assert fork_in(words.__getitem__, 60) == Hardfork.OSAKA

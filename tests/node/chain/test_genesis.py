@@ -1,4 +1,4 @@
-"""Genesis files: what they bind and refuse, how they are made, and continued."""
+"""Tests of creating, validating and continuing genesis files."""
 
 import json
 from collections.abc import Callable
@@ -57,7 +57,7 @@ GENESIS = Genesis(
 
 
 def edited(change: Callable[[dict[str, Any]], object]) -> str:
-    """The file after an edit."""
+    """Return the genesis JSON after applying `change`."""
     data = json.loads(json.dumps(GENESIS.to_json()))
     change(data)
     return json.dumps(data)
@@ -126,7 +126,7 @@ def test_the_state_root_of_nothing_is_the_empty_tries() -> None:
 
 
 def test_a_known_state_root() -> None:
-    """One account with a balance, as any Ethereum client hashes it."""
+    """The root of one funded account matches that of any Ethereum client."""
     from trie import HexaryTrie
 
     account = GenesisAccount(balance=1)
@@ -297,7 +297,7 @@ def test_the_largest_set_is_read() -> None:
     assert len(found) == MAX_VALIDATORS
 
 
-# What a made genesis holds, and that it survives its file.
+# The contents of a new genesis, and its round trip through a file
 
 VALIDATORS = [Address(bytes((n,)) * 20) for n in (3, 1, 2)]
 
@@ -359,14 +359,14 @@ def test_what_makes_no_network_is_refused(changes, says):
         made(**changes)
 
 
-# Those who are left found the chain anew; everybody else needs their record.
+# The surviving validators restart the chain, and other nodes need their record.
 
 LEFT, LOST = FIRST[:2], FIRST[2:]
 
 
 @pytest.fixture
 def chain() -> MadeChain:
-    """Blocks 1 and 2 of four validators; 3, 4 and 5 of the two that are left."""
+    """Return a chain with blocks 1-2 from four validators and 3-5 from two of them."""
     return continued_chain()
 
 

@@ -1,4 +1,4 @@
-"""A block is final for whoever has the genesis file, and for nobody else's reasons."""
+"""Tests that finality proofs can be verified with the genesis file alone."""
 
 import asyncio
 import copy
@@ -53,7 +53,7 @@ def change(chain: MadeChain, number: int) -> SetChange:
 
 @pytest.fixture
 def changing() -> MadeChain:
-    """Blocks 1 and 2, other validators after 2, then 3; others again after 4; 5."""
+    """Return five blocks, with validator changes after blocks 2 and 4."""
     chain = MadeChain()
     chain.add()
     chain.add(next_keys=SECOND)
@@ -137,7 +137,7 @@ def test_the_changes_found_lead_from_genesis_to_the_block(sets: list[int]) -> No
     assert heights == sorted(set(heights))
     signer = digests[0]
     for height in heights:
-        assert digests[height - 1] == signer  # signed by the set known so far
+        assert digests[height - 1] == signer  # The previous set signed this block.
         assert digests[height] != signer
         signer = digests[height]
     assert signer == digests[number - 1]
@@ -193,7 +193,7 @@ ORDER = 7
 
 
 def document_of(chain: MadeChain, *places: tuple[int, int]) -> dict[str, Any]:
-    """The receipt of order 7 as a node and a client make it."""
+    """Build the receipt of order 7 as a node and a client would."""
     methods = ProofMethods(chain)  # type: ignore[arg-type]
     events: list[dict[str, Any]] = []
     proofs = []
@@ -218,7 +218,9 @@ def document_of(chain: MadeChain, *places: tuple[int, int]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def chain() -> MadeChain:
-    """The order is placed among others, then moved after a change of validators."""
+    """Return a chain in which the order is placed among others, and changes status
+    after a validator change.
+    """
     made = MadeChain()
     made.add(receipt_of())
     crowd = [receipt_of(placed_log(100 + number)) for number in range(20)]
@@ -244,7 +246,7 @@ def test_a_receipt_tells_what_happened(chain: MadeChain, document: Any) -> None:
 
 
 def changed(value: Any) -> Iterator[Any]:
-    """Values that are not the one given, of the same and of other kinds."""
+    """Yield values that differ from the given one, of the same and of other types."""
     if isinstance(value, str) and value.startswith("0x"):
         middle = len(value) // 2
         for at in sorted({2, middle, len(value) - 1}):

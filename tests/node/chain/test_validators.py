@@ -1,4 +1,4 @@
-"""Quorums, proposers, and the contract in which the set changes."""
+"""Tests of quorums, proposer selection and the validator contract."""
 
 import hashlib
 import json
@@ -90,7 +90,9 @@ CODE_SHA256 = "3a33ec4e8db4fad325b94f70b7145775b729fb8d865639e4718ecfc0da30699a"
 
 
 def test_the_artifact_is_of_this_source():
-    """Networks have this code in their genesis: whoever changes it means to."""
+    """Existing networks have this code in their genesis, so changes must
+    be deliberate.
+    """
     artifact = json.loads(ARTIFACT.read_text())
     assert artifact["source_sha256"] == hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     code = bytes.fromhex(artifact["deployed_bytecode"].removeprefix("0x"))
@@ -111,7 +113,7 @@ def test_the_set_lies_where_the_node_reads_it():
 
 
 class Registry:
-    """The contract on a chain of its own."""
+    """A test chain that runs the validator contract."""
 
     def __init__(self, directory: Path, minimum: int = 1) -> None:
         self.executor = PyEvmExecutor(
@@ -124,7 +126,9 @@ class Registry:
         )
 
     def send(self, word: str, function: str, *arguments: str) -> str:
-        """Send in a block of its own; empty on success, else the contract's reason."""
+        """Call the function in a new block. Return the revert reason, or ""
+        on success.
+        """
         data = encode(function, *arguments)
         _, receipt = self.chain.send(
             word, Draft(VALIDATOR_CONTRACT, data=data, gas=10**6)
@@ -132,7 +136,7 @@ class Registry:
         return "" if receipt.succeeded else self.reason(word, data)
 
     def together(self, *calls: tuple[str, ...]) -> list[bool]:
-        """Send all in one block."""
+        """Send all calls in one block and return whether each succeeded."""
         raws = []
         for word, function, *arguments in calls:
             nonce = self.chain.view().nonce(address_of(word))
@@ -143,7 +147,7 @@ class Registry:
         return [decode_receipt(raw).succeeded for raw in receipts]
 
     def reason(self, word: str, data: bytes) -> str:
-        """Why the call fails on the state as it was."""
+        """Return the revert reason of the call on the current state."""
         call = Call(address_of(word), VALIDATOR_CONTRACT, data)
         output = self.chain.view().call(call, self.chain.env(), {}).output
         return str(abi_decode(["string"], output[4:])[0])
@@ -158,7 +162,7 @@ class Registry:
 
     @property
     def members(self) -> set[str]:
-        """The set as the node reads it, which must agree with every other view."""
+        """Return the set as the node reads it, asserting that all other views agree."""
         slots = read_validators(lambda n: self.chain.view().slot(VALIDATOR_CONTRACT, n))
         assert slots is not None
         assert list(slots) == sorted(slots)

@@ -1,4 +1,6 @@
-"""What users get wrong: one clear line, the right exit code, and nothing is lost."""
+"""Tests that user errors give one clear message and the right exit code, and lose no
+data.
+"""
 
 import contextlib
 import json
@@ -26,7 +28,7 @@ DEADLINE_S = 60.0
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A network of one that never ran; tests copy it."""
+    """Create a single-validator network that has never run, for tests to copy."""
     directory = tmp_path_factory.mktemp("made") / "net"
     called(
         *("init", str(directory), "--validators", "1"),
@@ -51,7 +53,7 @@ def taken_port() -> Iterator[int]:
 
 @pytest.fixture(autouse=True)
 def logging_as_before() -> Iterator[None]:
-    """A node that starts takes over the log of its process, and closes what was it."""
+    """Protect the root logger's handlers, which a starting node replaces and closes."""
     root = logging.getLogger()
     before, level = root.handlers, root.level
     root.handlers = []
@@ -71,13 +73,13 @@ def test_every_command_is_listed_in_the_same_manner() -> None:
 
 
 def start(node: Path, *words: str) -> "subprocess.CompletedProcess[str]":
-    """Start a node that must refuse: it ends by itself."""
+    """Run a node that is expected to refuse to start."""
     return called("start", str(node), *words)
 
 
 @contextlib.contextmanager
 def running(node: Path) -> "Iterator[subprocess.Popen[str]]":
-    """A node that runs; it must end cleanly on Ctrl-C."""
+    """Yield a running node, and check afterwards that Ctrl-C stops it cleanly."""
     command = [sys.executable, "-m", "chandlery", "start", str(node)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None

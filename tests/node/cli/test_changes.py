@@ -1,4 +1,6 @@
-"""Votes about settings that would stop the chain, or mean nothing, are not sent."""
+"""Tests that the CLI refuses settings votes that would halt the chain or have no
+effect.
+"""
 
 import re
 from pathlib import Path
@@ -22,7 +24,7 @@ OLD = {"wire_version": 3}
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[bytes]:
-    """What the commands send; a test sets `status`, `wishes` and `speed`."""
+    """Record the votes that commands send. Tests set `status`, `wishes` and `speed`."""
     (tmp_path / "node.toml").write_text("")
     votes: list[bytes] = []
 

@@ -1,4 +1,4 @@
-"""`chandlery dev` as a process, used by libraries over HTTP and WebSocket."""
+"""Tests of a `chandlery dev` process with HTTP and WebSocket client libraries."""
 
 import argparse
 import re
@@ -32,7 +32,7 @@ CLIENTS, EACH = 8, 10
 
 
 class DevProcess:
-    """`chandlery dev` on a free port, until `stop`."""
+    """A `chandlery dev` process that runs on a free port until `stop` is called."""
 
     def __init__(self, *words: str) -> None:
         command = [sys.executable, "-m", "chandlery", "dev", "--port", "0", *words]
@@ -50,7 +50,7 @@ class DevProcess:
         pytest.fail(f"it ended:\n{self.text}")
 
     def stop(self) -> int:
-        """Ctrl-C; the exit code."""
+        """Send SIGINT and return the exit code."""
         self.process.send_signal(signal.SIGINT)
         out, _ = self.process.communicate(timeout=20)
         self.text += out

@@ -1,6 +1,4 @@
-"""`chandlery doctor` takes a node's address or a folder; its exit code tells whether
-anything is wrong.
-"""
+"""Tests of `chandlery doctor` and its exit codes, given a node URL or a directory."""
 
 import json
 from collections.abc import Iterator
@@ -22,7 +20,7 @@ TOKEN = "a-token-of-the-nodes-folder"
 
 
 class Answering(ThreadingHTTPServer):
-    """A node that knows one method, and wants its token."""
+    """A fake node that serves one method and requires a token."""
 
     status: dict[str, Any]
 
@@ -57,7 +55,7 @@ def node() -> Iterator[Answering]:
 
 @pytest.fixture
 def places(tmp_path: Path, node: Answering) -> list[NodePlace]:
-    """Two nodes; only the first runs."""
+    """Create two nodes, of which only the first responds."""
     settings = {"rpc.token": TOKEN}
     plan = NetworkPlan(2, rpc_port=0, p2p_port=0, accounts=1, settings=settings)
     places = create_network(tmp_path / "net", plan)

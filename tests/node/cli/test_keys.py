@@ -1,4 +1,4 @@
-"""`chandlery keys`: raw keys as people save them, and who is asked for the password."""
+"""Tests of raw key formats and password prompts in `chandlery keys`."""
 
 import subprocess
 import sys
@@ -72,7 +72,7 @@ def test_without_a_terminal_nobody_is_asked(
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        start_new_session=True,  # or it would find the terminal of the tests
+        start_new_session=True,  # Detach from the test run's terminal.
         check=False,
     )
     assert ended.returncode == 2

@@ -1,4 +1,6 @@
-"""Options of networks and dev chains: out of bounds, misspelt, or too late."""
+"""Tests of network and dev chain options that are out of range, misspelt or given too
+late.
+"""
 
 import asyncio
 import threading
@@ -19,7 +21,7 @@ WORDS = ["test"] * 11
 
 @pytest.fixture(scope="module")
 def network(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """One that never ran."""
+    """Create a network that has never run."""
     directory = tmp_path_factory.mktemp("made") / "net"
     create_network(directory, NetworkPlan(validators=1, rpc_port=0, p2p_port=0))
     return directory
@@ -61,7 +63,9 @@ def test_a_network_that_is_there_is_not_started_as_another(
 
 @pytest.fixture(params=["network", "rung"])
 def supervised(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """A directory whose supervisor lists what runs and what is dead, and obeys."""
+    """Yield a directory with a fake supervisor that lists processes and accepts
+    commands.
+    """
     states = {"node1": "dead", "node2": "running"}
     if request.param == "rung":
         (tmp_path / "run").mkdir()

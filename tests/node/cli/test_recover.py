@@ -1,4 +1,4 @@
-"""`chandlery recover` leaves no chain that nobody can continue."""
+"""Tests that `chandlery recover` never leaves a chain that cannot continue."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.common.wording import mentions
 
 
 def network(directory: Path, validators: int, *lost: int) -> list[str]:
-    """The nodes' folders; those at `lost` have no safety log."""
+    """Return the node directories. The nodes at indexes `lost` have no safety log."""
     plan = NetworkPlan(validators, rpc_port=0, p2p_port=0, accounts=1)
     places = create_network(directory / "net", plan)
     for at in lost:

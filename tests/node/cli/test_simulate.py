@@ -1,4 +1,4 @@
-"""`simulate` and `replay` as a user meets them."""
+"""Tests of the `simulate` and `replay` commands."""
 
 import argparse
 import json

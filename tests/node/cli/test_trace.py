@@ -1,4 +1,4 @@
-"""`chandlery trace` on a dev chain, and on nodes that cannot trace."""
+"""Tests of `chandlery trace` on a dev chain and on nodes without tracing."""
 
 import argparse
 import json
@@ -28,7 +28,7 @@ def chain() -> Iterator[InProcessChain]:
 
 @pytest.fixture(scope="module")
 def box(chain: InProcessChain) -> str:
-    """A contract that takes values up to 100."""
+    """Deploy a contract that accepts values up to 100."""
     data = f"0x{CODE['evm']['bytecode']['object']}{100:064x}"
     made = chain.request("eth_sendTransaction", {"data": data})
     address: str = chain.request("eth_getTransactionReceipt", made)["contractAddress"]
@@ -97,7 +97,9 @@ def test_what_cannot_be_traced_is_told_with_what_to_do(chain: InProcessChain) ->
 
 
 class Untraced(BaseHTTPRequestHandler):
-    """A hosted node: it knows receipts, and refuses a method with a status."""
+    """A fake hosted node that serves receipts and rejects tracing with an
+    HTTP error.
+    """
 
     def do_POST(self) -> None:
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -122,7 +124,7 @@ class Untraced(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Nothing: the test says what went wrong."""
+        """Suppress the request log."""
 
 
 def test_of_a_node_without_traces_it_says_which_one_to_ask() -> None:

@@ -1,4 +1,4 @@
-"""A candidate becomes a validator only when its node can do its part."""
+"""Tests that a candidate is voted in only when its node is ready to validate."""
 
 import argparse
 from pathlib import Path
@@ -22,7 +22,7 @@ def node(tmp_path: Path) -> Path:
 
 
 def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
-    """As the candidate's own node answers."""
+    """Return the status that the candidate's node reports."""
     rows = [{"self": False, "connected": at < reached} for at in range(others)]
     return {"head": {"height": height}, "validators": rows}
 

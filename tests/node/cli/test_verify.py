@@ -1,4 +1,4 @@
-"""`chandlery verify`: a verdict with its reason, and exit codes for scripts."""
+"""Tests of the verdicts and exit codes of `chandlery verify`."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ from tests.node.chain.test_proofs import ORDER, document_of
 
 @pytest.fixture
 def files(tmp_path: Path) -> tuple[Path, Path]:
-    """A receipt of two events, and the genesis file to trust."""
+    """Write a receipt with two events, and the trusted genesis file."""
     chain = MadeChain()
     chain.add(receipt_of(placed_log(ORDER)))
     chain.add(receipt_of(moved_log(ORDER, 3)))

@@ -7,7 +7,9 @@ from chandlery.node.compiled import loading
 
 @pytest.fixture
 def place(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """What was compiled of today's sources; processes that are started may use it."""
+    """Return the build directory of the current sources, and let subprocesses
+    use it.
+    """
     monkeypatch.delenv(loading.SWITCH, raising=False)
     found = loading.place_of(loading.sources())
     if not found.is_dir():

@@ -1,4 +1,4 @@
-"""pytest on the compiled node: `python -m tests.node.compiled.suite ARGUMENT ...`."""
+"""Run pytest on the compiled node: `python -m tests.node.compiled.suite ARGS`."""
 
 import sys
 

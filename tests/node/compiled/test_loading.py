@@ -1,4 +1,4 @@
-"""Who runs compiled code, and what happens where there can be none."""
+"""Tests of when compiled code is loaded, and of the fallback when it is unavailable."""
 
 import asyncio
 import shutil

@@ -1,4 +1,6 @@
-"""The copy that is compiled means what its source means; here Python runs it."""
+"""Tests that the source prepared for compilation behaves like the original when
+interpreted.
+"""
 
 import ast
 import dataclasses
@@ -71,7 +73,7 @@ async def test_tracebacks_name_the_lines_of_the_source() -> None:
 
 @pytest.mark.slow
 def test_compiled_classes_have_no_other_interpreted_subclasses() -> None:
-    """One would fail only when it is first made."""
+    """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
     for name, text in sources().items():
         classes = [c for c in ast.walk(ast.parse(text)) if isinstance(c, ast.ClassDef)]

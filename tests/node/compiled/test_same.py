@@ -1,5 +1,7 @@
-"""The compiled node does what its sources do. All tests of running networks try it too,
-where it is there."""
+"""Tests that the compiled node behaves like the interpreted one.
+
+The network tests also use the compiled node when it is available.
+"""
 
 import json
 import os
@@ -24,11 +26,11 @@ for module in map(importlib.import_module, loading.MODULES):
             print(name, fields, kind.__hash__ is None, kind.__eq__ is object.__eq__)
 """
 PATCHING = ("a_search_in_vain_is_not_made_again", "on_macos_the_drive_itself")
-"""Tests that replace a function or the platform, to which compiled code is bound."""
+"""Tests that patch a function or the platform, which compiled code binds early."""
 
 
 def both(*arguments: str) -> list[str]:
-    """What Python prints, compiled and interpreted."""
+    """Return Python's output with and without compiled code."""
     told = []
     for switch in ("", "1"):
         ended = subprocess.run(
@@ -77,7 +79,7 @@ def test_the_tests_of_its_modules_pass(parts: str, tmp_path: Path) -> None:
     command += ["-p", "no:cacheprovider", f"--basetemp={tmp_path}/inner"]
     command += ["-k", f"not ({' or '.join(PATCHING)})"]
     command += [f"tests/node/{part}" for part in parts.split()]
-    checked = os.environ | {"PYTHONMALLOC": "debug"}  # shows use of what was freed
+    checked = os.environ | {"PYTHONMALLOC": "debug"}  # Detect use after free.
     ended = subprocess.run(
         command, env=checked, cwd=ROOT, capture_output=True, text=True
     )

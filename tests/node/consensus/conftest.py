@@ -1,4 +1,4 @@
-"""`--rewrite` renews golden traces and vectors instead of comparing with them."""
+"""Fixtures for golden traces and vectors, which `--rewrite` regenerates."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +16,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture
 def golden(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
-    """Compare text with the file of this name below the tests, or renew the file."""
+    """Return a function that compares text with a golden file, or rewrites the file."""
 
     def compare(name: str, text: str) -> None:
         path = HERE / name

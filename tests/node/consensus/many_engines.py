@@ -1,11 +1,12 @@
-"""Several engines, a network that loses, doubles and reorders, disks that survive.
+"""A cluster of consensus engines with an unreliable network and durable disks.
 
-Chaos first (`Cluster.chaos`): any message may be delivered next, twice or never, every
-clock runs as it likes, nodes crash and come back with their disks alone. Then healing
-(`Cluster.heal`): one clock, ten milliseconds to everywhere, nothing lost. Checked all
-the while: one block a height, certificates by quorums, no signature that contradicts an
-earlier one of the same validator, records and bodies durable before signatures.
-Validators named in `twins` run twice with one key and two logs: they lie.
+During `Cluster.chaos`, messages are lost, duplicated and reordered, clocks drift, and
+nodes crash and restart from disk. During `Cluster.heal`, there is one clock, 10 ms of
+latency and no loss. These invariants are checked throughout: one block is final per
+height, certificates have a quorum, no validator contradicts its own signature, and
+records and bodies are durable before signing.
+
+Validators named in `twins` run twice with one key and two logs, so they equivocate.
 """
 
 import heapq
@@ -67,13 +68,13 @@ DELAY_MS = 10
 
 @dataclass
 class Node:
-    """One process: what is on its disk, and what dies with it."""
+    """The durable and volatile state of one process."""
 
     id: str
     chain: list[tuple[Header, CommitCertificate]] = field(default_factory=list)
     records: list[SafetyRecord] = field(default_factory=list)
     bodies: dict[Hash32, BlockReference] = field(default_factory=dict)
-    # What dies:
+    # The remaining fields are lost in a crash.
     engine: Engine | None = None
     known: dict[Hash32, BlockReference] = field(default_factory=dict)
     timers: dict[TimerKind, SetTimer] = field(default_factory=dict)
@@ -94,7 +95,7 @@ class Node:
 
 @dataclass(frozen=True)
 class Parcel:
-    """On its way to a node: an event, or word of how far another node is."""
+    """A message in flight: an event, or a notice of another node's height."""
 
     to: str
     event: Event | None = None
@@ -102,7 +103,7 @@ class Parcel:
 
 
 class Cluster:
-    """One node for each validator, two for each twin; all start at once."""
+    """One node per validator and two per twin, all started together."""
 
     def __init__(self, names: str, seed: int, twins: str = "") -> None:
         self.random = random.Random(seed)
@@ -126,7 +127,7 @@ class Cluster:
     # --- nodes ---
 
     def start(self, id_: str) -> None:
-        """Begin, or come back after a crash."""
+        """Start the node, or restart it after a crash."""
         node = self.nodes[id_]
         newest = max((r.height for r in node.records), default=0)
         kept = tuple(r for r in node.records if r.height == newest)
@@ -141,7 +142,7 @@ class Cluster:
                 self.post(Parcel(other.id, source=id_))
 
     def crash(self, id_: str) -> None:
-        """Kill -9: only the disk is left."""
+        """Simulate kill -9, which leaves only the disk."""
         node = self.nodes[id_]
         node.engine = None
         node.known.clear()
@@ -161,7 +162,7 @@ class Cluster:
         return NewHeight(node.now_ms, node.head, self.set, tuple(recent), pending)
 
     def step(self, node: Node, event: Event) -> None:
-        """One event and all that follows from it inside the node."""
+        """Process an event and all local events that it causes."""
         events = [event]
         while events:
             assert node.engine is not None
@@ -273,7 +274,9 @@ class Cluster:
                 self.step(node, self.new_height(node))
 
     def answer_requests(self) -> None:
-        """Bodies come from whoever lives and has them; none is no answer."""
+        """Serve block bodies from live nodes. A request stays open if none has the
+        body.
+        """
         for (id_, digest), request in list(self.requests.items()):
             found = self.find(digest)
             if found is None:
@@ -298,7 +301,7 @@ class Cluster:
     # --- schedules ---
 
     def chaos(self, steps: int) -> None:
-        """Anything may happen next; how often what does, differs between seeds."""
+        """Run random events, with probabilities that depend on the seed."""
         draw = self.random
         crashes = draw.choice([0.0, 0.003, 0.02])
         timers = draw.choice([0.005, 0.02, 0.1])
@@ -318,9 +321,9 @@ class Cluster:
                 self.fly(draw.randrange(min(len(self.flying), disorder)), losses)
 
     def fly(self, position: int, losses: float) -> None:
-        """The message at this position arrives; or it is lost, or arrives twice.
+        """Deliver, drop or duplicate the message at this position.
 
-        What the node's own driver answers is late at worst, never lost.
+        Responses from the node's own driver may be delayed but are never lost.
         """
         parcel, fate = self.flying[position], self.random.random()
         if isinstance(parcel.event, BlockBuilt | BlockValidated | BlockObtained):
@@ -338,7 +341,7 @@ class Cluster:
             self.crash(id_)
 
     def fire(self, node: Node) -> None:
-        """The earliest timer of this node."""
+        """Fire the node's earliest timer."""
         if node.engine is None or not node.timers:
             return
         timer = min(node.timers.values(), key=lambda t: t.deadline_ms)
@@ -348,7 +351,7 @@ class Cluster:
         self.step(node, fired)
 
     def heal(self, dead: str = "") -> int:
-        """Everything works from now on, but for the dead. Milliseconds to a commit."""
+        """Repair everything except `dead`. Return the milliseconds until a commit."""
         self.begin_healing()
         start_ms = self.now_ms
         for id_, node in self.nodes.items():
@@ -367,7 +370,7 @@ class Cluster:
         return self.now_ms - start_ms
 
     def begin_healing(self) -> None:
-        """One clock for all; what is under way arrives."""
+        """Synchronize the clocks and deliver the messages in flight."""
         self.healing = True
         self.now_ms = max(node.now_ms for node in self.nodes.values())
         for node in self.nodes.values():
@@ -377,26 +380,26 @@ class Cluster:
             self.post(parcel)
 
     def announce(self, name: str = "") -> None:
-        """A transaction reaches this validator, or all that live."""
+        """Announce a transaction to the named validator, or to all live ones."""
         for node in self.alive():
             if name in ("", node.name):
                 self.step(node, TransactionsPending(0))
 
     def round_of(self, name: str) -> int:
-        """Where this validator is."""
+        """Return the validator's current round, or -1 if it has none."""
         engine = self.nodes[name].engine
         status = engine.status() if engine else None
         return status.round if status else -1
 
     def run_to_height(self, height: int) -> None:
-        """Until this height is final somewhere."""
+        """Run until some node finalizes this height."""
         limit_ms = self.now_ms + 1_000_000
         while height not in self.final:
             self.tick()
             assert self.now_ms < limit_ms, f"height {height} is never final"
 
     def tick(self) -> None:
-        """The next thing that is due, in virtual time."""
+        """Process the next event that is due in virtual time."""
         timers = [
             (timer.deadline_ms, node.id, timer.kind)
             for node in self.alive()

@@ -1,11 +1,11 @@
-"""One engine on a stage: the test injects what peers send and sees what they receive.
+"""A harness for one consensus engine: tests inject messages and inspect its output.
 
-Validators are called A, B, C, ... in ascending order of address; the genesis coinbase
-is zero, so A proposes in round 0 of height 1. Signatures are cheap.
+Validators are named A, B, C, ... in ascending order of address. The genesis coinbase is
+zero, so A proposes in round 0 of height 1. Signatures are cheap fakes.
 
-The stage performs effects as a driver would and holds the engine to its promises while
-it does: a record before each signature, the body before each COMMIT, one signature for
-each height, round and kind, also across `restart`.
+`Stage` performs effects as a driver would. It checks that a safety record precedes each
+signature, that the body is stored before each COMMIT, and that only one message is
+signed per height, round and kind, even across `restart`.
 """
 
 from dataclasses import replace
@@ -81,22 +81,21 @@ NAMES = "ABCDEFGHIJ"
 
 
 def who(name: str) -> Address:
-    """The address of the validator of this name."""
+    """Return the address of the named validator."""
     return Address(bytes([0xA0 + NAMES.index(name)]) * 20)
 
 
 def name_of(address: Address) -> str:
-    """The other way round; "0" for the genesis coinbase."""
+    """Return the validator's name, or "0" for the genesis coinbase."""
     return "0" if address == ZERO_ADDRESS else NAMES[address[0] - 0xA0]
 
 
 def validators(names: str = "ABCD") -> ValidatorSet:
-    """The set of these validators."""
     return ValidatorSet.of([who(name) for name in names])
 
 
 class HashSigner:
-    """Signs with a hash anybody could make: no test here depends on secrecy."""
+    """A fake signer whose signatures are plain hashes. No test here needs secrecy."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
@@ -106,7 +105,7 @@ class HashSigner:
 
 
 class HashVerifier:
-    """Recovers what HashSigner signed."""
+    """A verifier for the signatures of HashSigner."""
 
     def recover(self, digest: Hash32, signature: bytes) -> Address:
         author = Address(signature[:20])
@@ -116,7 +115,7 @@ class HashVerifier:
 
 
 def make_header(parent: Header | None, coinbase: Address, tag: str = "") -> Header:
-    """A header on the parent; another tag makes another block."""
+    """Return a child header of `parent`. Different tags give different blocks."""
     number = parent.number + 1 if parent else 0
     parent_hash = parent.digest if parent else ZERO_HASH
     return Header(
@@ -140,12 +139,14 @@ GENESIS = make_header(None, ZERO_ADDRESS)
 
 
 def block(coinbase: str, tag: str = "", parent: Header = GENESIS) -> BlockReference:
-    """A block of the named validator on the parent."""
+    """Return a child block of `parent`, proposed by the named validator."""
     return BlockReference(make_header(parent, who(coinbase), tag), ())
 
 
 class Peer:
-    """A validator played by the test: makes its signed messages."""
+    """A validator that the test controls, with methods that build its
+    signed messages.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -192,7 +193,9 @@ class Peer:
 def certificate(
     names: str, round_: int, digest: Hash32, height: int = 1
 ) -> PreparedCertificate:
-    """The named validators prepared this block in this round."""
+    """Return a certificate that the named validators prepared the block in
+    this round.
+    """
     prepares = tuple(Peer(n).prepare(round_, digest, height).signed for n in names)
     return PreparedCertificate(height, round_, digest, prepares)
 
@@ -225,7 +228,9 @@ class Stage:
         config: EngineConfig = CONFIG,
         answers: bool = True,
     ) -> None:
-        """`answers`: valid blocks are validated and built ones delivered at once."""
+        """If `answers` is set, build and validation requests are
+        answered immediately.
+        """
         self.name = name
         self.set = validators(names)
         self.config = replace(config, own=who(name) if name else None)
@@ -243,7 +248,7 @@ class Stage:
         self.engine = Engine(self.config, safety or SafetyState())
         self._inbox: list[Event] = []
 
-    # --- what the test does ---
+    # --- inputs ---
 
     def begin(
         self,
@@ -252,7 +257,7 @@ class Stage:
         set_: ValidatorSet | None = None,
         coinbases: str = "",
     ) -> "Stage":
-        """A new height on the parent."""
+        """Begin a new height on top of `parent`."""
         self.set = set_ or self.set
         recent = tuple(who(n) for n in coinbases) or (parent.coinbase,)
         self.step(NewHeight(self.now_ms, parent, self.set, recent, pending))
@@ -264,7 +269,7 @@ class Stage:
         return self.fire(TimerKind.START)
 
     def receive(self, *messages: Message, via: str | None = None) -> "Stage":
-        """Peers send these; by default each author its own. They cross the wire."""
+        """Encode, decode and deliver the messages, by default each from its author."""
         for message in messages:
             wire = encode_message(message)
             decoded = decode_message(wire, DOMAIN, HashVerifier())
@@ -274,37 +279,37 @@ class Stage:
         return self
 
     def fire(self, kind: TimerKind) -> "Stage":
-        """Wait until this timer fires."""
+        """Advance the clock to the timer's deadline and fire it."""
         timer = self.timers.pop(kind)
         self.now_ms = max(self.now_ms, timer.deadline_ms)
         self.step(TimerFired(self.now_ms, kind, timer.height, timer.round))
         return self
 
     def pending(self) -> "Stage":
-        """A transaction arrives."""
+        """Report a pending transaction to the engine."""
         return self.step(TransactionsPending(self.now_ms))
 
     def connect(self, name: str) -> "Stage":
-        """A peer comes back."""
+        """Report that the named peer has connected."""
         return self.step(PeerConnected(self.now_ms, who(name)))
 
     def validated(self, digest: Hash32, valid: bool = True, **flags: bool) -> "Stage":
-        """The driver's verdict on a block of the current height."""
+        """Deliver the validation result for a block of the current height."""
         height = self.height
         return self.step(
             BlockValidated(self.now_ms, height, digest, valid, "said so", **flags)
         )
 
     def built(self, found: BlockReference | None, round_: int = 0) -> "Stage":
-        """The driver's answer to BuildBlock."""
+        """Deliver the driver's response to BuildBlock."""
         return self.step(BlockBuilt(self.now_ms, self.height, round_, found))
 
     def obtained(self, found: BlockReference) -> "Stage":
-        """The driver's answer to ObtainBlock."""
+        """Deliver the driver's response to ObtainBlock."""
         return self.step(BlockObtained(self.now_ms, found.header.number, found))
 
     def restart(self) -> "Stage":
-        """Crash and come back with nothing but the disk."""
+        """Simulate a crash and a restart from disk."""
         newest = max((r.height for r in self.records), default=0)
         kept = tuple(r for r in self.records if r.height == newest)
         safety = SafetyState(kept, self.forbidden)
@@ -314,19 +319,19 @@ class Stage:
         return self
 
     def clear(self) -> "Stage":
-        """Forget what was seen so far."""
+        """Discard the recorded effects and messages."""
         self.effects.clear()
         self.sent.clear()
         return self
 
     def step(self, event: Event) -> "Stage":
-        """One event, its effects, and what comes back from them."""
+        """Process an event, its effects and any events that they cause."""
         self._perform(self.engine.step(event))
         while self._inbox:
             self._perform(self.engine.step(self._inbox.pop(0)))
         return self
 
-    # --- what the test looks at ---
+    # --- outputs ---
 
     @property
     def height(self) -> int:
@@ -341,18 +346,18 @@ class Stage:
         return status.round
 
     def payloads(self) -> list[Payload]:
-        """What was signed since `clear`, in order."""
+        """Return the payloads signed since `clear`, in order."""
         return [message.signed.payload for message in self.sent]
 
     def asked(self, kind: type[Effect]) -> list[Effect]:
-        """The effects of this kind since `clear`."""
+        """Return the effects of this kind since `clear`."""
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def timeout_ms(self, kind: TimerKind = TimerKind.ROUND) -> int:
-        """How far away the timer's deadline is."""
+        """Return the milliseconds until the timer's deadline."""
         return self.timers[kind].deadline_ms - self.now_ms
 
-    # --- a driver in miniature ---
+    # --- a minimal driver ---
 
     def _perform(self, effects: list[Effect]) -> None:
         self.effects += effects
@@ -422,10 +427,9 @@ def _announces(record: SafetyRecord, payload: Payload) -> bool:
 
 
 def peers(names: str) -> list[Peer]:
-    """Validators played by the test."""
     return [Peer(name) for name in names]
 
 
 def names(addresses: tuple[Address, ...]) -> str:
-    """Their names, joined."""
+    """Return the validators' names as one string."""
     return "".join(name_of(address) for address in addresses)

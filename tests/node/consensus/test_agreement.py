@@ -1,4 +1,4 @@
-"""Several engines: random schedules, and the known traps of QBFT implementations."""
+"""Tests of several engines under random schedules, and of known QBFT pitfalls."""
 
 import subprocess
 import sys
@@ -32,7 +32,9 @@ BLOCK_MS = 1_000
 
 
 def bound_ms(cluster: Cluster) -> int:
-    """(f + 1) capped timers and a block time, from the return of the quorum on."""
+    """Return the longest allowed recovery time once a quorum is back: f + 1 capped
+    timeouts plus one block time.
+    """
     cap_ms = CONFIG.timeout_ms(64)
     return (cluster.set.faulty_max + 1) * cap_ms + BLOCK_MS
 
@@ -55,7 +57,7 @@ def test_engines_agree_through_loss_disorder_and_crashes(names: str, seed: int) 
 def test_engines_agree_although_f_validators_run_twice(
     names: str, twins: str, seed: int
 ) -> None:
-    """One key on two hosts with two logs signs whatever it likes."""
+    """A key used on two hosts with separate logs can sign conflicting messages."""
     cluster = Cluster(names, seed, twins)
     cluster.chaos(steps=700)
     assert cluster.heal() <= bound_ms(cluster)
@@ -118,7 +120,7 @@ def test_a_schedule_does_not_depend_on_the_order_of_hashing() -> None:
     assert not outputs[0].startswith("0 ")
 
 
-# The known traps of QBFT implementations, each with a test.
+# Each test below covers a known pitfall of QBFT implementations.
 
 A, B, C, D = peers("ABCD")
 BLOCK = block("A", "good")
@@ -127,14 +129,16 @@ CAP_MS = CONFIG.timeout_ms(64)
 
 
 def advance(cluster: Cluster, duration_ms: int) -> None:
-    """Let a healing cluster run for so long."""
+    """Run a healing cluster for `duration_ms`."""
     until_ms = cluster.now_ms + duration_ms
     while cluster.now_ms < until_ms:
         cluster.tick()
 
 
 def outage(alive: str, duration_ms: int) -> Cluster:
-    """Height 1 is begun, and then only these live for a while, without a quorum."""
+    """Return a cluster that ran at height 1 with only `alive`, which is not
+    a quorum.
+    """
     cluster = Cluster("ABCD", seed=1)
     cluster.begin_healing()
     for name in "ABCD":
@@ -148,10 +152,10 @@ def outage(alive: str, duration_ms: int) -> Cluster:
 
 @pytest.mark.slow
 def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() -> None:
-    """Trap: one waits 4096 s in its round while the others wait in theirs.
+    """Pitfall: validators wait in different rounds, one of them for 4096 s.
 
-    A waits alone for an hour, B comes back far below it, then C: A's rounds are out of
-    reach of the f+1 rule, and D never comes back.
+    A waits alone for an hour. B and then C return in much lower rounds, so the f+1 rule
+    cannot take them to A's round. D never returns.
     """
     cluster = outage("A", 3_600_000)
     assert cluster.round_of("A") > 400
@@ -166,7 +170,9 @@ def test_validators_spread_over_rounds_meet_within_the_bound_of_capped_timers() 
 
 @pytest.mark.slow
 def test_recovery_takes_base_timers_however_long_the_outage_was() -> None:
-    """Less than 5 s at default timers, though the rounds' own timers are at 16 s."""
+    """Recovery takes under 5 s by default, although round timeouts have reached
+    16 s.
+    """
     for minutes in (1, 10, 60):
         for returning in "CD":
             cluster = outage("AB", minutes * 60_000)
@@ -195,7 +201,7 @@ def test_an_hour_without_quorum_sends_a_bounded_number_of_messages() -> None:
 
 @pytest.mark.slow
 def test_unbounded_rounds_do_not_eat_memory() -> None:
-    """What one engine holds after many rounds of everybody is what it held before."""
+    """An engine holds no more objects after many round changes than before."""
     stage = Stage("A").start()
     sizes = []
     for round_ in range(1, 600):
@@ -215,7 +221,7 @@ def test_unbounded_rounds_do_not_eat_memory() -> None:
 
 
 def held_objects(stage: Stage) -> int:
-    """Objects that the engine reaches through its own attributes and containers."""
+    """Count the objects reachable through the engine's attributes and containers."""
     seen: dict[int, object] = {}
     waiting: list[object] = [stage.engine]
     while waiting:
@@ -261,7 +267,7 @@ def test_a_flood_of_future_heights_is_bounded() -> None:
 
 
 def test_the_proposer_does_not_skip_its_own_validation() -> None:
-    """Trap: it prepares what everybody else refuses, and does so for ever."""
+    """Pitfall: the proposer keeps preparing a block that all others reject."""
     stage = Stage("A", answers=False).start().built(BLOCK)
     assert stage.payloads() == [Proposal(1, 0, DIGEST)]
     stage.validated(DIGEST, valid=False)
@@ -271,7 +277,7 @@ def test_the_proposer_does_not_skip_its_own_validation() -> None:
 
 
 def test_building_that_takes_longer_than_the_round_costs_the_round_alone() -> None:
-    """Trap: a selection budget longer than the block period."""
+    """Pitfall: selecting transactions may take longer than the block period."""
     stage = Stage("A", answers=False).start()
     stage.fire(TimerKind.ROUND).built(BLOCK)
     assert stage.payloads() == [RoundChange(1, 1)]
@@ -295,7 +301,7 @@ def test_transactions_do_not_starve_empty_blocks_nor_the_other_way_round() -> No
 
 
 def test_repeated_round_changes_do_not_put_a_timeout_off() -> None:
-    """Trap: every ROUND_CHANGE restarts the timer, and a liar sends them for ever."""
+    """Pitfall: each ROUND_CHANGE restarts the timer, and a faulty peer repeats them."""
     stage = Stage("B").start().fire(TimerKind.ROUND)
     stage.receive(A.round_change(1), C.round_change(1))
     deadline_ms = stage.timers[TimerKind.ROUND].deadline_ms
@@ -307,7 +313,7 @@ def test_repeated_round_changes_do_not_put_a_timeout_off() -> None:
 
 
 def test_a_quorum_that_needs_the_validator_that_is_behind_does_not_deadlock() -> None:
-    """Trap: three are needed, the third is a height behind and waits for the two."""
+    """Pitfall: the quorum needs a validator that is a height behind and waiting."""
     cluster = Cluster("ABCD", seed=3)
     cluster.begin_healing()
     cluster.announce()
@@ -327,7 +333,9 @@ def test_a_quorum_that_needs_the_validator_that_is_behind_does_not_deadlock() ->
 
 
 def test_f_liars_in_mixed_rounds_do_not_churn_the_proposers() -> None:
-    """Trap: honest validators in several rounds, and a liar in a new one each time."""
+    """Pitfall: honest validators are in different rounds while a Byzantine one keeps
+    announcing new rounds.
+    """
     stage = Stage("A").begin().receive(B.round_change(1))
     for round_ in range(2, 100):
         stage.receive(D.round_change(round_))
@@ -340,7 +348,9 @@ def test_f_liars_in_mixed_rounds_do_not_churn_the_proposers() -> None:
 
 
 def test_a_wall_clock_that_is_wrong_stops_nobody_but_its_owner() -> None:
-    """Its verdicts hang on its clock: it prepares nothing, accuses nobody, follows."""
+    """A validator with a wrong clock prepares nothing and reports no peer, but still
+    follows the chain.
+    """
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
     stage.receive(*(peer.prepare(0, DIGEST) for peer in (A, C, D)))
@@ -358,11 +368,11 @@ def test_events_that_go_back_in_time_break_nothing() -> None:
 
 
 def test_a_set_that_changes_at_a_height_ignores_the_old_ones_messages() -> None:
-    """D leaves with height 1; its ROUND_CHANGEs for height 2 still arrive."""
+    """D leaves the set after height 1, but still sends ROUND_CHANGEs for height 2."""
     stage = Stage("C").start()
     stage.receive(D.round_change(1, height=2), A.round_change(1, height=2))
     stage.begin(BLOCK.header, set_=validators("ABC")).clear()
-    assert stage.round == 1  # f = 0 of three: one of them is enough to follow
+    assert stage.round == 1  # With three validators f = 0, so one message suffices.
     stage = Stage("C").start().receive(D.round_change(7, height=2))
     stage.begin(BLOCK.header, set_=validators("ABC"))
     assert stage.round == 0
@@ -395,7 +405,9 @@ def test_f_plus_one_that_know_a_transaction_bring_the_others_along() -> None:
 
 @pytest.mark.slow
 def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
-    """At least 60 % of the healthy rate: no full timeout every third block."""
+    """The block rate stays above 60 % of normal, because D's turns stop costing a full
+    timeout.
+    """
 
     def blocks(dead: str) -> int:
         cluster = Cluster("ABCD", seed=7)
@@ -404,7 +416,7 @@ def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
             cluster.crash(name)
         cluster.always_pending = True
         cluster.announce()
-        cluster.run_to_height(20)  # the suspicion has to grow first
+        cluster.run_to_height(20)  # Let the others detect the failure first.
         first, start_ms = max(cluster.final), cluster.now_ms
         advance(cluster, 60_000)
         assert cluster.now_ms >= start_ms + 60_000
@@ -414,7 +426,7 @@ def test_one_dead_validator_costs_little_once_it_is_known_to_be_dead() -> None:
 
 
 def test_no_timer_is_ever_set_into_the_past() -> None:
-    """It would fire in a loop."""
+    """A timer with a deadline in the past would fire in a loop."""
     stage = Stage("B").start()
     for _ in range(30):
         earliest = min(stage.timers.values(), key=lambda timer: timer.deadline_ms)

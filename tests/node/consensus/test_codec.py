@@ -1,4 +1,4 @@
-"""Bytes of consensus messages: vectors, round trips, and what is refused."""
+"""Tests of consensus message encoding: vectors, round trips and invalid input."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -76,7 +76,7 @@ def really(draft: Draft, key: PrivateKey = KEYS[0]) -> Message:
 
 
 def samples() -> Iterator[tuple[str, Message]]:
-    """One message of each form, really signed."""
+    """Yield one message of each form, with real signatures."""
     digest = Hash32(b"\x11" * 32)
     prepares = tuple(
         really(PrepareDraft(Prepare(1, 0, X.digest)), key).signed for key in KEYS
@@ -208,7 +208,7 @@ def test_the_upper_half_of_s_is_refused() -> None:
 
 
 def refused(parts: list[rlp.Item]) -> str:
-    """Why a message of these parts, signed by A, is refused."""
+    """Return the error from decoding a message with these parts."""
     with pytest.raises(MessageInvalid) as caught:
         decode_message(rlp.encode(parts), DOMAIN, HashVerifier())
     return str(caught.value)
@@ -278,7 +278,7 @@ def test_hashes_of_a_proposal_are_a_list_as_any_other(count: int) -> None:
 
 
 def test_what_is_longer_than_any_is_not_looked_into() -> None:
-    """A megabyte of tiny items would be a third of a second of decoding."""
+    """Decoding a megabyte of tiny items would take a third of a second."""
     many = rlp.encode_list([b"\x01"] * 1_000_000)
     seal_item, prepare = rlp.encode(bytes(65)), rlp.encode([b"\1", b"", X.digest])
     for parts, reason in (
@@ -292,7 +292,7 @@ def test_what_is_longer_than_any_is_not_looked_into() -> None:
 
 
 def test_the_largest_justified_proposal_fits() -> None:
-    """64 validators, the most transactions: below the limit of a message."""
+    """A proposal with 64 validators and the most transactions fits the size limit."""
     pairs = round_changes("A", 1, HELD) * MAX_JUSTIFICATION
     prepares = HELD.prepares[:1] * MAX_JUSTIFICATION
     hashes = (X.digest,) * MAX_PROPOSAL_TRANSACTIONS
@@ -402,8 +402,10 @@ def test_foreign_encodings_are_canonical_rlp_here(name: str) -> None:
 
 @needs_vectors
 def test_signed_prepares_are_encoded_as_besu_does() -> None:
-    """PREPARE fits whole; of ROUND_CHANGE the payload does. Its PROPOSAL holds the
-    block, its COMMIT a separate seal, its validators sit in extraData: ours differ."""
+    """PREPARE matches Besu entirely, and ROUND_CHANGE in its payload. The rest differs:
+    Besu puts the block in PROPOSAL, a separate seal in COMMIT and the validators in
+    extraData.
+    """
     case = load("messages.json")["prepare"]
     assert isinstance(case["message"], dict)
     unsigned = case["message"]["unsignedPrepare"]

@@ -1,4 +1,6 @@
-"""What outlives a height: heights to come, followers, crashes, clones, status."""
+"""Tests of the engine across heights: future messages, followers, crashes, cloned logs
+and status.
+"""
 
 from dataclasses import replace
 
@@ -54,7 +56,7 @@ HELD = certificate("ABC", 0, DIGEST)
 
 
 def prepared_stage() -> Stage:
-    """B has prepared BLOCK in round 0 and sent its COMMIT."""
+    """Return a stage in which B has prepared BLOCK in round 0 and sent its COMMIT."""
     stage = Stage("B").start()
     return stage.receive(
         A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST)
@@ -129,7 +131,7 @@ def test_a_validator_that_left_cannot_complete_a_quorum() -> None:
     stage.receive(*(p.commit(0, following.digest, height=2) for p in (A, D)))
     assert stage.committed == []
     stage.receive(B.commit(0, following.digest, height=2))
-    (found,) = stage.committed  # of three validators two are a quorum
+    (found,) = stage.committed  # Two of three validators are a quorum.
     assert len(found.seals) == 2
 
 
@@ -248,7 +250,7 @@ def test_records_of_an_older_height_bind_nothing_now() -> None:
 
 
 def test_a_node_behind_its_own_log_signs_nothing_until_it_is_past_it() -> None:
-    """Its block store was restored, or lost its end: the log knows better."""
+    """The safety log is ahead of a block store that was restored or truncated."""
     ahead = SafetyRecord(5, 0, MessageCode.PREPARE, DIGEST, None)
     stage = Stage("B", safety=SafetyState((ahead,))).begin(pending=True)
     stage.receive(A.proposal(0, BLOCK))

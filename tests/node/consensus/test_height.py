@@ -1,5 +1,8 @@
-"""PROPOSAL, PREPARE and COMMIT within a round. The engine under test is B unless named;
-A proposes in round 0 of height 1, B in round 1."""
+"""Tests of PROPOSAL, PREPARE and COMMIT within a round.
+
+The engine under test is B by default. At height 1, A proposes in round 0 and B in round
+1.
+"""
 
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.consensus.effects import (
@@ -35,7 +38,7 @@ DIGEST = BLOCK.digest
 
 
 def prepared_stage() -> Stage:
-    """B has prepared BLOCK in round 0 and sent its COMMIT."""
+    """Return a stage in which B has prepared BLOCK in round 0 and sent its COMMIT."""
     stage = Stage("B").start()
     return stage.receive(
         A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST)
@@ -260,7 +263,7 @@ def test_an_unknown_block_with_a_certificate_is_obtained_first() -> None:
 
 
 def test_a_refused_proposal_that_a_quorum_commits_is_checked_again() -> None:
-    """The local clock may have refused it; a certificate overrules the clock."""
+    """A commit certificate overrides a rejection that was based on the local clock."""
     stage = Stage("B", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.validated(DIGEST, valid=False, depends_on_clock=True)
     stage.clear().receive(*(peer.commit(0, DIGEST) for peer in (A, C, D)))

@@ -1,4 +1,4 @@
-"""The predicates of the specification, case by case. A proposes in round 0, B in 1."""
+"""Tests of the QBFT justification predicates. A proposes in round 0, B in round 1."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Every buffer is bounded, whatever validators send."""
+"""Tests that the message log's buffers stay bounded, whatever validators send."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Validators without a link hear each other through those between them."""
+"""Tests of relaying messages between validators that have no direct link."""
 
 from chandlery.node.consensus.effects import SendTo, ValidateBlock
 from chandlery.node.consensus.events import RoutesChanged, TimerKind
@@ -19,7 +19,7 @@ DIGEST = BLOCK.digest
 
 
 def route(stage: Stage, **unlinked: str) -> Stage:
-    """These authors have no link with the peers named after them."""
+    """Declare, for each author, the peers to which it has no link."""
     routes = tuple(
         (who(author), tuple(map(who, names))) for author, names in unlinked.items()
     )
@@ -27,7 +27,7 @@ def route(stage: Stage, **unlinked: str) -> Stage:
 
 
 def passed_on(stage: Stage) -> list[tuple[str, Message]]:
-    """To whom, and what."""
+    """Return the relayed messages as (recipient, message) pairs."""
     found = [effect for effect in stage.effects if isinstance(effect, SendTo)]
     names = {who(name): name for name in "ABCD"}
     return [(names[effect.peer], effect.message) for effect in found]
@@ -60,24 +60,24 @@ def test_the_body_is_asked_of_who_passed_the_proposal_on() -> None:
 
 
 def test_what_a_receiver_would_object_to_is_not_passed_on() -> None:
-    """It would blame this node for it."""
+    """The receiver would blame the relaying node for an invalid message."""
     stage = route(Stage("C").start(), A="D", B="D").clear()
     stage.receive(
-        B.proposal(0, block("B")),  # out of its turn
-        A.proposal(0, BLOCK, round_changes("ABC", 0)),  # justified by nonsense
-        A.round_change(1, certificate("A", 0, DIGEST)),  # prepared by itself alone
+        B.proposal(0, block("B")),  # B is not the proposer.
+        A.proposal(0, BLOCK, round_changes("ABC", 0)),  # The justification is invalid.
+        A.round_change(1, certificate("A", 0, DIGEST)),  # This is not a quorum.
     )
     assert passed_on(stage) == []
 
 
 def ahead_alone() -> Stage:
-    """C is in round 2, and the only one whom D hears."""
+    """Return a stage in which C is in round 2 and is the only validator linked to D."""
     stage = route(Stage("C").start(), A="D", B="D")
     return stage.fire(TimerKind.ROUND).fire(TimerKind.ROUND).clear()
 
 
 def test_who_is_ahead_passes_on_the_proposals_of_the_others() -> None:
-    """They are a quorum, so they would not follow it for many rounds."""
+    """The others form a quorum, so they may stay in lower rounds for a long time."""
     first = A.proposal(0, BLOCK)
     second = B.proposal(1, block("B"), round_changes("ABD", 1))
     stage = ahead_alone().receive(first, second, second, first)
@@ -108,7 +108,7 @@ def test_who_loses_a_link_gets_what_the_other_said_last() -> None:
 
 
 def test_in_a_waiting_round_it_is_passed_on_again() -> None:
-    """As this node repeats what it said itself: any of it may have been lost."""
+    """Relayed messages can be lost too, so they are resent like the node's own."""
     stage = route(Stage("B").start(), C="D")
     stage.receive(A.round_change(1), C.round_change(1)).clear()
     assert passed_on(stage.fire(TimerKind.RESEND)) == [("D", C.round_change(1))]

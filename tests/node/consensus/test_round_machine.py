@@ -1,8 +1,8 @@
-"""One engine against peers that say anything: a state machine of hypothesis.
+"""A Hypothesis state machine that runs one engine against arbitrary peer messages.
 
-The stage checks that nothing contradicts an earlier signature and that records and
-bodies precede signatures, also across crashes; here, that what the engine signs is
-always justified, that rounds only rise, and that a final block has its quorum.
+`Stage` checks that signatures never conflict and follow their records and bodies, even
+across crashes. This file also checks that every signed message is justified, that
+rounds never decrease, and that every final block has a quorum.
 """
 
 from hypothesis import settings
@@ -41,7 +41,7 @@ QUORUMS = st.sampled_from(["ABC", "ACD", "BCD", "ABCD", "AC"])
 
 
 class RoundMachine(RuleBasedStateMachine):
-    """B among A, C and D, which may all lie."""
+    """The engine of B, with peers A, C and D that may all be Byzantine."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Round 0 begins, rounds end, and the proposer of a later round proposes."""
+"""Tests of starting rounds, round timeouts, and proposals in later rounds."""
 
 from dataclasses import replace
 
@@ -118,7 +118,7 @@ def test_the_next_address_proposes_when_the_coinbase_left_the_set() -> None:
 
 
 def test_a_proposer_that_missed_its_turns_is_waited_for_less() -> None:
-    # A, C, D made every block: the turns of B came after A, and C made those blocks.
+    # B's turns follow A's, but C proposed those blocks, so B has missed its turns.
     parent = block("A", "parent").header
     waits = []
     for coinbases in ("DA", "ACDA", "ACDACDA", "ACDACDACDA", "ACDACDACDACDA"):
@@ -243,7 +243,7 @@ def test_f_plus_one_that_are_further_are_followed() -> None:
 
 
 def test_the_jump_goes_to_the_f_plus_first_largest_round() -> None:
-    """The smallest of all higher rounds would let one liar drag the target down."""
+    """Using the smallest higher round would let one faulty peer lower the target."""
     stage = Stage("A", names="ABCD").begin()
     stage.receive(B.round_change(1), C.round_change(4))
     assert stage.round == 1
@@ -411,7 +411,7 @@ def test_prepares_of_an_earlier_round_lock_nothing() -> None:
 
 
 def lonely(rounds: int) -> Stage:
-    """B after so many rounds without hearing anybody."""
+    """Return B's stage after `rounds` rounds without any peer messages."""
     stage = Stage("B").start()
     for _ in range(rounds):
         stage.fire(TimerKind.ROUND)
@@ -438,7 +438,7 @@ def test_rounds_that_fail_with_a_quorum_present_wait_longer_and_longer() -> None
         stage.receive(A.round_change(round_), C.round_change(round_))
         waits.append(stage.timeout_ms())
         stage.fire(TimerKind.ROUND)
-    # In rounds 7 and 11 it is the turn of D, which is away.
+    # D, which is offline, is the proposer of rounds 7 and 11.
     assert waits == [1_000, 2_000, 4_000, 8_000, 1_000, 8_000]
 
 
@@ -449,7 +449,7 @@ def test_those_heard_long_ago_are_not_present() -> None:
 
 
 def test_a_round_that_cannot_have_a_quorum_moves_up_to_those_ahead() -> None:
-    """D is dead, A waited alone through 40 rounds: B and C need it, and find it."""
+    """D is down and A reached round 40 alone. B and C must join A to form a quorum."""
     stage = lonely(5).receive(A.round_change(40), C.round_change(5))
     assert stage.round == 5
     stage.fire(TimerKind.ROUND)
@@ -463,7 +463,7 @@ def test_a_liar_ahead_moves_nobody_while_a_quorum_is_here() -> None:
 
 
 def test_who_stands_still_in_an_early_round_is_not_counted_on() -> None:
-    """D is dead, and others pass on what it said last."""
+    """D is down, but other validators still relay its last message."""
     stage = lonely(5)
     stage.receive(A.round_change(40), C.round_change(5), D.round_change(3))
     assert stage.fire(TimerKind.ROUND).round == 40
@@ -476,7 +476,7 @@ def test_who_is_one_round_behind_is_counted_on() -> None:
 
 
 def rounds_beside(ahead: int, behind: int, timeouts: int) -> list[int]:
-    """The rounds of B while A is ahead, and D attends, or nearly, and never votes."""
+    """Return B's rounds while A is ahead and D keeps up, or nearly, but never votes."""
     stage, rounds = lonely(5), []
     for _ in range(timeouts):
         now = stage.round
@@ -494,7 +494,7 @@ def test_who_attends_without_voting_keeps_nobody_from_those_ahead(behind: int) -
 
 
 def test_everybody_has_two_turns_before_the_next_step_up() -> None:
-    """Else a liar far ahead would choose whose turn it is."""
+    """Otherwise a Byzantine validator far ahead could choose the proposer."""
     first = 12 + MAX_ROUND_JUMP
     expected = [*range(first, first + 8), first + 7 + MAX_ROUND_JUMP]
     assert rounds_beside(2**63, 0, 16)[7:] == expected

@@ -1,4 +1,4 @@
-"""What the safety log lets a validator sign: the guard on its own."""
+"""Unit tests of SigningGuard, which decides what a validator may sign."""
 
 import pytest
 from hypothesis import example, given
@@ -26,7 +26,7 @@ LATER = certificate("ABC", 3, Y)
 
 
 def guard(*payloads: Payload, held: PreparedCertificate | None = None) -> SigningGuard:
-    """One that signed these."""
+    """Return a guard that has signed these payloads."""
     made = SigningGuard(SafetyState())
     for payload in payloads:
         assert made.permit(payload) is Permit.NEW
@@ -99,7 +99,7 @@ def test_a_log_of_several_heights_counts_by_its_newest() -> None:
 
 
 def test_of_two_certificates_of_a_height_the_newer_counts() -> None:
-    """Also once the log is read back: a lock of a later round replaces the earlier."""
+    """A later round's lock replaces the earlier one, also after the log is reloaded."""
     made = SigningGuard(SafetyState())
     records = [
         made.note(Commit(1, 0, X), HELD),
@@ -112,7 +112,9 @@ def test_of_two_certificates_of_a_height_the_newer_counts() -> None:
 
 
 def test_the_later_certificate_counts_also_where_it_was_written_first() -> None:
-    """As earlier releases did when several messages had waited."""
+    """Earlier releases wrote records in this order when several messages
+    were queued.
+    """
     made = SigningGuard(SafetyState())
     change = made.note(RoundChange(1, 3, 0, X), HELD)
     commit = made.note(Commit(1, 3, Y), LATER)
@@ -120,7 +122,9 @@ def test_the_later_certificate_counts_also_where_it_was_written_first() -> None:
 
 
 def test_a_round_change_resumes_only_with_its_own_prepares() -> None:
-    """A COMMIT of the same round replaced the certificate it spoke of."""
+    """A COMMIT in the same round replaced the certificate that the
+    ROUND_CHANGE cited.
+    """
     made = guard(RoundChange(1, 3, 0, X), held=HELD)
     made.note(Prepare(1, 3, Y), HELD)
     made.note(Commit(1, 3, Y), LATER)
@@ -171,7 +175,9 @@ PAYLOADS = st.one_of(
 def test_no_schedule_of_wishes_and_crashes_signs_a_contradiction(
     wishes: list[tuple[Payload, bool]],
 ) -> None:
-    """One payload for each height, round and kind; one block for each round."""
+    """At most one payload is signed per height, round and kind, and one block per
+    round.
+    """
     made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
     signed: dict[tuple[int, int, int], Payload] = {}
     for wish, crashes in wishes:

@@ -1,4 +1,4 @@
-"""How long rounds wait, also on a busy machine."""
+"""Tests of round timeouts, including how they adapt to a busy machine."""
 
 from dataclasses import replace
 
@@ -33,7 +33,7 @@ from tests.node.consensus.one_engine import (
 def test_a_round_timer_is_between_the_base_and_the_cap(
     round_: int, base_ms: int, factor: int
 ) -> None:
-    """Neither overflows to nothing: an expired timer would be a storm."""
+    """A timeout that overflowed to zero would cause a storm of round changes."""
     config = replace(CONFIG, round_timeout_ms=base_ms, round_timeout_cap_factor=factor)
     assert base_ms <= config.timeout_ms(round_) <= base_ms * factor
     assert config.timeout_ms(round_ + 1) >= config.timeout_ms(round_)
@@ -73,8 +73,9 @@ def test_a_proposer_is_always_given_time_to_gather() -> None:
 
 
 def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
-    """A's PROPOSALs take 100 ms; B let these turns pass, and signed something for each
-    height up to this one."""
+    """Return timeouts after A's PROPOSAL took 100 ms, and B missed its turns at heights
+    `passed` but signed messages up to height `signed`.
+    """
     turns = ProposerTimeouts()
     turns.on_taken(who("A"), 100)
     for height in passed:
@@ -125,15 +126,16 @@ def test_a_time_between_blocks_that_somebody_chose_holds() -> None:
     assert EngineConfig.following_need(own, chosen) == EngineConfig.of(own, chosen)
 
 
-# A busy machine agrees on a block too late for its timers: then they wait longer.
+# Timeouts grow when a busy machine finalizes blocks too slowly for them.
 
 A, B, C, D = peers("ABCD")
 BLOCK = block("A", "good")
 
 
 def final_after(*needed_ms: int) -> Stage:
-    """D's next height, and its round 0: each block before took so long from its
-    PROPOSAL to being final."""
+    """Return D's stage in round 0 of a new height, after earlier blocks took
+    `needed_ms` each from PROPOSAL to finality.
+    """
     stage, parent = Stage("D").begin(pending=True), GENESIS
     for height, (proposer, ms) in enumerate(zip((A, B, C), needed_ms, strict=False), 1):
         agreed = block(name_of(proposer.address), "agreed", parent)
@@ -170,13 +172,17 @@ def test_heights_wait_twice_as_long_as_the_last_block_needed() -> None:
 
 
 def test_one_late_block_doubles_the_timers_once() -> None:
-    """It had waited for validators that were away, and the next proposer may be."""
+    """The block may have waited for offline validators, and the next proposer may be
+    one.
+    """
     assert final_after(60_000).timeout_ms() == 2_000
     assert final_after(60_000, 60_000).timeout_ms() == 4_000
 
 
 def test_a_busy_machine_has_longer_to_build() -> None:
-    """Its blocks would become small, and many of them cost it more than few."""
+    """Otherwise blocks would shrink, and many small blocks cost more than a few large
+    ones.
+    """
     assert final_after(500, 500, 500).asked(BuildBlock) == [BuildBlock(4, 0)]
     busy = final_after(60_000, 60_000, 60_000)
     assert busy.asked(BuildBlock) == [BuildBlock(4, 0, patience=3)]
@@ -197,7 +203,7 @@ def test_a_block_that_came_by_sync_tells_nothing_of_the_time_it_needs() -> None:
 
 
 def test_a_round_0_that_waits_longer_than_the_base_sends_again() -> None:
-    """A COMMIT that was lost would otherwise cost the whole patience."""
+    """Otherwise a lost COMMIT would cost the whole extended timeout."""
     following = block("B", "next", parent=block("A", "agreed").header)
     stage = final_after(900).clear().receive(B.proposal(0, following))
     assert stage.timeout_ms(TimerKind.RESEND) == 1_000
@@ -208,7 +214,7 @@ def test_a_round_0_that_waits_longer_than_the_base_sends_again() -> None:
 
 
 def in_round_1(of: str) -> Stage:
-    """Round 0 failed although its PROPOSAL had come."""
+    """Return a stage whose round 0 timed out after its PROPOSAL arrived."""
     stage = Stage(of, answers=False).start().receive(A.proposal(0, BLOCK))
     return stage.fire(TimerKind.ROUND)
 

@@ -1,4 +1,6 @@
-"""Golden traces: readable scripts of the main scenarios (`pytest --rewrite` renews)."""
+"""Golden traces of the main consensus scenarios. `pytest --rewrite`
+regenerates them.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -63,7 +65,7 @@ from tests.node.consensus.one_engine import (
 
 
 class Script:
-    """One trace being run."""
+    """An interpreter for one trace."""
 
     def __init__(self) -> None:
         self._stage = Stage("B", answers=False)
@@ -72,7 +74,7 @@ class Script:
         self._blocks: dict[str, BlockReference] = {}
 
     def run(self, text: str) -> str:
-        """The text with every command's output renewed."""
+        """Run the trace and return it with each command's output regenerated."""
         lines: list[str] = []
         for line in text.splitlines():
             if line.startswith("> "):
@@ -158,7 +160,7 @@ class Script:
         return peer.proposal(round_, found, tuple(changes), prepares)
 
     def _held(self, words: list[str]) -> PreparedCertificate | None:
-        """prepared x@0 of ABC"""
+        """Parse a certificate written as "prepared x@0 of ABC"."""
         if not words:
             return None
         letter, _, round_ = words[1].partition("@")

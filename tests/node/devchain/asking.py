@@ -1,4 +1,4 @@
-"""A dev chain in the test's own loop, asked through its dispatcher."""
+"""Helpers that run a dev chain on the test's event loop and call its dispatcher."""
 
 import contextlib
 from collections.abc import AsyncIterator
@@ -11,11 +11,11 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 ETHER = 10**18
 GWEI = 10**9
 EXECUTOR = ["pyevm"]
-"""What `dev_chain` opens; each test of this folder is run with every one."""
+"""The executor that `dev_chain` uses. Tests in this directory run once per executor."""
 
 
 class Asked(Exception):
-    """An error answer: code, message and data."""
+    """A JSON-RPC error response, with its code, message and data."""
 
     def __init__(self, error: dict[str, Any]) -> None:
         super().__init__(error["message"])
@@ -24,14 +24,14 @@ class Asked(Exception):
 
 
 class Asker:
-    """Sends requests to a node in the process."""
+    """A JSON-RPC client for an in-process node."""
 
     def __init__(self, node: DevNode) -> None:
         self.node = node
         self.accounts = ["0x" + key.address.hex() for key in node.keys]
 
     async def __call__(self, method: str, *params: Any) -> Any:
-        """The result. Raises Asked."""
+        """Return the call's result, or raise Asked on an error response."""
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
         raw = await self.node.dispatcher.answer(orjson.dumps(request))
         assert raw is not None
@@ -41,24 +41,24 @@ class Asker:
         return answer["result"]
 
     async def number(self, method: str, *params: Any) -> int:
-        """A quantity."""
+        """Return the call's result as an integer."""
         return int(await self(method, *params), 16)
 
     async def balance(self, at: str) -> int:
-        """In wei, now."""
+        """Return the account's latest balance in wei."""
         return await self.number("eth_getBalance", at, "latest")
 
     async def height(self) -> int:
-        """Of the newest block."""
+        """Return the latest block number."""
         return await self.number("eth_blockNumber")
 
     async def block(self, at: str = "latest") -> dict[str, Any]:
-        """A block with hashes."""
+        """Return a block with its transaction hashes."""
         found: dict[str, Any] = await self("eth_getBlockByNumber", at, False)
         return found
 
     async def send(self, **fields: Any) -> dict[str, Any]:
-        """Send from the first account; the receipt."""
+        """Send a transaction from the first account and return its receipt."""
         request = {"from": self.accounts[0], **fields}
         sent = await self("eth_sendTransaction", request)
         receipt: dict[str, Any] = await self("eth_getTransactionReceipt", sent)
@@ -67,7 +67,7 @@ class Asker:
 
 @contextlib.asynccontextmanager
 async def dev_chain(**settings: Any) -> AsyncIterator[Asker]:
-    """An open dev chain."""
+    """Open a dev chain and yield a client for it."""
     node = await DevNode.open(DevSettings(**{"executor": EXECUTOR[0], **settings}))
     try:
         yield Asker(node)

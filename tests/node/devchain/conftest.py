@@ -1,4 +1,4 @@
-"""Every test of this folder runs on both executors, where they are installed."""
+"""Fixtures that run each test in this directory on every installed executor."""
 
 from collections.abc import AsyncIterator
 from importlib.util import find_spec
@@ -15,7 +15,7 @@ MODULES = {"native": "chandlery_native", "pyevm": "eth"}
 
 @pytest.fixture(params=MODULES, autouse=True)
 def executor(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The executor of this run of the test."""
+    """Select the executor for this run of the test."""
     kind: str = request.param
     if find_spec(MODULES[kind]) is None:
         pytest.skip(f"the executor {kind} is not installed")
@@ -25,21 +25,21 @@ def executor(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture
 def caches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where this test's forks keep what they fetched."""
+    """Redirect the fork cache to a temporary directory."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     return tmp_path
 
 
 @pytest.fixture
 async def origin(caches: Path) -> AsyncIterator[Asker]:
-    """A chain to fork."""
+    """Yield a chain to fork from."""
     async with dev_chain() as ask:
         yield ask
 
 
 @pytest.fixture
 async def door(origin: Asker) -> AsyncIterator[Door]:
-    """A node of that chain, behind a door that counts and lies on demand."""
+    """Yield a proxy for the origin chain that counts requests and injects faults."""
     made = Door(origin)
     await made.open()
     yield made

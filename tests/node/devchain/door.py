@@ -1,4 +1,4 @@
-"""A node behind a door that counts what is asked, and answers wrongly on demand."""
+"""A proxy for a dev chain that counts requests and can return wrong responses."""
 
 import asyncio
 from collections import Counter
@@ -11,11 +11,11 @@ from aiohttp import web
 from tests.node.devchain.asking import Asker
 
 Answer = Callable[[list[dict[str, Any]]], web.Response | None]
-"""From the questions of a request to what is answered instead of the node's."""
+"""A function that maps a request's calls to a replacement response, or to None."""
 
 
 class Door:
-    """Listens on a free port of this machine."""
+    """The proxy server, which listens on a free loopback port."""
 
     def __init__(self, origin: Asker) -> None:
         self._origin = origin
@@ -24,7 +24,7 @@ class Door:
         self.headers: dict[str, str] = {}
         self.instead: Answer | None = None
         self.hold: asyncio.Event | None = None
-        """No answer before it is set."""
+        """If not None, responses are delayed until this event is set."""
         self._held: asyncio.Queue[str] = asyncio.Queue()
         app = web.Application(client_max_size=10**8)
         app.router.add_post("/{tail:.*}", self._answer)
@@ -32,7 +32,6 @@ class Door:
         self.url = ""
 
     async def open(self) -> None:
-        """Listen."""
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0)
         await site.start()
@@ -40,12 +39,11 @@ class Door:
         self.url = f"http://127.0.0.1:{port}"
 
     async def holds(self, method: str) -> None:
-        """Return once a question waits."""
+        """Wait until a request for this method is being held."""
         while await self._held.get() != method:
             pass
 
     async def close(self) -> None:
-        """Nobody answers any more."""
         await self._runner.cleanup()
 
     async def _answer(self, request: web.Request) -> web.Response:

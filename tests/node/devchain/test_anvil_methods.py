@@ -1,4 +1,4 @@
-"""Methods and behaviour that users of anvil rely on."""
+"""Tests of the methods and behaviour that anvil users rely on."""
 
 import asyncio
 import json

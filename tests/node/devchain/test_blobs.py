@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow  # The first blob loads the KZG trusted setup.
 KEY = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 AT = "0x" + "77" * 20
 KEEPS_BLOB = "0x5f495f554a60015500"
-"""BLOBHASH of the first into slot 0, BLOBBASEFEE into slot 1."""
+"""Code that stores the first BLOBHASH in slot 0 and BLOBBASEFEE in slot 1."""
 BLOB = "0x" + "00" * BLOB_BYTES
 SOME_HASH = "0x01" + "5a" * 31
 RICH = "0x" + "ab" * 20
@@ -25,8 +25,9 @@ RICH = "0x" + "ab" * 20
 
 @cache
 def signed_with_a_blob() -> Any:
-    """As web3.py's users make it. eth-account begins its library anew for each part of
-    a signature, seconds each time: here it does so once."""
+    """Sign a blob transaction as web3.py users do. The trusted setup is cached, because
+    eth-account otherwise spends seconds reloading it at each step.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(base, "load_trusted_setup", cache(base.load_trusted_setup))
         fields = {
@@ -44,7 +45,9 @@ def signed_with_a_blob() -> Any:
 
 
 async def in_the_name_of_somebody(ask: Asker, blobs: int, **fields: Any) -> Any:
-    """A receipt of a transaction that names blobs which nobody has to show."""
+    """Send an impersonated blob transaction without blob data and return
+    its receipt.
+    """
     await ask("anvil_impersonateAccount", RICH)
     await ask("anvil_setBalance", RICH, hex(10**24))
     hashes = {"blobVersionedHashes": [SOME_HASH] * blobs}

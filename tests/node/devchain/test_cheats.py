@@ -1,4 +1,4 @@
-"""Edited state, impersonation, snapshots, dumps, and what Hardhat's helpers expect."""
+"""Tests of state edits, impersonation, snapshots, dumps and Hardhat compatibility."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -242,7 +242,7 @@ async def test_time_moves_on_from_the_newest_block_also_when_it_is_ahead(
     ask: Asker,
 ) -> None:
     for _ in range(5):
-        await ask("evm_mine")  # five seconds of chain time, at once
+        await ask("evm_mine")  # Each block advances chain time by one second.
     before = int((await ask.block())["timestamp"], 16)
     await ask("evm_increaseTime", 100)
     await ask("evm_mine")
@@ -278,8 +278,8 @@ async def test_the_node_says_what_it_is() -> None:
 @pytest.mark.parametrize(
     ("coinbase", "runs", "status"),
     [
-        (False, "0x", "0x0"),  # a transfer fails, with its gas
-        (True, "0x00", "0x1"),  # what is paid for gas is lost
+        (False, "0x", "0x0"),  # The transfer fails and uses its gas.
+        (True, "0x00", "0x1"),  # The gas payment is lost.
     ],
 )
 async def test_an_account_may_have_all_ether_there_can_be(
@@ -356,8 +356,8 @@ async def test_what_is_not_there_is_left_out() -> None:
             await ask("evm_setBlockGasLimit", "0x0")
 
 
-# balanceOf: slot 7 + the account's last byte; allowance: slot 9. Both after a look at
-# slot 1, which says whether the token is paused.
+# balanceOf reads slot 7 + the account's last byte, and allowance reads slot 9. Both
+# first read slot 1, which says whether the token is paused.
 TOKEN = code(
     *(1, "SLOAD", "@paused", "JUMPI", 0, "CALLDATALOAD", 224, "SHR"),
     *(0x70A08231, "EQ", "@balance", "JUMPI", 9, "SLOAD", "@tell", "JUMP"),

@@ -14,7 +14,7 @@ ABOVE_THE_CAP = hex(2**24 + 1)
 
 
 async def rules_of(ask):
-    """The hard fork, and whether the gas of a transaction is capped."""
+    """Return the hard fork, and whether transaction gas is capped."""
     fork = (await ask("anvil_nodeInfo"))["hardFork"].lower()
     try:
         assert (await ask.send(to=AT, gas=ABOVE_THE_CAP))["status"] == "0x1"

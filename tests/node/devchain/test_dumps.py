@@ -1,4 +1,4 @@
-"""The state written out, and laid over a chain again."""
+"""Tests of dumping a dev chain's state and loading it into a chain."""
 
 import asyncio
 import gzip
@@ -18,7 +18,7 @@ from tools.devchain_figures import Client
 AT = "0x" + "77" * 20
 TO = "0x" + "11" * 20
 STORES_1 = "0x60015f55"
-CREATION = "0x602a5f526001601ff3"  # of a contract whose code is 0x2a
+CREATION = "0x602a5f526001601ff3"  # This deploys the code 0x2a.
 
 
 @pytest.fixture
@@ -28,12 +28,12 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 def packed(document: Any) -> str:
-    """What `anvil_loadState` takes."""
+    """Encode the document as `anvil_loadState` expects."""
     return "0x" + gzip.compress(json.dumps(document).encode()).hex()
 
 
 def account(**fields: Any) -> dict[str, Any]:
-    """A dump of one account."""
+    """Return a dump with one account."""
     common = {"nonce": 0, "balance": "0x0", "code": "0x", "storage": {}}
     return {"accounts": {AT: {**common, **fields}}}
 
@@ -123,7 +123,7 @@ async def test_accounts_go_on_from_the_higher_nonce(ask: Asker) -> None:
     made = {receipt["contractAddress"] for receipt in (first, second, third)}
     assert len(made) == 3
     assert third["status"] == "0x1"
-    # What was sent is where it was; a nonce of the dump that is ahead counts.
+    # Loading keeps existing transactions, and applies a nonce that is higher.
     found = await ask("eth_getTransactionReceipt", second["transactionHash"])
     assert found == second
     await ask("anvil_loadState", packed(account(nonce=7)))
@@ -139,7 +139,7 @@ async def test_time_goes_on_from_a_later_dump(ask: Asker) -> None:
         await other("anvil_loadState", dump)
         await other("evm_mine")
         assert int((await other.block())["timestamp"], 16) > then
-        # An earlier one changes nothing.
+        # An earlier timestamp in the dump does not move the clock back.
         await other("anvil_loadState", packed({**account(), "block": {"timestamp": 5}}))
         await other("evm_mine")
         assert int((await other.block())["timestamp"], 16) > then

@@ -1,4 +1,4 @@
-"""A fork goes on from another chain: its state, its history, and the way back."""
+"""Tests of forking another chain: its state, its history, and reverting."""
 
 from pathlib import Path
 from typing import Any
@@ -14,9 +14,9 @@ from tests.node.execution.assembler import code, initcode
 COUNTER = code(
     0, "SLOAD", 1, "ADD", 0, "SSTORE", 0, "SLOAD", 0, "MSTORE", 32, 0, "LOG0"
 )
-"""One more at each call, and an event that says how many."""
+"""A contract that increments a counter on each call and logs the new value."""
 LATEST_HASH = code(1, "NUMBER", "SUB", "BLOCKHASH", 0, "MSTORE", 32, 0, "RETURN")
-# Each slot says where the next one is; a zero ends the way, as does what is not known.
+# Each slot holds the number of the next one. A zero or unknown value ends the walk.
 WALKER = code(
     *(0, ":on", "DUP1", "SLOAD", "DUP1", "ISZERO", "@end", "JUMPI", "SWAP1", "POP"),
     *("@on", "JUMP", ":end", "POP", 0, "MSTORE", 32, 0, "RETURN"),

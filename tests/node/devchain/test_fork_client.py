@@ -1,4 +1,4 @@
-"""What a fork says of a node that does not give what is needed."""
+"""Tests of the errors that a fork reports when its upstream node fails."""
 
 import asyncio
 import logging
@@ -31,7 +31,7 @@ STATE = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
 
 @pytest.fixture(autouse=True)
 def executor(monkeypatch: pytest.MonkeyPatch) -> str:
-    """One is enough: they never see the node."""
+    """Use one executor, because executors never contact the upstream node."""
     monkeypatch.setattr(asking, "EXECUTOR", ["pyevm"])
     return "pyevm"
 
@@ -43,7 +43,7 @@ def quick(door: Door, **more: Any) -> ForkSettings:
 
 
 def errors(code: int, message: str, methods: tuple[str, ...] = STATE) -> Answer:
-    """An error for each question, where one of them is of these methods."""
+    """Return a responder that fails a whole batch if it has one of these methods."""
 
     def answer(questions: list[dict[str, Any]]) -> web.Response | None:
         if not any(question["method"] in methods for question in questions):
@@ -233,7 +233,9 @@ async def test_a_damaged_cache_is_made_anew(
 async def test_who_closes_a_chain_does_not_wait_for_the_node(
     origin: Asker, door: Door
 ) -> None:
-    """The node answers after the test; the call ends at once, with the reason."""
+    """Closing fails the pending call with a reason, although upstream
+    never responds.
+    """
     never = asyncio.Event()
     async with dev_chain(fork=quick(door)) as ask:
         door.hold = never
@@ -257,7 +259,7 @@ async def test_a_server_that_began_anew_is_looked_at_again(
     counter = await deployed(origin, code(1, 0, "SSTORE"))
     async with dev_chain(fork=quick(door, block=1)) as ask:
         await ask.send(to=counter)
-    for file in caches.rglob("*.sqlite*"):  # as if this process were younger
+    for file in caches.rglob("*.sqlite*"):  # Make the cache files look older.
         os.utime(file, (1, 1))
     await origin("anvil_rollback", 1)
     await origin("evm_increaseTime", 100)

@@ -1,4 +1,4 @@
-"""A fork begins at a transaction, also of chains that count blocks in their own way."""
+"""Tests of forking at a transaction, and of chains with their own block numbering."""
 
 import shutil
 from pathlib import Path
@@ -35,7 +35,7 @@ def at(door: Door, transaction: str, **more: Any) -> ForkSettings:
 
 
 async def one_block(origin: Asker, counter: str) -> list[str]:
-    """A transaction of every type that counts, all in one block."""
+    """Mine one block with a counter call of every transaction type."""
     keys = origin.node.keys
     forms: list[dict[str, Any]] = [
         {"gasPrice": 9 * GWEI, "chainId": None},
@@ -158,7 +158,7 @@ async def test_what_cannot_run_here_is_passed_over(origin: Asker, door: Door) ->
     sent = await one_block(origin, counter)
 
     def as_a_rollup(questions: list[dict[str, Any]]) -> web.Response | None:
-        """Its own transaction first, then one with blobs."""
+        """Serve a block with a rollup's system transaction, then a blob transaction."""
         if questions[0]["method"] != "eth_getBlockByHash":
             return None
         block = {**told, "transactions": [dict(tx) for tx in told["transactions"]]}
@@ -189,15 +189,15 @@ async def test_it_says_what_is_wrong_with_the_transaction(door: Door) -> None:
         at(door, NOWHERE, block=3)
 
 
-# On a fork of Arbitrum contracts count the blocks of the chain below, as there.
+# On a fork of Arbitrum, as on Arbitrum itself, contracts see L1 block numbers.
 
 TELLER = code("NUMBER", "DUP1", 0, "SSTORE", 0, "MSTORE", 32, 0, "RETURN")
-"""Stores and tells the number."""
+"""A contract that stores and returns the block number."""
 BELOW = 1_000
 
 
 async def as_arbitrum(origin: Asker, door: Door) -> None:
-    """Have the newest block name one of the chain below."""
+    """Make the latest block report an L1 block number."""
     newest = {**await origin.block(), "l1BlockNumber": hex(BELOW)}
 
     def named(questions: list[dict[str, Any]]) -> web.Response | None:

@@ -1,4 +1,4 @@
-"""The rules of hard forks on a dev chain, and contracts above the usual size."""
+"""Tests of hard fork rules and of oversized contracts on a dev chain."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ SINCE = {PUSH0: Hardfork.SHANGHAI, MCOPY: Hardfork.CANCUN, CLZ: Hardfork.OSAKA}
 
 @pytest.fixture(params=list(Hardfork), ids=lambda fork: fork.label)
 def fork(request: pytest.FixtureRequest) -> Hardfork:
-    """Every one."""
+    """Run the test once per hard fork."""
     found: Hardfork = request.param
     return found
 
@@ -39,7 +39,7 @@ async def test_gas_is_that_of_the_fork(fork: Hardfork) -> None:
         paid = await ask.send(to=AT, data=data)
         floor = 40 if fork >= Hardfork.PRAGUE else 16
         assert int(paid["gasUsed"], 16) == 21_000 + 1_000 * floor
-        # STOP, and nothing else that costs gas: 32 words of initcode.
+        # These 32 words of initcode stop immediately, so execution costs no gas.
         made = await ask.send(data="0x" + "00" * 1_024)
         initcode = 64 if fork >= Hardfork.SHANGHAI else 0
         usual = 53_000 + 1_024 * 4 + initcode
@@ -64,7 +64,7 @@ async def test_what_a_node_says_of_its_rules_fits(fork: Hardfork) -> None:
         assert ("P256VERIFY" in current["precompiles"]) == (fork >= Hardfork.OSAKA)
         if beacon:
             assert await ask("eth_getCode", beacon, "latest") != "0x"
-        # sha256 of nothing, from the precompile that everybody has.
+        # Every fork has the SHA-256 precompile. Here it hashes empty input.
         found = await ask("eth_call", {"to": "0x" + f"{2:040x}"}, "latest")
         assert found.startswith("0xe3b0c442")
 
@@ -89,7 +89,7 @@ async def test_a_transaction_has_a_limit_of_its_own_since_osaka(fork: Hardfork) 
 
 
 def creating(size: int) -> str:
-    """Initcode that deploys so many zeros: PUSH3 size PUSH1 0 RETURN."""
+    """Return initcode that deploys `size` zero bytes: PUSH3 size PUSH1 0 RETURN."""
     return f"0x62{size:06x}6000f3"
 
 

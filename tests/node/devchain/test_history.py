@@ -1,4 +1,4 @@
-"""A chain is what it was before: after a revert, a restart, or from a given state."""
+"""Tests of restoring a dev chain after a revert or restart, or from a given state."""
 
 import json
 import logging
@@ -14,11 +14,13 @@ from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 RICH = "0x" + "77" * 20
 CREATION = "0x602a5f526001601ff3"
-"""Of a contract whose code is 0x2a."""
+"""Initcode that deploys the code 0x2a."""
 
 
 async def deploy(ask: Asker) -> str:
-    """What fixtures of a wider scope do: a contract, an edit, blocks of another id."""
+    """Act like a wider-scoped fixture: deploy, edit a balance and change the
+    chain id.
+    """
     receipt = await ask.send(data=CREATION)
     await ask("anvil_setBalance", RICH, "0x5")
     await ask("anvil_setChainId", 5)
@@ -81,14 +83,14 @@ async def test_a_chain_that_cannot_be_brought_back_says_what_to_do(
             await checkpoints.restore(kept)
 
 
-# A dev chain in a directory goes on where it was.
+# A dev chain stored in a directory resumes after a restart.
 
 AT, TO = "0x" + "77" * 20, "0x" + "11" * 20
 STORES_1 = "0x60015f5500"
 
 
 async def look(ask: Asker) -> list[Any]:
-    """What a client can see."""
+    """Return the chain's state as a client sees it."""
     answers = [
         await ask("eth_getBlockByNumber", hex(number), True)
         for number in range(await ask.height() + 1)
@@ -192,7 +194,7 @@ async def test_a_block_that_does_not_follow_is_damage(tmp_path: Path) -> None:
     assert "genesis" in json.loads(first)
 
 
-# What users of anvil begin their chain with.
+# These tests cover the initial states that anvil users start a chain with.
 
 STRANGER = "0x" + "55" * 20
 

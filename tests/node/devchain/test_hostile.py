@@ -1,4 +1,4 @@
-"""Bad parameters and many clients at once leave a dev chain in order."""
+"""Tests that a dev chain withstands bad parameters and concurrent clients."""
 
 import asyncio
 import itertools
@@ -54,7 +54,7 @@ INTERNAL = -32603
 
 
 async def code_of(ask: Asker, method: str, params: list[Any]) -> int:
-    """The code of the error that it answers with, 0 for a result."""
+    """Return the call's error code, or 0 if it succeeds."""
     try:
         await ask(method, *params)
     except Asked as error:
@@ -63,7 +63,7 @@ async def code_of(ask: Asker, method: str, params: list[Any]) -> int:
 
 
 async def dev_methods() -> list[str]:
-    """Every method, each dev method under one of its names."""
+    """Return all method names, without the aliases of dev methods."""
     async with dev_chain() as ask:
         names = sorted(ask.node.dispatcher.methods)
     kept = [name for name in names if not name.startswith(("evm_", "hardhat_"))]
@@ -83,26 +83,24 @@ async def test_no_parameters_break_a_method(method: str) -> None:
         some += [[AT, a, b] for a, b in itertools.product(VALUES[4:12], repeat=2)]
         broken = [p for p in ([], *some) if await code_of(ask, method, p) == INTERNAL]
         assert broken == []
-        # Whatever was set, the chain goes on.
+        # The chain still works after all those calls.
         await ask("anvil_reset")
         await ask("evm_mine")
         assert await ask.height() == 1
 
 
-# Many clients at once: every transaction is in a block in the end.
-#
-# Each client has an account of its own and takes turns at one that all share, so that
-# the shared nonces arrive in any order and some wait for others.
+# With concurrent clients, every transaction must eventually be mined. Each client uses
+# its own account and a shared one, whose nonces therefore arrive out of order.
 
 CLIENTS = 8
 TURNS = {"native": (300, 200), "pyevm": (30, 20)}
-"""Transactions of each client: from its own account, from the shared one."""
+"""Number of transactions per client: from its own account, and from the shared one."""
 TO = b"\x11" * 20
 CHUNK = 50
 
 
 def payment(key: PrivateKey, nonce: int) -> str:
-    """A transfer of 1 wei, signed."""
+    """Return a signed transfer of 1 wei."""
     numbers = (CHAIN_ID, nonce, 10**9, 10**11, 21_000)
     fields: list[rlp.Item] = [*map(rlp.from_int, numbers), TO, b"\x01", b"", []]
     signature = key.sign(keccak256(b"\x02" + rlp.encode(fields)))
@@ -112,7 +110,7 @@ def payment(key: PrivateKey, nonce: int) -> str:
 
 
 def plan(own_turns: int, shared_turns: int) -> list[list[str]]:
-    """What each client sends, one after the other."""
+    """Return each client's transactions, in sending order."""
     shared, *own = derive_accounts()
     plans = []
     for at in range(CLIENTS):

@@ -1,4 +1,4 @@
-"""What a dev chain's log says."""
+"""Tests of a dev chain's log output."""
 
 import asyncio
 import logging
@@ -17,7 +17,7 @@ OUTER = "0x" + "78" * 20
 
 
 def reverting(output: bytes) -> str:
-    """Code that reverts with the output."""
+    """Return code that reverts with the given output."""
     size = len(output)
     copy = f"60{size:02x}600b5f3960{size:02x}5ffd" + "00" * 1
     assert len(bytes.fromhex(copy)) == 11
@@ -31,7 +31,7 @@ async def test_a_failed_transaction_is_explained(
     reason = bytes.fromhex("08c379a0") + encode(["string"], ["out of wax"])
     async with dev_chain() as ask:
         await ask("anvil_setCode", AT, reverting(reason))
-        # Calls AT and reverts with what it said.
+        # This code calls AT and reverts with its return data.
         outer = "5f5f5f5f5f73" + "77" * 20 + "5af13d5f5f3e3d5ffd"
         await ask("anvil_setCode", OUTER, "0x" + outer)
         receipt = await ask.send(to=OUTER, gas="0x20000")
@@ -66,7 +66,7 @@ async def test_logging_can_be_switched_off(caplog: pytest.LogCaptureFixture) -> 
     assert "block 2: 1 transactions" in caplog.text
 
 
-# A failure is told of the call in which it began.
+# A failure is attributed to the call in which it originated.
 
 
 def failed(output: str, *calls: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""When a dev chain seals, and what time its blocks have."""
+"""Tests of when a dev chain seals blocks, and of their timestamps."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,7 +13,7 @@ TO = "0x" + "11" * 20
 
 
 async def signed(ask: Asker, at: int) -> str:
-    """1 wei from an account, signed but not sent."""
+    """Return a signed, unsent transfer of 1 wei from the account at index `at`."""
     request = {"from": ask.accounts[at], "to": TO, "value": "0x1"}
     raw: str = (await ask("eth_signTransaction", request))["raw"]
     return raw
@@ -84,7 +84,7 @@ async def test_dropped_transactions_are_never_sealed(ask: Asker) -> None:
     assert await ask("anvil_dropTransaction", sent) == sent
     assert await ask("anvil_dropTransaction", sent) is None
     again = await ask("eth_sendTransaction", request)
-    # Hardhat's network-helpers 3 take nothing but a boolean.
+    # Version 3 of Hardhat's network-helpers accepts only a boolean result.
     assert await ask("hardhat_dropTransaction", again) is True
     assert await ask("hardhat_dropTransaction", again) is False
     await ask("eth_sendTransaction", request)

@@ -1,4 +1,4 @@
-"""Transactions without a nonce, and those without a chain id."""
+"""Tests of sending transactions without a nonce or without a chain id."""
 
 import asyncio
 import threading
@@ -18,9 +18,9 @@ TO = "0x" + "11" * 20
 STRANGER = "0x" + "ab" * 20
 REVERTS = "0x" + "77" * 20
 LOOPS = "0x" + "88" * 20
-CREATION = "0x602a5f526001601ff3"  # of a contract whose code is 0x2a
+CREATION = "0x602a5f526001601ff3"  # This deploys the code 0x2a.
 ESTIMATED = {"gas": None}
-"""Takes time while the others go on."""
+"""Omitting the gas forces an estimate, during which other requests proceed."""
 
 
 @pytest.fixture
@@ -31,14 +31,14 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 async def at_once(ask: Asker, *requests: dict[str, Any]) -> list[Any]:
-    """The hash, or the error, of each request; all are sent at the same moment."""
+    """Send the requests concurrently and return the hash or error of each."""
     common = {"from": ask.accounts[0], "to": TO, "gas": "0x186a0"}
     sends = [ask("eth_sendTransaction", {**common, **request}) for request in requests]
     return await asyncio.gather(*sends, return_exceptions=True)
 
 
 async def nonces(ask: Asker, sent: list[str]) -> list[int]:
-    """Of transactions that are in a block."""
+    """Return the nonces of these mined transactions."""
     receipts = [await ask("eth_getTransactionReceipt", at) for at in sent]
     assert [receipt["status"] for receipt in receipts] == ["0x1"] * len(sent)
     found = [await ask("eth_getTransactionByHash", at) for at in sent]

@@ -1,9 +1,9 @@
-"""What compilers write is the same for both executors: one is enough here."""
+"""Use one executor here, because compiler output does not depend on the executor."""
 
 import pytest
 
 
 @pytest.fixture(autouse=True)
 def executor() -> str:
-    """That of `asking.EXECUTOR` by itself."""
+    """Return the default of `asking.EXECUTOR`."""
     return "pyevm"

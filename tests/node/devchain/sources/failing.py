@@ -1,14 +1,14 @@
-"""Random Solidity contracts whose statements fail for some numbers.
+"""A generator of random Solidity contracts whose statements fail for some inputs.
 
-Small numbers and few texts, so that many statements are equal: an optimizer keeps one
-of several equal pieces of code.
+It uses small numbers and few strings, so that many statements are identical and the
+optimizer merges their code.
 """
 
 from collections.abc import Sequence
 from random import Random
 
 NUMBERS = 13
-"""A function fails, if at all, for one below this."""
+"""Functions fail only for inputs below this number."""
 TEXTS = (
     "x",
     "too little",
@@ -50,7 +50,7 @@ STATEMENTS = (
     'require({v}, "{text}");',
 )
 AROUND = (
-    "unchecked {{",  # it cannot be nested
+    "unchecked {{",  # Solidity does not allow nesting this block.
     "for (uint {v}; {v} < 2; {v}++) {{",
     "if (x > {k}) {{",
     "for (uint {v} = 2; {v} > 0;) {{\n  {v}--;",
@@ -82,14 +82,14 @@ STATE = """  error Bad();
 
 
 class Writer:
-    """Writes one contract."""
+    """A generator of one contract."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
         self._names = 0
 
     def contract(self) -> str:
-        """Its functions that others call are f0, f1, ..."""
+        """Return the source of a contract with external functions f0, f1, ..."""
         count = self._random.randint
         modifiers = [f"q{at}" for at in range(count(0, 2))]
         inner = [f"g{at}" for at in range(count(0, 4))]
@@ -114,7 +114,7 @@ class Writer:
         return f" {self._random.choice(known)}(x)" if is_used else ""
 
     def _lines(self, calls: Sequence[str], count: int, depth: int = 0) -> list[str]:
-        """So many statements; `calls` are functions that they may call."""
+        """Return `count` statements, which may call the functions in `calls`."""
         lines = []
         for _ in range(count):
             if depth < 2 and self._random.random() < 0.15:

@@ -1,4 +1,4 @@
-"""An optimizer changes no line: random contracts, compiled by solc in several ways."""
+"""Tests that solc's optimizer settings do not change the source line of a failure."""
 
 import json
 import os
@@ -24,7 +24,7 @@ TIMEOUT_S = 300
 
 
 def compiled(sources: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The build-info of these sources."""
+    """Compile the sources and return the build-info."""
     node, packages = javascript("foundry")
     selection = {"*": {"*": ["abi", *CODES]}}
     asked = {
@@ -45,12 +45,12 @@ def compiled(sources: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[st
 
 
 def failures(folder: Path, build: Mapping[str, Any]) -> dict[str, str | None]:
-    """Every call that fails, with its line."""
+    """Return the source line of each failing call."""
     (folder / "build.json").write_text(json.dumps(build))
     found = {}
     with chandlery.DevChain(folder) as chain:
         for path in build["input"]["sources"]:
-            chain.deploy(f"{path}:Other")  # so that its lines are known
+            chain.deploy(f"{path}:Other")  # Deploying it registers its source map.
             contract = chain.deploy(f"{path}:Failing")
             for name in filter(lambda name: name.startswith("f"), dir(contract)):
                 for number in range(NUMBERS):

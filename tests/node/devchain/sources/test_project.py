@@ -1,4 +1,4 @@
-"""Contracts, interfaces and source lines in what Foundry and Hardhat leave."""
+"""Tests of reading contracts, ABIs and source lines from Foundry and Hardhat output."""
 
 import json
 from pathlib import Path
@@ -35,7 +35,7 @@ def write(path: Path, content: Any) -> None:
 
 
 def foundry(root: Path) -> None:
-    """As `forge build` leaves it: an index names the files that artifacts number."""
+    """Write the output of `forge build`, whose index maps source ids to files."""
     ids = BUILD["output"]["sources"]
     paths = {str(entry["id"]): path for path, entry in ids.items()}
     digests = {
@@ -50,7 +50,9 @@ def foundry(root: Path) -> None:
 
 
 def hardhat(root: Path, **more: str) -> None:
-    """The artifact of one contract; its lines are in the build-info."""
+    """Write a Hardhat artifact for one contract. Its source map is in
+    the build-info.
+    """
     codes = {name: f"0x{code['object']}" for name, code in CODES.items()}
     own = {"contractName": "Box", "sourceName": BOX, "abi": ENTRY["abi"], **codes}
     write(root / "artifacts/src/Box.sol/Box.json", {**own, **more})
@@ -65,7 +67,9 @@ def hardhat_2(root: Path) -> None:
 
 
 def hardhat_3(root: Path) -> None:
-    """Its build-info is two files, in which sources have other names."""
+    """Write Hardhat 3 output, which splits the build-info in two and
+    renames sources.
+    """
     hardhat(root, _format="hh3-artifact-1", buildInfoId="solc-1")
     names = {path: f"project/{path}" for path in SOURCES}
     given = {names[path]: source for path, source in SOURCES.items()}
@@ -157,7 +161,7 @@ def test_a_source_without_a_project_is_told_with_a_command_that_works(
         Project(tmp_path).find("Lid")
 
 
-# Interfaces decode what contracts are given and what they say.
+# ABIs decode the inputs and outputs of contracts.
 
 ALICE = "0x" + "a1" * 20
 
@@ -230,11 +234,11 @@ def test_values_steer_no_terminal_and_fill_no_screen() -> None:
     assert shown(bytes(9_999)).endswith("(9,999 bytes)")
 
 
-# Which instructions of an optimizer's code have a position of their own.
+# These tests check which optimized instructions have an unambiguous source position.
 
 
 def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) -> str:
-    """Program counters; `marks` are those of the source map."""
+    """Return the ambiguous program counters. `marks` come from the source map."""
     found = unclear_counters(list(instructions_of(raw)), marks, helpers)
     return " ".join(map(str, sorted(found)))
 

@@ -1,6 +1,6 @@
-"""Lines of Solidity contracts, from every file that tools leave them in.
+"""Tests of reading Solidity source lines from each supported compiler output format.
 
-`build_info.json` is a build-info file: solc 0.8.39 made it of the sources in it.
+`build_info.json` was produced by solc 0.8.39 from the sources that it contains.
 """
 
 import json
@@ -35,7 +35,7 @@ def build() -> dict[str, Any]:
 def project(
     build: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Path:
-    """A folder with the sources, for files that do not hold them."""
+    """Write the sources to a directory, for formats that do not embed them."""
     for path, source in build["input"]["sources"].items():
         (tmp_path / path).parent.mkdir(exist_ok=True)
         (tmp_path / path).write_bytes(source["content"].encode())
@@ -44,7 +44,9 @@ def project(
 
 
 def combined(build: dict[str, Any]) -> dict[str, Any]:
-    """As `solc --combined-json abi,bin,srcmap,bin-runtime,srcmap-runtime` writes it."""
+    """Convert to the output of `solc --combined-json
+    abi,bin,srcmap,bin-runtime,srcmap-runtime`.
+    """
     contracts = {}
     for path, entries in build["output"]["contracts"].items():
         for name, entry in entries.items():
@@ -60,7 +62,7 @@ def combined(build: dict[str, Any]) -> dict[str, Any]:
 
 
 def artifact(build: dict[str, Any]) -> dict[str, Any]:
-    """As `forge build` writes out/Box.sol/Box.json."""
+    """Convert to the out/Box.sol/Box.json that `forge build` writes."""
     entry = build["output"]["contracts"][BOX]["Box"]
     target = {"settings": {"compilationTarget": {BOX: "Box"}}}
     return {"abi": entry["abi"], **entry["evm"], "metadata": target, "id": 0}
@@ -117,8 +119,9 @@ async def test_a_deployed_contract_is_known_and_its_failure_has_a_line(
 
 
 async def test_code_that_statements_share_has_the_right_line_or_none() -> None:
-    """Each number in these contracts makes one statement fail; solc's optimizer keeps
-    one end for several, for small code and by way of its intermediate language."""
+    """Each input makes one statement fail. solc merges the failure paths of several
+    statements when it optimizes for size or compiles via IR.
+    """
     build = json.loads(SHARED_CODE.read_text())
     sources, found = Sources.read([SHARED_CODE]), []
     async with dev_chain() as ask:

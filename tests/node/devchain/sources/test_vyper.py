@@ -1,4 +1,4 @@
-"""A failure is shown with the line of the Vyper source that it began at."""
+"""Tests that a failure is shown with the Vyper source line where it originated."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ ASSERTED, SUBTRACTED = 11, 12
 
 @pytest.fixture(scope="module")
 def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the compiler says of the source."""
+    """Compile the source and return the path of the output."""
     pytest.importorskip("vyper", reason="the compiler is not installed")
     folder = tmp_path_factory.mktemp("sources")
     (folder / "limit.vy").write_text(SOURCE)
