@@ -98,7 +98,7 @@ async def test_a_signature_is_for_the_nonce_after_what_was_sent(ask: Asker) -> N
     first, signed = await asyncio.gather(
         ask("eth_sendTransaction", request), ask("eth_signTransaction", request)
     )
-    # What is signed and given back at the same moment as another send comes first.
+    # A raw transaction submitted concurrently with another send keeps its nonce.
     second, third = await asyncio.gather(
         ask("eth_sendRawTransaction", signed["raw"]),
         ask("eth_sendTransaction", {**request, "gas": "0x5208"}),
@@ -115,7 +115,7 @@ async def test_who_is_refused_in_anothers_block_is_told_so(ask: Asker) -> None:
     for sender in (
         other,
         contract,
-    ):  # neither can be sealed yet; the first one goes first
+    ):  # Neither can be sealed yet, and they must keep their order.
         request = {"from": sender, "to": TO, "gas": "0x5208"}
         sends.append(asyncio.create_task(ask("eth_sendTransaction", request)))
         for _ in range(3):
@@ -174,12 +174,12 @@ async def test_turns_are_forgotten_with_their_last_user() -> None:
     assert not turns._locks
 
 
-# Some contracts have one address on every chain (ERC-1820, EIP-2470): a transaction
-# without a chain id deploys them, with a signature that nobody made (Nick's method).
+# Some contracts have the same address on every chain (ERC-1820, EIP-2470). They are
+# deployed by a transaction with no chain id and a made-up signature (Nick's method).
 
 GAS, PRICE = 100_000, 100 * 10**9
 FIELDS = [b"", rlp.from_int(PRICE), rlp.from_int(GAS), b"", b""]
-UNPROTECTED_CREATION = bytes.fromhex("602a5f526001601ff3")  # of the code 0x2a
+UNPROTECTED_CREATION = bytes.fromhex("602a5f526001601ff3")  # deploys the code 0x2a
 SIGNED = bytes.fromhex("1820" * 16)
 RAW = rlp.encode([*FIELDS, UNPROTECTED_CREATION, b"\x1b", SIGNED, SIGNED])
 

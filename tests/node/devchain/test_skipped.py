@@ -1,4 +1,4 @@
-"""Millions of empty blocks are mined in one call."""
+"""Tests of mining millions of empty blocks in one call."""
 
 from itertools import pairwise
 

@@ -1,4 +1,4 @@
-"""Traces as text: the tree of calls, and what contracts print."""
+"""Tests of text traces: call trees and the console output of contracts."""
 
 import logging
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from tests.node.devchain.asking import Asker, dev_chain
 
-# The tree of a transaction's calls, as people read it.
+# These tests cover the human-readable call tree of a transaction.
 
 SHOP, OTHER, PAYER = (Address(bytes((at,)) * 20) for at in (0x11, 0x22, 0x33))
 CODE = bytes(range(1, 40))
@@ -116,23 +116,23 @@ def test_amounts_are_exact() -> None:
     assert amount(999) == "999 wei"
 
 
-# What contracts print is read as their authors meant it.
+# These tests cover the decoding of console output.
 
 PRINTER, CALLER = "0x" + "77" * 20, "0x" + "78" * 20
-# Hands its calldata to the console.
+# This code forwards its calldata to the console address.
 PRINTS = "0x365f5f375f5f365f73" + "00" * 9 + b"console.log".hex() + "5afa00"
-# Calls PRINTER with the same, then reverts.
+# This code forwards its calldata to PRINTER, then reverts.
 FAILS_AFTER = "0x365f5f375f5f365f5f73" + "77" * 20 + "5af15f5ffd"
 
 
 def logged(types: Sequence[str], *values: Any, names: str = "") -> bytes:
-    """The call of console.log with these values."""
+    """Return the calldata of console.log with these values."""
     signature = f"log({names or ','.join(types)})"
     return keccak256(signature.encode())[:4] + encode_abi(types, values)
 
 
 def by_vyper(kinds: str, *values: Any) -> bytes:
-    """What `print(...)` of Vyper calls."""
+    """Return the calldata that Vyper's `print(...)` sends."""
     payload = encode_abi(kinds[1:-1].split(","), values)
     return logged(["string", "bytes"], kinds, payload)
 
@@ -182,7 +182,7 @@ async def test_what_transactions_and_calls_print_is_told_and_logged(
             lambda news: told.extend(news[1].printed)
         )
         await ask.send(to=PRINTER)
-        assert not ask.node.report.explainer.prints  # nobody pays for traces yet
+        assert not ask.node.report.explainer.prints  # Tracing is not enabled yet.
         await ask("anvil_setCode", PRINTER, PRINTS)
         await ask("anvil_setCode", CALLER, FAILS_AFTER)
         await say(ask, PRINTER, "in a transaction", "eth_sendTransaction")

@@ -1,4 +1,4 @@
-"""EIP-712 digests, beside those of eth_account where it has them."""
+"""Tests of EIP-712 digests, compared with eth_account where it supports the input."""
 
 import json
 from random import Random
@@ -40,19 +40,19 @@ MAIL = {"from": COW, "to": BOB, "contents": "Hello, Bob!"}
 
 
 def document(**changes: Any) -> dict[str, Any]:
-    """The standard's example, changed."""
+    """Return the example from EIP-712 with `changes` applied."""
     whole = {"types": TYPES, "primaryType": "Mail", "domain": DOMAIN, "message": MAIL}
     return {**whole, **changes}
 
 
 def with_type(kind: str, value: Any) -> dict[str, Any]:
-    """A message of one value."""
+    """Return a typed message with a single field."""
     types = {**TYPES, "Only": [{"name": "value", "type": kind}]}
     return document(types=types, primaryType="Only", message={"value": value})
 
 
 def expected(data: dict[str, Any]) -> bytes:
-    """By eth_account's parts, which take the primary type from us."""
+    """Compute the digest with eth_account's helpers, using the given primary type."""
     types = data["types"]
     parts = [hash_struct("EIP712Domain", types, data["domain"])]
     if data["primaryType"] != "EIP712Domain":

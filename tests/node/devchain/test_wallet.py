@@ -1,4 +1,6 @@
-"""The ten accounts: known keys, signatures, transactions filled and sent."""
+"""Tests of the ten dev accounts: their keys, signing, and filling and sending
+transactions.
+"""
 
 import json
 from collections.abc import AsyncIterator
@@ -12,7 +14,7 @@ from chandlery.node.devchain.accounts import derive_accounts
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 TO = "0x" + "11" * 20
-REVERTS = "0x62666f6f5f526003601dfd"  # with the bytes "foo"
+REVERTS = "0x62666f6f5f526003601dfd"  # It reverts with the bytes "foo".
 DEPLOYER = "0x4e59b44847b379578588920ca78fbf26c0b4956c"
 
 
@@ -59,7 +61,7 @@ async def test_typed_data_is_signed(ask: Asker) -> None:
         "message": {"amount": 3},
     }
     signed = await ask("eth_signTypedData_v4", ask.accounts[2], message)
-    # As ethers and wallets send it: the object as text, numbers as text in it.
+    # ethers and wallets send the object as a JSON string, with numbers as strings.
     worded = json.dumps({**message, "message": {"amount": "3"}})
     assert await ask("eth_signTypedData_v4", ask.accounts[2], worded) == signed
     signable = encode_typed_data(full_message=message)

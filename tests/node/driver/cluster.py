@@ -1,8 +1,8 @@
-"""Whole drivers on real stores and the reference executor, joined by a mesh in memory.
+"""A cluster of real drivers, stores and reference executors on an in-memory mesh.
 
-The mesh delivers on the loop, in order, and encodes every consensus message, as the
-real one does; links can be cut. A node can be killed (nothing is closed properly but
-its file handles) and started again on its directory.
+Like the real mesh, this one delivers in order on the event loop and encodes every
+consensus message. Tests can cut links, kill a node (only its file handles are closed)
+and restart it from its directory.
 """
 
 import asyncio
@@ -67,18 +67,18 @@ SETTINGS = DriverSettings(
     disk_retry_ms=20,
 )
 PATIENT = replace(SETTINGS, sync_timeout_ms=1_000 * DEADLINE_S // 2)
-"""For tests that look at reports: no peer is reported because the machine was slow."""
+"""Settings with a long sync timeout, so a slow machine causes no peer reports."""
 PAYEE = Address(b"\x5a" * 20)
 CUSTOMERS = [PrivateKey(bytes([7]) * 31 + bytes([n])) for n in range(1, 5)]
 
 
 def key_of(number: int) -> PrivateKey:
-    """The key of a validator, the same in every run."""
+    """Return a validator's deterministic key."""
     return PrivateKey(bytes([9]) * 31 + bytes([number + 1]))
 
 
 def genesis_of(validators: int, consensus: ConsensusConfig = FAST) -> Genesis:
-    """A network of so many validators with rich customers."""
+    """Return a genesis with this many validators and with funded customers."""
     return make_genesis(
         chain_id=CHAIN_ID,
         validators=[key_of(n).address for n in range(validators)],
@@ -91,7 +91,7 @@ def genesis_of(validators: int, consensus: ConsensusConfig = FAST) -> Genesis:
 def transfer(
     customer: int, nonce: int, wei: int = 1, tip: int = 1, max_fee: int = 10**12
 ) -> bytes:
-    """A signed payment to an address that nobody holds."""
+    """Return a signed transfer to an address that has no known key."""
     signed = Account.sign_transaction(
         {
             "type": 2,
@@ -109,12 +109,12 @@ def transfer(
 
 
 async def inline(work: Callable[[], object]) -> object:
-    """A lane that runs at once."""
+    """Run the work immediately instead of on a worker thread."""
     return work()
 
 
 class Hub:
-    """All meshes of a cluster, and which links are cut."""
+    """The registry of a cluster's meshes and of its cut links."""
 
     def __init__(self, domain: SigningDomain) -> None:
         self.domain = domain
@@ -122,10 +122,10 @@ class Hub:
         self.cut: set[tuple[Address, Address]] = set()
         self.drop: Callable[[Address, Address, WireMessage], bool] = _keep
         self.round_trips_ms: dict[Address, int] = {}
-        """To each node, as far as it is known."""
+        """The round-trip time to each node, where known."""
 
     def join(self, mesh: "Mesh") -> None:
-        """Connect to all that are there."""
+        """Connect the mesh to all others, except over cut links."""
         self.meshes[mesh.own] = mesh
         for other in list(self.meshes.values()):
             if other is not mesh and (mesh.own, other.own) not in self.cut:
@@ -133,20 +133,20 @@ class Hub:
                 other.connect(mesh)
 
     def leave(self, own: Address) -> None:
-        """Everybody loses the connection."""
+        """Disconnect the node from all its peers."""
         gone = self.meshes.pop(own)
         for other in self.meshes.values():
             other.disconnect(gone)
 
     def part(self, one: Address, other: Address) -> None:
-        """Cut a link, both ways."""
+        """Cut a link in both directions."""
         self.cut |= {(one, other), (other, one)}
         if one in self.meshes and other in self.meshes:
             self.meshes[one].disconnect(self.meshes[other])
             self.meshes[other].disconnect(self.meshes[one])
 
     def heal(self) -> None:
-        """All links are back."""
+        """Restore all links."""
         self.cut.clear()
         for mesh in list(self.meshes.values()):
             self.join(mesh)
@@ -157,7 +157,7 @@ def _keep(_: Address, __: Address, ___: WireMessage) -> bool:
 
 
 class Mesh:
-    """One node's `Network`."""
+    """An in-memory `Network` for one node."""
 
     def __init__(self, own: Address, hub: Hub) -> None:
         self.own = own
@@ -169,18 +169,20 @@ class Mesh:
         self.admitted: list[tuple[Address, ...]] = []
 
     def connect(self, other: "Mesh") -> None:
-        """Called for both ends."""
+        """Open this end of a connection. The hub calls this on both ends."""
         if other.own not in self.connected:
             self.connected[other.own] = other
             asyncio.get_running_loop().call_soon(self._on_connected, other.own)
 
     def disconnect(self, other: "Mesh") -> None:
-        """Called for both ends."""
+        """Close this end of a connection. The hub calls this on both ends."""
         if self.connected.pop(other.own, None) and self.inbox:
             self.inbox.on_disconnected(other.own)
 
     def send(self, peer: Address, message: WireMessage) -> None:
-        """Deliver soon, if connected and not dropped."""
+        """Schedule delivery, unless the peer is disconnected or the message
+        is dropped.
+        """
         other = self.connected.get(peer)
         if other is None or self.hub.drop(self.own, peer, message):
             return
@@ -190,26 +192,23 @@ class Mesh:
         asyncio.get_running_loop().call_soon(other.deliver, self.own, message)
 
     def broadcast(self, message: WireMessage) -> None:
-        """Deliver to every peer."""
         for peer in list(self.connected):
             self.send(peer, message)
 
     def deliver(self, peer: Address, message: WireMessage) -> None:
-        """From a peer that is still connected."""
+        """Pass the message to the inbox if its sender is still connected."""
         if self.inbox and peer in self.connected:
             self.inbox.on_message(peer, message)
 
     def peers(self) -> list[PeerInfo]:
-        """In the order of connecting."""
+        """Return the peers in the order in which they connected."""
         trip_ms = self.hub.round_trips_ms.get
         return [PeerInfo(p, "memory", False, 0, 0, trip_ms(p)) for p in self.connected]
 
     def report(self, peer: Address, reason: str) -> None:
-        """Remember it."""
         self.reports.append((peer, reason))
 
     def admit(self, validators: Sequence[Address]) -> None:
-        """Remember it."""
         self.admitted.append(tuple(validators))
 
     def _on_connected(self, peer: Address) -> None:
@@ -219,7 +218,7 @@ class Mesh:
 
 @dataclass
 class TestNode:
-    """One node: its directory outlives its runs."""
+    """A node that can be killed and restarted from the same directory."""
 
     __test__ = False
     path: Path
@@ -230,7 +229,7 @@ class TestNode:
     clock: SystemClock = field(default_factory=SystemClock)
     events: list[dict[str, object]] = field(default_factory=list)
     keeps_pool: bool = False
-    """Accepted transactions survive a restart."""
+    """Whether accepted transactions survive a restart."""
     executor_of: Callable[[Path, Genesis], Executor] = PyEvmExecutor
     mesh_of: Callable[[Address, Hub], Mesh] = Mesh
 
@@ -241,11 +240,10 @@ class TestNode:
 
     @property
     def address(self) -> Address:
-        """Its validator."""
         return self.key.address
 
     async def start(self) -> None:
-        """Recover, connect, run."""
+        """Recover the node's state, connect it and start its driver."""
         own = self.key.address
         self.directory = StateDirectory.open(self.path)
         stores = self.directory.open_stores(self.genesis.digest, own)
@@ -275,7 +273,7 @@ class TestNode:
         self.hub.join(self.mesh)
 
     async def kill(self) -> None:
-        """Stop between two steps of the loop, without saying goodbye."""
+        """Stop the node between two event loop steps, without a clean shutdown."""
         self.hub.leave(self.address)
         self.mesh.inbox = None
         self.running.cancel()
@@ -287,14 +285,14 @@ class TestNode:
         self.directory.close()
 
     async def reach(self, height: int) -> None:
-        """Wait until its head is that high; fails when it does not in time."""
+        """Wait until the head reaches this height, or fail at the deadline."""
         heads = news_of(self.driver.heads)
         async with asyncio.timeout(DEADLINE_S):
             while self.driver.head.header.number < height:
                 await heads.get()
 
     async def include(self, raws: Sequence[bytes]) -> list[BlockAndReceipts]:
-        """Submit, and wait until all are final; the blocks meanwhile."""
+        """Submit transactions, wait until all are final, and return the new blocks."""
         heads, found = news_of(self.driver.heads), list[BlockAndReceipts]()
         answers = await self.driver.submit(raws)
         assert answers == list(map(keccak256, raws))
@@ -308,19 +306,19 @@ class TestNode:
 
 
 def kind_of(answer: Hash32 | TxError) -> StrEnum | None:
-    """Why a transaction was refused; None if it was not."""
+    """Return why a transaction was rejected, or None if it was accepted."""
     return answer.kind if isinstance(answer, TxError) else None
 
 
 def news_of(topic: Topic[T]) -> "asyncio.Queue[T]":
-    """Everything that is published from now on."""
+    """Return a queue that receives everything published on the topic from now on."""
     news: asyncio.Queue[T] = asyncio.Queue()
     topic.subscribe(news.put_nowait)
     return news
 
 
 class Cluster:
-    """`async with Cluster(path, n) as nodes`: running validators."""
+    """An async context manager that runs a network of validators."""
 
     def __init__(
         self,
@@ -347,7 +345,7 @@ class Cluster:
                 await node.kill()
 
     def agree(self) -> int:
-        """Assert one block hash per height among all; the lowest head."""
+        """Assert that all nodes agree on every block. Return the lowest head height."""
         lowest = min(node.driver.head.header.number for node in self.nodes)
         for height in range(1, lowest + 1):
             found = {

@@ -1,4 +1,4 @@
-"""Running nodes change the settings of their chain at a height."""
+"""Tests of changing chain settings at a given height on running nodes."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -30,10 +30,10 @@ from tests.node.driver.cluster import (
 )
 
 FREE = replace(FAST, zero_base_fee=True, empty_block_period_ms=60_000)
-"""Nobody needs money to vote, and there are no more blocks than the test wants."""
+"""Settings with free transactions and rare empty blocks."""
 
 COUNTING = bytes.fromhex("60011e5f5260205ff3")
-"""Makes a contract of how many zeros a 1 begins with (CLZ, of osaka)."""
+"""Initcode that deploys the number of leading zero bits of 1, using Osaka's CLZ."""
 COUNTED = Address(keccak256(b"\xff" + DEPLOYER + SALT + keccak256(COUNTING))[12:])
 
 
@@ -60,14 +60,14 @@ def code_at(node: TestNode, at: Address) -> bytes:
 
 
 async def grow(node: TestNode, height: int) -> None:
-    """A block for each transaction, up to this height."""
+    """Send one transaction per block until the chain reaches this height."""
     while (head := node.driver.head.header).number < height:
         nonce = node.executor.view(head.digest).nonce(CUSTOMERS[0].address)
         await node.include([transfer(0, nonce, tip=0, max_fee=0)])
 
 
 async def decide(nodes: list[TestNode], **settings: int) -> Change:
-    """Three of four vote for the same; returns what they decided."""
+    """Have three of four validators vote for the settings, and return the change."""
     first = nodes[0]
     deployment = signed(first, 0, DEPLOYER, SALT + changes_initcode())
     await first.include([deployment])
@@ -112,14 +112,14 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
         assert first.driver.rules.gas_limit == first.pool.limits.transaction_gas
         assert first.pool.limits.transaction_gas == 7_000_000
 
-        newest = first.driver.head.header.number  # empty blocks may have come between
-        await late.start()  # its blocks end before the height
+        newest = first.driver.head.header.number  # There may be extra empty blocks.
+        await late.start()  # Its chain ends before the change.
         await late.reach(newest)
         follower = TestNode(tmp_path / "new", cluster.genesis, key_of(9), cluster.hub)
-        await follower.start()  # from the genesis
+        await follower.start()  # It syncs from the genesis.
         await follower.reach(newest)
         await first.kill()
-        await first.start()  # its head is above the height
+        await first.start()  # Its head is past the change.
         cluster.nodes.append(follower)
         await first.reach(cluster.agree() + 2)
         settings = {node.driver.status().consensus for node in cluster.nodes}

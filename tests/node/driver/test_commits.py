@@ -1,4 +1,6 @@
-"""At start the state follows the block log, or the node says what does not fit."""
+"""Tests that a node brings its state in line with the block log at startup, or reports
+the mismatch.
+"""
 
 import shutil
 from pathlib import Path
@@ -16,7 +18,7 @@ LANES = Lanes(inline, inline, inline, inline)  # type: ignore[arg-type]
 
 
 async def grown(path: Path, transactions: int) -> TestNode:
-    """A single validator's directory with blocks, stopped."""
+    """Return a stopped single validator that has produced some blocks."""
     async with Cluster(path, 1) as cluster:
         node = cluster.nodes[0]
         for nonce in range(transactions):

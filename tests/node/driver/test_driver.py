@@ -1,4 +1,4 @@
-"""Whole drivers: blocks are made, agreed upon, kept, and caught up with."""
+"""Tests that drivers produce, agree on, store and sync blocks."""
 
 from pathlib import Path
 

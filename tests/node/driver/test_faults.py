@@ -1,4 +1,6 @@
-"""Crashes, lost messages and lost logs: nothing final is lost, nothing signed twice."""
+"""Tests that crashes, lost messages and lost logs never lose a final block or cause
+double signing.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -34,7 +36,7 @@ Drop = Callable[[Address, Address, WireMessage], bool]
 
 
 class Witness:
-    """Sees every consensus message; remembers what each validator signed."""
+    """An observer that records what each validator signs."""
 
     def __init__(self, cluster: Cluster, drop: Drop | None = None) -> None:
         self.signed: dict[object, object] = {}
@@ -52,7 +54,7 @@ class Witness:
 
 
 async def until(condition: Callable[[], bool], nodes: list[TestNode]) -> None:
-    """Wait for a condition that changes with a new head or a message."""
+    """Wait until the condition holds."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():
             failed = [n.running for n in nodes if n.running.done()]
@@ -121,7 +123,8 @@ async def test_all_killed_at_once_again_and_again(tmp_path: Path) -> None:
             one = cluster.nodes[nonce % 4]
             raw = transfer(0, nonce)
             await one.include([raw])
-            await one.driver.submit([transfer(1, nonce)])  # in the middle of a height
+            # A height is now in progress.
+            await one.driver.submit([transfer(1, nonce)])
             await asyncio.gather(*(node.kill() for node in cluster.nodes))
             for node in cluster.nodes:
                 await node.start()
@@ -144,7 +147,7 @@ async def test_a_proposal_is_fetched_when_gossip_brought_nothing(
 
 
 async def test_a_prepared_block_is_committed_from_the_disk(tmp_path: Path) -> None:
-    """Every node lets go of what it has executed while it sends its COMMIT."""
+    """Every node discards its executed blocks when it sends its COMMIT."""
     async with Cluster(tmp_path, 4) as cluster:
         nodes = {node.address: node for node in cluster.nodes}
 
@@ -160,11 +163,13 @@ async def test_a_prepared_block_is_committed_from_the_disk(tmp_path: Path) -> No
 
 
 async def test_a_prepared_block_outlives_the_crash_of_all(tmp_path: Path) -> None:
-    """All prepared it, none saw a COMMIT, and the pools are gone with the crash."""
+    """All nodes prepared the block, none saw a COMMIT, and the crash empties
+    the pools.
+    """
     async with Cluster(tmp_path, 4) as cluster:
         witness = Witness(cluster, lambda _, __, m: isinstance(m, CommitMessage))
         raw = transfer(0, 0)
-        # Every pool has it before a timer can ring: the first block is not empty.
+        # Submit to every pool before a timer can fire, so the first block is not empty.
         await asyncio.gather(*(node.driver.submit([raw]) for node in cluster.nodes))
 
         def prepared() -> bool:
@@ -192,7 +197,7 @@ async def test_a_prepared_block_outlives_the_crash_of_all(tmp_path: Path) -> Non
 async def test_a_single_validator_finishes_what_it_had_prepared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody else has the body, and the pool is gone."""
+    """No other node has the block's body, and the pool is lost."""
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
 
@@ -324,10 +329,10 @@ async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
         await last.reach(one.driver.head.header.number)
         signed_at = last.safety.load().height
         assert signed_at > 0
-        # What it has just signed may not have left it yet.
+        # Its latest signed message may not have been sent yet.
         await last.reach(signed_at)
         await last.kill()
-        # Everything of the node goes back to before it had signed anything.
+        # Restore the node's files to their state before it signed anything.
         fresh.write_bytes(copy)
         for file in (last.path / "blocks").iterdir():
             file.unlink()
@@ -342,7 +347,7 @@ async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
 
 
 class WrongRoot(PyEvmExecutor):
-    """Builds blocks whose state root is not that of their execution."""
+    """An executor that builds blocks with a wrong state root."""
 
     def build(self, *arguments: object) -> BuiltBlock:
         parent, env, raws, limits = arguments
@@ -377,14 +382,16 @@ async def test_a_proposer_of_invalid_blocks_costs_rounds_and_nothing_else(
 
 
 class Diverging(PyEvmExecutor):
-    """Breaks on one block that all others execute."""
+    """An executor that fails on one block that all others execute."""
 
     poison = transfer(0, 3)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Leaves that block to another proposer: nobody executes its own."""
+        """Leave the transaction to another proposer, since own blocks are not
+        re-executed.
+        """
         before = raws.index(self.poison) if self.poison in raws else len(raws)
         return super().build(parent, env, raws[:before], limits)
 
@@ -413,7 +420,7 @@ async def test_a_node_whose_executor_contradicts_a_quorum_halts(
 
 
 class Breaking(PyEvmExecutor):
-    """Breaks on one transaction, as a machine with a bug would."""
+    """An executor with a simulated bug that makes it fail on one transaction."""
 
     poison = transfer(0, 3)
 

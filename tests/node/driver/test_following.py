@@ -1,5 +1,6 @@
-"""A node that only follows has a block as soon as its source does, and gets its
-clients' transactions into one."""
+"""Tests that a follower receives blocks without delay and gets its clients'
+transactions included.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -25,8 +26,9 @@ NEVER_MS = 3_600_000
 async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Validators leave a moment to consensus, which such a node does not hear, and are
-    told of a block later than it."""
+    """The grace periods that favour consensus must not apply to a follower that cannot
+    hear the votes and learns of blocks after the validators.
+    """
     runner = "chandlery.node.driver.transactions.AFTER_COMMIT_MS"
     monkeypatch.setattr(runner, NEVER_MS)
     patient = replace(SETTINGS, sync_grace_ms=NEVER_MS, status_interval_ms=NEVER_MS)
@@ -55,7 +57,7 @@ async def test_a_follower_of_one_validator_and_its_follower_wait_for_nothing(
 async def test_only_a_follower_of_all_validators_waits_for_their_votes(
     tmp_path: Path, missing: int, grace_ms: int
 ) -> None:
-    """With links to three of four, the fourth may be the proposer."""
+    """If the follower is linked to three of four validators, the fourth may propose."""
     async with Cluster(tmp_path, 4) as cluster:
         follower = TestNode(tmp_path / "f", cluster.genesis, key_of(40), cluster.hub)
         for node in cluster.nodes[:missing]:
@@ -70,7 +72,9 @@ async def test_only_a_follower_of_all_validators_waits_for_their_votes(
 async def test_a_follower_offers_again_what_the_validators_evicted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their pools are not much smaller than its own, which would be another reason."""
+    """The validators' pools are about as large as the follower's, so a size difference
+    cannot be what triggers the new offer.
+    """
     monkeypatch.setattr("chandlery.node.driver.transactions.OVERDUE_MS", 100)
     async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(DEADLINE_S):
         (validator,) = cluster.nodes

@@ -1,4 +1,4 @@
-"""Topics tell everything to everybody who is there."""
+"""Tests that a topic delivers every event to every subscriber."""
 
 import asyncio
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""Nodes tell each other where they are found, and listen to whom it concerns."""
+"""Tests of address exchange between nodes and of routing around missing links."""
 
 import asyncio
 import shutil
@@ -45,7 +45,7 @@ WALL_S = 1_800_000_000
 
 
 class Network:
-    """Keeps what is sent."""
+    """A fake network that records sent messages."""
 
     def __init__(self) -> None:
         self.infos: dict[Address, PeerInfo] = {}
@@ -63,7 +63,7 @@ class Network:
 
 
 class Node:
-    """An exchange whose clock a test moves."""
+    """An address exchange with a clock that the test controls."""
 
     def __init__(self, endpoint: str = "", url: str = "") -> None:
         self.now_ms = 0
@@ -103,7 +103,7 @@ class Node:
         asyncio.get_running_loop().create_task(work)
 
     def pass_ms(self, more_ms: int) -> None:
-        """Then everything that is due happens."""
+        """Advance the clock and run everything that is due."""
         self.now_ms += more_ms
         self._context.now_ms = self.now_ms
         self.exchange.start()
@@ -231,7 +231,7 @@ async def test_who_is_seen_elsewhere_by_two_members_says_so() -> None:
 async def test_where_it_was_seen_outlasts_a_restart_until_two_see_it_elsewhere(
     before: str, is_kept: bool
 ) -> None:
-    """What only its operator can have named goes with the setting."""
+    """An address that only the operator could have set is removed with the setting."""
     node = Node("10.0.0.1:7")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
@@ -244,7 +244,7 @@ async def test_where_it_was_seen_outlasts_a_restart_until_two_see_it_elsewhere(
 
 
 async def test_a_node_corrects_what_an_earlier_life_said_of_it() -> None:
-    """Though its clock was ahead then, and its disk is lost."""
+    """The old record is dated in the future, and the node has since lost its disk."""
     node = Node("new.example:1")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.hear(ANNA, says(OWN, "old.example:1", WALL_S + 3_600))
@@ -257,7 +257,7 @@ async def test_a_node_corrects_what_an_earlier_life_said_of_it() -> None:
 
 
 async def test_a_node_without_an_address_of_its_own_keeps_the_one_others_know() -> None:
-    """After a start, while nobody has told it where it is seen."""
+    """The node has just started, and no peer has reported its observed address yet."""
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, says(OWN, "own.example:1"))
@@ -281,7 +281,7 @@ async def test_who_publishes_no_url_any_more_takes_it_back() -> None:
 
 
 def in_a_row(path: Path, validators: int = 4) -> Cluster:
-    """Each has a link with the one before and the one after."""
+    """Return a cluster in which each node is linked only to its two neighbours."""
     cluster = Cluster(path, validators, settings=PATIENT)
     for at, node in enumerate(cluster.nodes):
         for other in cluster.nodes[at + 2 :]:
@@ -304,7 +304,9 @@ async def test_all_agree_on_what_the_first_was_given(tmp_path: Path) -> None:
 async def test_a_restored_safety_log_is_noticed_by_who_is_out_of_reach(
     tmp_path: Path,
 ) -> None:
-    """The only neighbour has forgotten what the others still know."""
+    """The only neighbour has forgotten signatures that the other
+    validators remember.
+    """
     async with in_a_row(tmp_path) as cluster:
         witness = Witness(cluster)
         *_, neighbour, last = cluster.nodes
@@ -313,7 +315,7 @@ async def test_a_restored_safety_log_is_noticed_by_who_is_out_of_reach(
         await last.start()
         await until(lambda: last.safety.load().height > 0, [last])
         signed_at = last.safety.load().height
-        # What it has just signed may not have left it yet.
+        # Its latest signed message may not have been sent yet.
         await last.reach(signed_at)
         await last.kill()
         await neighbour.kill()
@@ -332,7 +334,7 @@ GRACE_MS = DriverSettings().link_grace_ms
 
 
 class Neighbourhood:
-    """What a validator of four hears and says; time moves when told."""
+    """The routing of one of four validators, with a fake network and a manual clock."""
 
     def __init__(self, own: Address = HERE) -> None:
         self.connected: list[Address] = []
@@ -375,11 +377,13 @@ class Neighbourhood:
         self.routes.on_disconnected(peer)
 
     def wait(self) -> None:
-        """Until what lasts is told."""
+        """Advance past the grace period and announce the links that are
+        still missing.
+        """
         self.at_ms += GRACE_MS
         self.routes.tell()
 
-    # Clock, Network
+    # The Clock and Network interfaces
     def monotonic_ms(self) -> int:
         return self.at_ms
 
@@ -432,7 +436,9 @@ async def test_validators_stand_in_for_what_their_neighbours_lack() -> None:
 
 
 async def test_a_follower_neither_stands_in_nor_complains() -> None:
-    """There may be hundreds: each would send the same once more."""
+    """There may be hundreds of followers, and each would send the same
+    message again.
+    """
     here = Neighbourhood(FOLLOWER)
     here.connect(ONE, OTHER)
     here.routes.on_unlinked(ONE, Unlinked((OTHER,)))

@@ -1,4 +1,6 @@
-"""The loop persists before it signs, shares fsyncs, and steps own messages first."""
+"""Tests that the consensus loop persists before signing, batches fsyncs and processes
+its own messages first.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -79,7 +81,7 @@ def prepare(round_: int) -> SignAndBroadcast:
 
 
 class ScriptedEngine:
-    """Answers each event with the effects that the script holds for its type."""
+    """A fake engine that returns scripted effects for each event type."""
 
     def __init__(self, script: dict[type, list[list[Effect]]]) -> None:
         self.script = script
@@ -94,7 +96,7 @@ class ScriptedEngine:
 
 
 class World:
-    """All ports in one; keeps the order in which they were used."""
+    """A fake for all of the loop's ports, which records the order of calls."""
 
     def __init__(self, script: dict[type, list[list[Effect]]]) -> None:
         self.done: list[Any] = []
@@ -139,7 +141,7 @@ class World:
     def post(self, event: Event) -> None:
         self.loop.post(event)
 
-    # SafetyLog and BlockStore
+    # The SafetyLog and BlockStore interfaces
     def append(self, records: Sequence[SafetyRecord]) -> None:
         self.safety.append(records)
         self.done.append([record.round for record in records])
@@ -162,7 +164,7 @@ class World:
     def header_at(self, height: int) -> Header | None:
         return self.store.header_at(height)
 
-    # Network
+    # The Network interface
     def broadcast(self, message: Message) -> None:
         self.done.append(("broadcast", message.signed.payload.round))
 
@@ -173,7 +175,7 @@ class World:
         self.done.append(("report", peer, reason))
 
     async def run(self, *events: Event, until: int) -> None:
-        """Post the events, and run until the engine has seen so many."""
+        """Post the events and run until the engine has seen `until` events."""
         for event in events:
             self.loop.post(event)
         self.context.tasks.spawn(self.loop.run())
@@ -206,7 +208,7 @@ async def test_own_messages_are_stepped_before_what_came_earlier() -> None:
     world.loop.post(pending())
 
     def broadcast(_: Any) -> None:
-        world.loop.post(PeerConnected(0, PEER))  # arrives while we sign and send
+        world.loop.post(PeerConnected(0, PEER))  # This arrives during signing.
 
     world.broadcast = broadcast  # type: ignore[method-assign]
     await world.run(until=3)
@@ -332,7 +334,7 @@ async def test_an_engine_that_fails_ends_the_node_and_not_whoever_posted() -> No
         raise RuntimeError("a broken engine")
 
     world.context.tasks.spawn(world.loop.run())
-    await asyncio.sleep(0)  # it waits for events
+    await asyncio.sleep(0)  # Let the loop start waiting for events.
     world.engine.step = fail  # type: ignore[method-assign]
     world.loop.post(pending())
     await asyncio.sleep(0)

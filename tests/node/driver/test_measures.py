@@ -1,4 +1,6 @@
-"""Who signs is known from messages, from blocks, and after a restart."""
+"""Tests of tracking validator participation from messages and blocks, and across
+restarts.
+"""
 
 from pathlib import Path
 
@@ -21,7 +23,7 @@ class Clock:
 
 
 def head_at(height: int, *members: Address) -> FinalBlock:
-    """Only the number matters."""
+    """Return a final block at this height."""
     fields = {n: getattr(GENESIS, n) for n in Header.__dataclass_fields__}
     kept = {n: v for n, v in fields.items() if n not in ("encoded", "digest", "number")}
     block = Block(Header(number=height, **kept), ())
@@ -55,9 +57,9 @@ def test_one_that_is_not_connected_has_the_time_for_its_turn() -> None:
 def test_one_that_left_signs_only_if_it_is_seen_since() -> None:
     participation, _ = begun()
     participation.on_disconnected(B, head_at(10))
-    participation.note((B,), 11)  # what it sent last
+    participation.note((B,), 11)  # This is the last message that B sent.
     assert not participation.signs(B, head_at(11), False)
-    participation.note((B,), 12)  # it proposed a block that another node sent
+    participation.note((B,), 12)  # Another node relays a block that B proposed.
     assert participation.signs(B, head_at(12), False)
 
 

@@ -1,4 +1,4 @@
-"""An accepted transaction is executed, or it is dropped with a reason."""
+"""Tests that an accepted transaction is either executed or dropped with a reason."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -35,7 +35,7 @@ from tests.node.driver.test_faults import until
 ETHER = 10**18
 PAYER = PrivateKey(bytes([5]) * 32)
 SWEEP = bytes.fromhex("5f5f5f5f47335af100")
-"""Sends the account's whole balance to the caller."""
+"""Code that sends the account's whole balance to the caller."""
 
 
 def signed(key: PrivateKey, nonce: int, **fields: Any) -> bytes:
@@ -113,7 +113,9 @@ async def test_the_pool_follows_a_balance_that_another_sender_spent(
 
 
 class Timed(PyEvmExecutor):
-    """Reports that one transaction needs `needed_ms`, without reading a clock."""
+    """An executor that reports `needed_ms` for one transaction without reading
+    a clock.
+    """
 
     slow = transfer(0, 1)
     needed_ms = 0

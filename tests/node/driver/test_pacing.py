@@ -1,4 +1,4 @@
-"""When the engine hears that transactions wait, on a clock that only the test moves."""
+"""Tests, in virtual time, of when the engine is notified of pending transactions."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -74,7 +74,9 @@ def test_lone_transactions_do_not_linger_and_a_steady_flow_lingers_fully() -> No
 
 
 class Ground:
-    """What pacing needs of a driver, and what the engine was told, when."""
+    """A minimal driver context for pacing, which records when the engine
+    is notified.
+    """
 
     def __init__(
         self, path: Path, loop: VirtualLoop, consensus: ConsensusConfig
@@ -110,7 +112,7 @@ class Ground:
         self.told.set()
 
     def admit(self, sender: int, count: int) -> None:
-        """The pool takes so many of a new sender."""
+        """Add `count` transactions from a new sender to the pool."""
         who = Address(sender.to_bytes(20, "big"))
         batch = [tx(who, nonce, fee=BASE_FEE) for nonce in range(count)]
         result = self.context.pool.add(batch, {who: (0, RICH)}, 0, self.context.now_ms)
@@ -127,7 +129,9 @@ Scenario = Callable[[Ground], Awaitable[None]]
 
 @pytest.fixture
 def play(tmp_path: Path) -> "Play":
-    """Runs a scenario; when the engine was told, in milliseconds."""
+    """Return a function that runs a scenario and returns the notification times
+    in ms.
+    """
 
     def run(scenario: Scenario, consensus: ConsensusConfig = UNCHOSEN) -> list[int]:
         loop = VirtualLoop()
@@ -148,7 +152,7 @@ def play(tmp_path: Path) -> "Play":
 
 
 class Play(Protocol):
-    """Runs a scenario on a chain with these settings."""
+    """A function that runs a scenario on a chain with the given settings."""
 
     def __call__(
         self, scenario: Scenario, consensus: ConsensusConfig = ...
@@ -202,7 +206,7 @@ def test_nothing_is_held_back_once_the_next_block_is_as_full(play: Play) -> None
 def test_no_block_waits_until_it_raises_the_base_fee(
     play: Play, base_fee: int, begins_ms: int
 ) -> None:
-    """A thousand filled the last block, so 500 are its target."""
+    """The last block was full with 1,000 transactions, so the target is 500."""
 
     async def scenario(ground: Ground) -> None:
         context, head = ground.context, ground.context.head
@@ -247,8 +251,7 @@ def test_a_proposer_that_missed_its_turn_is_given_no_time(play: Play) -> None:
 
 
 async def one_by_one(ground: Ground, included: int = 1) -> None:
-    """From the tenth second on: after each block, which takes 5 ms, comes one
-    transaction."""
+    """Starting at 10 s, send one transaction after each block. A block takes 5 ms."""
     await asyncio.sleep(10)
     for sender in range(1, 7):
         ground.pacing.on_proposed(1)

@@ -1,4 +1,4 @@
-"""What peers ask for is found; large answers to one keep a pace, and delay no other."""
+"""Tests of serving peers' requests. Large responses are rate-limited per peer."""
 
 import asyncio
 from collections.abc import Sequence
@@ -47,7 +47,7 @@ from tests.node.storage.samples import GENESIS, final_after, finals
 
 ONE, OTHER = Address(b"\x01" * 20), Address(b"\x02" * 20)
 SECOND = BYTES_PER_S
-"""Bytes."""
+"""Number of bytes that a peer may receive in one second."""
 
 
 def test_small_blocks_count_for_the_reading() -> None:
@@ -56,8 +56,9 @@ def test_small_blocks_count_for_the_reading() -> None:
 
 
 class Served:
-    """What `BlockServer` reads and answers when all these questions come at once; it is
-    the store and the network."""
+    """A fake store and network that record what `BlockServer` reads and sends when all
+    the requests arrive together.
+    """
 
     def __init__(
         self, chain: Sequence[FinalBlock], *asked: tuple[Address, GetBlocks]
@@ -162,7 +163,7 @@ def test_a_peer_that_keeps_asking_waits_for_what_it_got_and_no_other_does() -> N
 
 
 class Peer:
-    """One that asks for a block and waits for it."""
+    """A peer that requests a block and waits for the response."""
 
     def __init__(self, hub: Hub) -> None:
         self.mesh = Mesh(key_of(1).address, hub)
@@ -175,7 +176,7 @@ class Peer:
         async with asyncio.timeout(DEADLINE_S):
             return (await self.answers.get()).block
 
-    # Inbox
+    # The Inbox interface
     def on_message(self, _: Address, message: WireMessage) -> None:
         if isinstance(message, BlockByDigest):
             self.answers.put_nowait(message)
@@ -186,7 +187,7 @@ class Peer:
 
 
 async def test_a_prepared_block_is_served_after_a_restart(tmp_path: Path) -> None:
-    """It is not final, and in no memory any more: only the store has it."""
+    """The block is not final and no longer in memory, so only the store has it."""
     genesis = genesis_of(4)
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
     node = TestNode(tmp_path / "node1", genesis, key_of(0), hub)

@@ -1,4 +1,4 @@
-"""Bodies come from whoever has them, and only true ones are believed."""
+"""Tests of building proposals and of fetching and verifying their bodies."""
 
 import asyncio
 import time
@@ -49,19 +49,19 @@ from tests.node.driver.test_faults import Witness, until
 
 
 def without_gossip(_: Address, __: Address, message: WireMessage) -> bool:
-    """Transactions travel only when asked for."""
+    """Drop gossip and block sync, so transactions are sent only on request."""
     return isinstance(message, TransactionBatch | GetBlocks)
 
 
 async def test_a_silent_proposer_costs_one_timeout(tmp_path: Path) -> None:
-    """Who proposed answers nothing; the whole block comes from one who has it."""
+    """The proposer ignores requests, so the block is fetched from another peer."""
     async with Cluster(tmp_path, 4) as cluster:
         one = cluster.nodes[0]
         refused = 0
 
         def drop(sender: Address, to: Address, message: WireMessage) -> bool:
             nonlocal refused
-            # Only the second node is ever given the transactions it asks for.
+            # The first node serves only the second node's requests.
             lost = isinstance(message, Transactions | BlockByDigest)
             lost = lost and sender == one.address and to != cluster.nodes[1].address
             refused += lost
@@ -77,7 +77,9 @@ async def test_a_silent_proposer_costs_one_timeout(tmp_path: Path) -> None:
 
 
 class Altering(Mesh):
-    """Sends proposals whose lists of transactions are not their headers'."""
+    """A mesh that sends proposals whose transaction lists do not match
+    their headers.
+    """
 
     altered = 0
 
@@ -100,7 +102,7 @@ async def test_a_list_that_is_not_the_headers_does_not_condemn_the_block(
     one.mesh_of = Altering
 
     def has_altered_block() -> bool:
-        """A block of its own is final, with a list that reads otherwise backwards."""
+        """Return whether a final block by the node has more than one transaction."""
         heights = range(1, one.driver.head.header.number + 1)
         headers = filter(None, map(one.store.header_at, heights))
         return any(h.coinbase == one.address and h.gas_used > 21_000 for h in headers)
@@ -111,7 +113,7 @@ async def test_a_list_that_is_not_the_headers_does_not_condemn_the_block(
         assert isinstance(mesh, Altering)
         for nonce in range(3, 40, 2):
             await one.include([transfer(0, nonce), transfer(0, nonce + 1)])
-            if has_altered_block():  # on a slow machine, a turn may pass
+            if has_altered_block():  # A slow machine may miss a turn.
                 break
         assert mesh.altered
         cluster.agree()
@@ -119,7 +121,7 @@ async def test_a_list_that_is_not_the_headers_does_not_condemn_the_block(
 
 
 class Lying(Mesh):
-    """Answers with transactions and blocks of its own making."""
+    """A mesh that responds with forged transactions and blocks."""
 
     lies = 0
 
@@ -138,7 +140,7 @@ class Lying(Mesh):
 async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
     tmp_path: Path,
 ) -> None:
-    """A liar that proposes wastes its own turns and nothing else."""
+    """A Byzantine proposer wastes only its own turns."""
     cluster = Cluster(tmp_path, 4, settings=PATIENT)
     liar = cluster.nodes[3]
     liar.mesh_of = Lying
@@ -163,12 +165,12 @@ async def test_answers_that_are_not_what_was_asked_for_are_not_believed(
 async def test_a_forged_body_under_a_true_header_is_passed_over(
     tmp_path: Path,
 ) -> None:
-    """Everybody but the last peer asked forges; only the true body is taken."""
+    """Every peer except the last one asked sends a forged body."""
     cluster = Cluster(tmp_path, 4)
     for liar in cluster.nodes[1:3]:
         liar.mesh_of = Lying
     one, *liars, honest = cluster.nodes
-    # An answer that comes too late is not looked at.
+    # Use a long timeout, because late responses are ignored.
     one.settings = replace(SETTINGS, request_timeout_ms=1_000 * DEADLINE_S // 2)
     async with cluster:
         await honest.include([transfer(0, 0)])
@@ -184,7 +186,7 @@ async def test_a_forged_body_under_a_true_header_is_passed_over(
 
 
 class Slow(PyEvmExecutor):
-    """Needs longer for others' blocks than a proposal may take."""
+    """An executor that exceeds the time limit on other validators' proposals."""
 
     given_ms: tuple[int, ...] = ()
 
@@ -217,13 +219,13 @@ async def test_it_prepares_nothing_and_follows_what_a_quorum_commits(
             and (slow.address, payload.height, payload.round, payload.code)
             in witness.signed
         ]
-        # Only its own blocks, also where another proposes one again in a later round.
+        # It signs only its own blocks, including those re-proposed in a later round.
         own = {payload.digest for payload in signed if isinstance(payload, Proposal)}
         assert {payload.digest for payload in signed} == own
 
 
 class Busy(PyEvmExecutor):
-    """Makes blocks final late."""
+    """An executor that delays the finalization of blocks."""
 
     given_ms: tuple[int, ...] = ()
 
@@ -266,13 +268,13 @@ async def test_a_busy_machine_has_longer_to_build(tmp_path: Path) -> None:
 def test_a_block_is_above_its_target_for_those_who_could_pay_for_that(
     base_fee: int, offers: list[tuple[int, int]], most: int
 ) -> None:
-    """Offers are (gas, highest fee)."""
+    """Each offer is a (gas, maximum fee) pair."""
     waiting = [TxInfo(ZERO_HASH, PAYEE, 0, gas, fee, 0, 0) for gas, fee in offers]
     assert affordable_gas(waiting, base_fee, 1_000) == most
 
 
 async def test_a_crowd_does_not_raise_the_fee_above_its_offer(tmp_path: Path) -> None:
-    """No block is empty while it waits, as one would have to be to lower the fee."""
+    """No block is empty during the burst, which lowering the fee would require."""
     small = replace(FAST, gas_limit=1_000_000)
     in_a_block = small.gas_limit // 21_000
     async with Cluster(tmp_path, 1, small) as cluster:

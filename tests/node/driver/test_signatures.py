@@ -1,4 +1,4 @@
-"""What peers hold of a validator tells it whether its safety log is its newest."""
+"""Tests that a validator uses its peers' records to detect an outdated safety log."""
 
 from typing import Any
 
@@ -94,7 +94,7 @@ def test_nothing_is_held_of_a_validator_that_was_never_heard() -> None:
 
 
 class Asking:
-    """A validator that starts among others; they are asked, and answer when told to."""
+    """A starting validator whose peers respond only when the test says so."""
 
     def __init__(self, validators: int) -> None:
         genesis = genesis_of(validators)
@@ -127,7 +127,7 @@ class Asking:
     def _on_enough(self) -> None:
         self.begun_after.append(self.answers)
 
-    # Network
+    # The Network interface
     def peers(self) -> list[PeerInfo]:
         return [PeerInfo(peer, "memory", False, 0) for peer in self.others]
 
@@ -136,7 +136,9 @@ class Asking:
         self.asked[peer] = message.request_id
 
     def answer(self, peer: Address) -> bool:
-        """It holds nothing of ours; whether that is enough."""
+        """Have the peer report no signatures. Return whether the log is
+        now confirmed.
+        """
         self.answers += 1
         self.own.on_signatures(peer, Signatures(self.asked[peer], ()))
         return self.own.is_confirmed
@@ -146,7 +148,7 @@ class Asking:
 async def test_as_many_must_answer_as_make_a_quorum_with_the_asker(
     validators: int, needed: int
 ) -> None:
-    """One fewer, and all that made a quorum with it may be among the silent."""
+    """With one response fewer, all members of an earlier quorum could be silent."""
     asking = Asking(validators)
     asking.own.start()
     assert sorted(asking.asked) == sorted(asking.others)

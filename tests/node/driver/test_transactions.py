@@ -1,4 +1,4 @@
-"""Submitting gets an answer for each transaction, whatever the transaction is."""
+"""Tests that every submitted transaction, valid or not, gets a response."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -82,7 +82,7 @@ async def test_what_a_block_meanwhile_used_up_leaves_no_gap(tmp_path: Path) -> N
         async def late(work: Callable[[], object]) -> object:
             found = work()
             object.__setattr__(lanes, "admission", inline)
-            await node.reach(1)  # it holds the first one
+            await node.reach(1)  # Block 1 includes the first transaction.
             return found
 
         lanes = node.driver._context.ports.lanes
@@ -124,7 +124,7 @@ async def test_a_peer_that_sends_what_no_pool_takes_is_reported(
         many = [b"\xff" + bytes([n]) for n in range(admission.MAX_JUNK + 1)]
         for junk in (few, many):
             node.driver.inbox.on_message(peer, TransactionBatch(tuple(junk)))
-            await node.driver.submit([b""])  # batches are taken in their order
+            await node.driver.submit([b""])  # Batches are processed in order.
         assert node.mesh.reports == [(peer, "it sent many malformed transactions")]
 
 
@@ -135,7 +135,7 @@ async def test_the_network_hears_what_a_peer_sent_in_vain(tmp_path: Path) -> Non
         unpaid = [transfer(1, nonce, wei=2**200) for nonce in range(2)]
         for raws in ([transfer(0, 0)], [transfer(0, 1), *unpaid, b"junk"]):
             node.driver.inbox.on_message(peer, TransactionBatch(tuple(raws)))
-            await node.driver.submit([b""])  # batches are taken in their order
+            await node.driver.submit([b""])  # Batches are processed in order.
         assert node.mesh.wasted == [(peer, 3)]
         assert node.mesh.reports == []
 
@@ -169,11 +169,11 @@ async def test_while_the_pool_is_full_few_are_looked_at_before_the_next_block(
     cluster.nodes[0].executor_of = Counting
     async with cluster:
         driver = cluster.nodes[0].driver
-        # It waits for a missing nonce, and a pool that has room for one stays full.
+        # This transaction waits for a missing nonce, so it keeps a one-slot pool full.
         [first] = await driver.submit([transfer(0, 5)])
         assert kind_of(first) is None
         object.__setattr__(driver.pool, "limits", PoolLimits(transactions=1))
-        # Nothing of this gives the loop a turn, so no block comes between.
+        # These calls do not yield to the event loop, so no block is made between them.
         is_overrun = driver._admission._is_overrun
         assert [is_overrun(1) for _ in range(3)] == [False, False, True]
         answers = await driver.submit([transfer(0, 6), transfer(1, 0)])
@@ -236,11 +236,11 @@ async def test_accepted_transactions_survive_a_restart_of_all(tmp_path: Path) ->
     one, other = Cluster(tmp_path, 2).nodes
     one.keeps_pool = other.keeps_pool = True
     raws = [transfer(0, 0), transfer(0, 1), transfer(1, 0)]
-    await one.start()  # no quorum: nothing is made final
+    await one.start()  # Without a quorum, no block becomes final.
     assert await one.driver.submit(raws) == list(map(keccak256, raws))
     await one.kill()
     await one.start()
-    # Before anybody can ask: the next nonce counts what waits.
+    # The next nonce counts pending transactions as soon as the node has started.
     assert one.pool.next_nonce(CUSTOMERS[0].address) == 2
     heads = news_of(one.driver.heads)
     await other.start()

@@ -1,7 +1,7 @@
-"""Whole drivers on a loop whose clock only moves when nothing is left to do.
+"""Tests of drivers on an event loop whose clock advances only when it is idle.
 
-What a simulation needs: the driver asks only its ports and the loop for time and
-threads, so the same run gives the same event logs, and hours pass in seconds.
+Simulation requires the driver to get time and threads only from its ports and the loop.
+Runs are then reproducible, and hours pass in seconds.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ START_S = 1_800_000_000
 
 
 class VirtualSelector(selectors.SelectSelector):
-    """Instead of waiting, moves the clock to the next timer."""
+    """A selector that advances the clock to the next timer instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class VirtualSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Its time is the selector's."""
+    """An event loop that takes its time from a VirtualSelector."""
 
     def __init__(self) -> None:
         self.selector = VirtualSelector()
@@ -77,7 +77,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 class LoopClock:
-    """The driver's clock on that loop."""
+    """A driver clock that reads the virtual loop's time."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -96,10 +96,12 @@ def runs(
     size: int = 4,
     settings: DriverSettings | None = None,
 ) -> tuple[Mapping[int, list[str]], float]:
-    """Run drivers through the scenario: (event log of each, virtual seconds)."""
+    """Run the scenario. Return each driver's event log and the virtual
+    seconds elapsed.
+    """
     loop = VirtualLoop()
     logs: dict[int, list[str]] = {n: [] for n in range(size)}
-    # The executor measures its time to build on the real clock.
+    # The executor measures its build time limit on the real clock.
     genesis = genesis_of(size, ConsensusConfig(build_time_ms=60_000))
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
     prepare(hub)
@@ -153,8 +155,9 @@ async def orders(drivers: list[Driver]) -> None:
 
 
 def waits_at(rate: float, count: int, path: Path) -> tuple[list[float], float]:
-    """How many milliseconds orders wait that come by chance, and the blocks a second,
-    where links, disks and processors take no time."""
+    """Return the latencies in ms of randomly arriving orders, and the blocks per
+    second, when links, disks and CPUs take no time.
+    """
     waits: list[float] = []
     speeds: list[float] = []
 
@@ -183,7 +186,7 @@ def waits_at(rate: float, count: int, path: Path) -> tuple[list[float], float]:
 async def ten_idle_minutes(drivers: list[Driver]) -> None:
     await asyncio.sleep(600)
     heights = {driver.head.header.number for driver in drivers}
-    # One empty block in every five seconds, and the time it takes.
+    # An empty block is produced every five seconds plus the time that it takes.
     assert 100 < min(heights) <= max(heights) <= 120
 
 
@@ -237,7 +240,7 @@ def test_the_index_is_written_for_many_blocks_or_after_a_while(
 def test_a_proposal_waits_for_transactions_that_are_being_admitted(
     tmp_path: Path,
 ) -> None:
-    """Admitting takes longer than one wait of a proposal."""
+    """Admission takes longer than one of the proposal's wait intervals."""
     sent: list[type] = []
     count = 39
 

@@ -1,7 +1,7 @@
-"""A small assembler, so that tests can be read: `code(1, 0, "SSTORE", "STOP")`.
+"""A small EVM assembler for readable tests: `code(1, 0, "SSTORE", "STOP")`.
 
-Words are mnemonics, numbers and bytes are pushed, ":name" is a JUMPDEST and "@name"
-pushes its position.
+Strings are mnemonics, and numbers and bytes are pushed. ":name" is a JUMPDEST, and
+"@name" pushes its position.
 """
 
 from eth.vm import opcode_values
@@ -12,7 +12,7 @@ INVALID = 0xFE
 
 
 def code(*items: str | int | bytes) -> bytes:
-    """Machine code."""
+    """Assemble the items into bytecode."""
     output = bytearray()
     labels: dict[str, int] = {}
     uses: list[tuple[int, str]] = []
@@ -37,12 +37,12 @@ def code(*items: str | int | bytes) -> bytes:
 
 
 def call_to(address: bytes, gas: int | str = "GAS", value: int = 0) -> bytes:
-    """Code that calls an address without data; leaves 1 or 0 on the stack."""
+    """Return code that calls an address without data and leaves 1 or 0 on the stack."""
     return code(0, 0, 0, 0, value, address, gas, "CALL")
 
 
 def initcode(runtime: bytes) -> bytes:
-    """Code that deploys the runtime code."""
+    """Return initcode that deploys the runtime code."""
     size = len(runtime).to_bytes(2, "big")
     head = b"\x61" + size + code("DUP1", 10, 0, "CODECOPY", 0, "RETURN")
     assert len(head) == 10

@@ -1,4 +1,6 @@
-"""Two dev executors that are told the same things and compared after each of them."""
+"""A harness that applies the same operations to two dev executors and compares them
+after each step.
+"""
 
 import random
 from collections.abc import Callable
@@ -45,7 +47,7 @@ NUMBERS = (0, 0, 1, 2, 10**18, 2**200)
 
 
 def marked(sender: Address, draft: Draft) -> bytes:
-    """The transaction sent in the name of an account."""
+    """Return the transaction with a signature that impersonates `sender`."""
     signed = rlp.to_list(rlp.decode(draft.sign("alice")[1:]))
     words: list[rlp.Item] = [b"", sender.lstrip(b"\0"), rlp.from_int(MARK_S)]
     fields: Any = [*signed[:-3], *words]
@@ -54,7 +56,7 @@ def marked(sender: Address, draft: Draft) -> bytes:
 
 @dataclass(frozen=True)
 class Marked:
-    """What is expected of a state after going back to it."""
+    """A snapshot, with the state expected after reverting to it."""
 
     mark: int
     header: Header
@@ -63,7 +65,7 @@ class Marked:
 
 
 class DevPair:
-    """See the module's docstring; all choices come from the seed."""
+    """Two dev executors, driven by random operations that the seed determines."""
 
     def __init__(
         self,
@@ -71,7 +73,7 @@ class DevPair:
         seed: int,
         fork: Hardfork = Hardfork.PRAGUE,
     ) -> None:
-        # Before prague nobody's code could begin so.
+        # Before Prague, no account's code could have the last sample's prefix.
         self.codes = CODES if fork >= Hardfork.PRAGUE else CODES[:-1]
         schedule = (ForkAt(0, fork.label),)
         genesis = genesis_for(consensus=ConsensusConfig(fork_schedule=schedule))
@@ -87,23 +89,23 @@ class DevPair:
         self.impersonated = 0
 
     def same(self, ask: Callable[[DevExecutor], Any]) -> Any:
-        """The answer of both, which must be one."""
+        """Query both executors, assert that they agree, and return the result."""
         first, second = (_answer(ask, executor) for executor in self.executors)
         assert first == second
         return first
 
     def step(self) -> None:
-        """One thing that a dev chain does."""
+        """Perform one random dev chain operation."""
         steps = (self.edit, self.block, self.block, self.mark, self.rewind, self.adopt)
         self.random.choice(steps)()
         self.same(lambda executor: executor.mark())
         self.same(lambda executor: executor.head)
         self.look(self.headers[-1])
 
-    # -- the steps
+    # -- operations
 
     def edit(self) -> None:
-        """Change a few accounts by decree."""
+        """Modify a few accounts directly."""
         changes = {}
         for at in self.random.sample(EVERYONE, self.random.randint(1, 3)):
             slots = self.random.sample(SLOTS, self.random.randint(0, 3))
@@ -118,7 +120,7 @@ class DevPair:
             executor.edit(changes)
 
     def block(self) -> None:
-        """Build and execute a block, look at its trace, commit it or not."""
+        """Build, execute and trace a block, and randomly commit or discard it."""
         parent, env = self.headers[-1], self.env()
         raws = [self.transaction() for _ in range(self.random.randint(0, 4))]
         self.same(lambda e: [_plain(found) for found in e.recover(raws)])
@@ -135,13 +137,13 @@ class DevPair:
         self.headers.append(Block.decode(built.block).header)
 
     def mark(self) -> None:
-        """Remember this state."""
+        """Take a snapshot of the state."""
         mark = self.same(lambda executor: executor.mark())
         dump = self.same(lambda executor: executor.dump())
         self.marks.append(Marked(mark, self.headers[-1], tuple(self.headers), dump))
 
     def rewind(self) -> None:
-        """Go back to one of the remembered states."""
+        """Revert to a random snapshot."""
         if not self.marks:
             return
         at = self.random.randrange(len(self.marks))
@@ -157,16 +159,16 @@ class DevPair:
         self.rewinds += 1
 
     def adopt(self) -> None:
-        """Another chain id."""
+        """Occasionally change the chain id."""
         if self.random.random() < 0.3:
             self.chain_id = self.random.choice((CHAIN_ID, 1, 31_337))
             for executor in self.executors:
                 executor.set_chain_id(self.chain_id)
 
-    # -- what the steps are made of
+    # -- helpers
 
     def env(self) -> BlockEnv:
-        """A block's environment as cheat methods set it."""
+        """Return a block environment like those that cheat methods set."""
         parent = self.headers[-1]
         number = parent.number + 1
         return BlockEnv(
@@ -181,7 +183,7 @@ class DevPair:
         )
 
     def transaction(self) -> bytes:
-        """Signed, or in somebody's name; mostly with the nonce that is next."""
+        """Return a signed or impersonated transaction, usually with the next nonce."""
         draft = Draft(
             to=self.random.choice((*EVERYONE, b"")),
             data=initcode(self.random.choice(self.codes)),
@@ -199,7 +201,7 @@ class DevPair:
         return marked(sender, draft) if impersonates else draft.sign(word)
 
     def look(self, header: Header) -> None:
-        """Read everything that may have changed, and what an old block knew."""
+        """Compare the state at this header and at a random older one."""
         old = self.random.choice(self.headers)
         for digest in (header.digest, old.digest):
             self.same(lambda e, d=digest: _read(e, d))
@@ -219,7 +221,7 @@ def _answer(ask: Callable[[DevExecutor], Any], executor: DevExecutor) -> Any:
 
 
 def _told(built: BuiltBlock) -> BuiltBlock:
-    """Without the numbers of refusals, which only one of the executors knows."""
+    """Strip the figures from rejection messages, since only one executor has them."""
     refused = tuple(
         (at, replace(error, message=error.message.split(",")[0]))
         for at, error in built.refused

@@ -1,4 +1,4 @@
-"""Running the same blocks on two executors and comparing all they say."""
+"""A harness that runs the same blocks on two executors and compares all results."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -34,7 +34,7 @@ TRACERS = (
 
 
 def genesis_with(programs: Sequence[bytes]) -> Genesis:
-    """The people's network with these contracts, which own a little."""
+    """Return the test genesis with these contracts, each holding a small balance."""
     genesis = genesis_for(WORDS)
     contracts = {
         at: GenesisAccount(balance=5, nonce=1, code=runtime, storage={0: 1, 1: 2})
@@ -52,13 +52,13 @@ class Pair:
         self.chain = LocalChain(first, genesis)
 
     def block(self, plans: Sequence[Planned]) -> Executed:
-        """Build on both, execute the one's block on the other, commit, compare."""
+        """Build a block on both executors, commit it and compare the results."""
         return self.commit(self.build(plans))
 
     def build(
         self, plans: Sequence[Planned], limits: BuildLimits = LIMITS
     ) -> BuiltBlock:
-        """Build on both, and compare; the first one's."""
+        """Build on both executors, compare, and return the first one's block."""
         raws = self._sign(plans)
         self._compare_recovered(raws)
         chain = self.chain
@@ -69,7 +69,7 @@ class Pair:
         return ours
 
     def commit(self, ours: BuiltBlock) -> Executed:
-        """Execute the one's block on the other, commit, compare."""
+        """Execute the first executor's block on the second, commit it and compare."""
         chain = self.chain
         assert self.second.execute(ours.block) == ours.executed
         self._compare_traces(ours)
@@ -79,7 +79,9 @@ class Pair:
         return ours.executed
 
     def _sign(self, plans: Sequence[Planned]) -> list[bytes]:
-        """Nonces as if every sound transaction were included."""
+        """Sign the plans, assigning nonces as if every valid transaction
+        were included.
+        """
         nonces: dict[str, int] = {}
         raws = []
         for plan in plans:
@@ -114,7 +116,7 @@ class Pair:
         self._compare_touched(built)
 
     def _compare_touched(self, built: BuiltBlock) -> None:
-        """What was named and what changed, and the gas."""
+        """Compare the accessed state, the state changes and the gas used."""
         digest = self.chain.header.digest
         views = self.first.view(digest), self.second.view(digest)
         touching = TracerConfig(TOUCH_TRACER)
@@ -126,12 +128,12 @@ class Pair:
                 assert found[0] == found[1]
 
     def calls(self, data: bytes) -> None:
-        """Calls, estimates and access lists of every contract."""
+        """Compare calls, gas estimates and access lists for every contract."""
         digest = self.chain.header.digest
         env = self.chain.env()
         ours, theirs = self.first.view(digest), self.second.view(digest)
         for at in CONTRACTS:
-            # Not the usual seconds: the reference needs them for a few BLS12-381 maps.
+            # Raise the time limit, because py-evm needs seconds for BLS12-381 maps.
             call = Call(
                 address_of("alice"), at, data, gas=300_000, time_ms=LIMITS.time_ms
             )
@@ -157,9 +159,9 @@ def _answer(answer: Any) -> Any:
 
 
 def _plain(trace: Any) -> Any:
-    """What both must tell alike: of a step where it is and what the stack holds; of a
-    tree all calls that succeed. Of failures the libraries behind the executors tell
-    different things."""
+    """Reduce a trace to what both executors must agree on: each step's position and
+    stack, and the successful calls. Their libraries report failures differently.
+    """
     if isinstance(trace, list):
         return [_plain(item) for item in trace if not _is_left_out(item)]
     if not isinstance(trace, dict):
@@ -190,5 +192,5 @@ def _call(result: Any) -> Any:
 
 
 def transfer(word: str, **changes: Any) -> Planned:
-    """A plain payment to nobody in particular."""
+    """Return a plain transfer to an unused address."""
     return Planned(word, replace(Draft(UNUSED, value=1, gas=21_000), **changes))

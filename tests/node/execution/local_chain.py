@@ -1,4 +1,4 @@
-"""A chain on one executor: builds blocks of drafts, executes, commits."""
+"""A test chain that builds, executes and commits blocks on one executor."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -34,7 +34,7 @@ def genesis_for(
     validators: Sequence[str] = ("v1",),
     consensus: ConsensusConfig | None = None,
 ) -> Genesis:
-    """A network where each of the words' accounts owns PURSE."""
+    """Return a genesis in which each named account has a balance of PURSE."""
     return make_genesis(
         CHAIN_ID,
         [address_of(word) for word in validators],
@@ -45,7 +45,7 @@ def genesis_for(
 
 
 class LocalChain:
-    """Grows block by block; `header` is the head."""
+    """A chain that grows one block at a time. `header` is its head."""
 
     def __init__(self, executor: Executor, genesis: Genesis) -> None:
         self.executor = executor
@@ -54,7 +54,7 @@ class LocalChain:
         self.blocks: list[bytes] = []
 
     def env(self, coinbase: Address | None = None) -> BlockEnv:
-        """What the next block will be told."""
+        """Return the environment of the next block."""
         number = self.header.number + 1
         return BlockEnv(
             number=number,
@@ -68,35 +68,37 @@ class LocalChain:
         )
 
     def build(self, raws: Sequence[bytes], limits: BuildLimits = LIMITS) -> BuiltBlock:
-        """A block on the head; neither committed nor discarded."""
+        """Build a block on the head without committing it."""
         return self.executor.build(self.header, self.env(), raws, limits)
 
     def commit(self, built: BuiltBlock) -> Executed:
-        """Make it the head."""
+        """Commit the block as the new head."""
         self.executor.commit(built.executed.digest)
         self.header = Block.decode(built.block).header
         self.blocks.append(built.block)
         return built.executed
 
     def add(self, *raws: bytes) -> Executed:
-        """A committed block that must hold all of them."""
+        """Commit a block, asserting that it includes all the transactions."""
         built = self.build(raws)
         assert len(built.included) == len(raws), built.refused
         return self.commit(built)
 
     def send(self, word: str, draft: Draft) -> tuple[Executed, Receipt]:
-        """A block with one transaction of the account, its nonce filled in."""
+        """Commit a block with one transaction from the account, filling in
+        its nonce.
+        """
         nonce = self.view().nonce(address_of(word))
         executed = self.add(replace(draft, nonce=nonce).sign(word))
         return executed, decode_receipt(executed.receipts[0])
 
     def deploy(self, runtime: bytes, word: str = "alice") -> Address:
-        """Place runtime code by a transaction; the contract's address."""
+        """Deploy the runtime code and return the contract's address."""
         draft = Draft(data=initcode(runtime), gas=5_000_000)
         executed, receipt = self.send(word, draft)
         assert receipt.succeeded
         return Address(executed.created[0])
 
     def view(self) -> StateView:
-        """The head's state."""
+        """Return a view of the state at the head."""
         return self.executor.view(self.header.digest)

@@ -1,7 +1,7 @@
-"""Hypothesis strategies of contracts and transactions that do everything at once.
+"""Hypothesis strategies for contracts and transactions that exercise the whole EVM.
 
-A program is a list of snippets, each well-formed by itself, so that most of them run to
-their end; some end in a revert, run out of gas or into garbage.
+A program is a list of well-formed snippets, so most programs run to completion. Some
+revert, run out of gas or reach invalid code.
 """
 
 from dataclasses import dataclass, replace
@@ -23,7 +23,7 @@ WORDS = ("alice", "bob", "carol", "dave")
 POOR = "poor"
 CONTRACTS = tuple(Address(bytes((0xC0 + n,)) * 20) for n in range(4))
 UNUSED = Address(b"\x77" * 20)
-# Pairings are left to the public vectors: in Python they take seconds.
+# Pairings take seconds in Python, so only the public vectors test them.
 PRECOMPILES = tuple(
     Address(bytes(19) + bytes((n,))) for n in (1, 2, 3, 4, 5, 6, 7, 9, 11, 16, 17)
 )
@@ -146,14 +146,14 @@ def creation(draw) -> bytes:
 
 
 def _call_the_top() -> bytes:
-    """Call the address on the stack."""
+    """Return code that calls the address on top of the stack."""
     arguments = code(0, 0, 0, 0, 0)
     return arguments + code("DUP6", "GAS", "CALL", 3, "SSTORE", "POP")
 
 
 @st.composite
 def loop(draw) -> bytes:
-    """Counts down, wherever the snippet comes to stand."""
+    """Draw a position-independent countdown loop."""
     back = ("PC", 6, "SWAP1", "SUB", "JUMPI")
     head = code(draw(st.integers(1, 20)), "JUMPDEST", 1, "SWAP1", "SUB", "DUP1")
     return head + code(*back, "POP")
@@ -194,14 +194,14 @@ snippets = st.one_of(
 
 @st.composite
 def programs(draw) -> bytes:
-    """Runtime code."""
+    """Draw the runtime code of a contract."""
     body = b"".join(draw(st.lists(snippets, max_size=6)))
     return body + draw(ending())
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A transaction before it has its nonce; `broken` changes it after that."""
+    """A transaction whose nonce is assigned at signing, optionally made invalid."""
 
     word: str
     draft: Draft
@@ -209,14 +209,14 @@ class Planned:
     tail: bytes = b""
 
     def sign(self, nonce: int) -> bytes:
-        """The raw transaction for an account at this nonce."""
+        """Return the raw transaction for an account with this nonce."""
         draft = replace(self.draft, nonce=max(nonce + self.nonce_offset, 0))
         return draft.sign(self.word) + self.tail
 
 
 @st.composite
 def sound_transactions(draw) -> Planned:
-    """Any type, to anyone, with enough gas for most programs."""
+    """Draw a valid transaction of any type, with enough gas for most programs."""
     kind = draw(st.sampled_from([LEGACY, ACCESS_LIST, DYNAMIC_FEE, SET_CODE]))
     creates = kind != SET_CODE and draw(st.integers(0, 4)) == 0
     data = draw(st.binary(max_size=70))
@@ -243,7 +243,7 @@ def sound_transactions(draw) -> Planned:
 
 
 def authorizations(kind: int):
-    """Delegations of people to contracts and back; some do not hold."""
+    """Return a strategy for EIP-7702 authorizations, some of which are invalid."""
     if kind != SET_CODE:
         return st.just([])
     signed = st.builds(

@@ -1,4 +1,4 @@
-"""Raw transactions of every type, signed with keys made from words."""
+"""Builders for raw transactions of every type, signed with keys derived from names."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -16,18 +16,18 @@ GWEI = 10**9
 
 @cache
 def key_of(word: str) -> PrivateKey:
-    """The same key for the same word."""
+    """Return the deterministic key for this name."""
     return PrivateKey(keccak256(word.encode()))
 
 
 def address_of(word: str) -> Address:
-    """The account of that key."""
+    """Return the address for this name."""
     return key_of(word).address
 
 
 @dataclass(frozen=True)
 class Draft:
-    """A transaction to sign; `to` is empty for a creation."""
+    """An unsigned transaction. `to` is empty for a contract creation."""
 
     to: bytes = b""
     nonce: int = 0
@@ -42,7 +42,7 @@ class Draft:
     chain_id: int = CHAIN_ID
 
     def sign(self, word: str) -> bytes:
-        """The raw transaction."""
+        """Return the raw transaction, signed with the named key."""
         kind = b"" if self.type == LEGACY else bytes((self.type,))
         fields = self._fields()
         unsigned = [*fields, number(self.chain_id), b"", b""]
@@ -79,17 +79,17 @@ class Draft:
 
 
 def legacy(draft: Draft) -> Draft:
-    """The same as a legacy transaction."""
+    """Return the draft as a legacy transaction."""
     return replace(draft, type=LEGACY)
 
 
 def with_access_list(draft: Draft) -> Draft:
-    """The same as EIP-2930."""
+    """Return the draft as an EIP-2930 transaction."""
     return replace(draft, type=ACCESS_LIST)
 
 
 def authorization(word: str, target: bytes, nonce: int, chain_id: int = 0) -> bytes:
-    """A signed EIP-7702 authorization, RLP."""
+    """Return a signed, RLP-encoded EIP-7702 authorization."""
     fields = [number(chain_id), target, number(nonce)]
     signature = key_of(word).sign(keccak256(b"\x05" + rlp.encode(fields)))
     r, s = (half.lstrip(b"\0") for half in _halves(signature))
@@ -97,7 +97,7 @@ def authorization(word: str, target: bytes, nonce: int, chain_id: int = 0) -> by
 
 
 def number(value: int) -> bytes:
-    """An integer as RLP has it."""
+    """Return the integer's bytes as RLP represents them."""
     return rlp.from_int(value)
 
 

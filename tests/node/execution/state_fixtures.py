@@ -1,12 +1,13 @@
-"""All of a checkout of ethereum/tests on one executor.
+"""Run a checkout of ethereum/tests on one executor.
 
     python -m tests.node.execution.state_fixtures FOLDER native|pyevm [PART/PARTS FORK]
 
-FOLDER holds the fixtures of GeneralStateTests; what they expect of FORK is checked, of
-Cancun by itself. ethereum/legacytests has the older ones.
-Exit code 1 if a case disagrees. The reference leaves out blob transactions, which no
-block of this chain holds, and every case that it needs longer than two minutes for; it
-says how many.
+FOLDER holds the GeneralStateTests fixtures, which are checked for FORK (default
+Cancun). Fixtures for older forks are in ethereum/legacytests.
+
+The exit code is 1 if any case fails. The reference executor skips blob transactions,
+which this chain never includes, and cases that take over two minutes. The number of
+skipped cases is printed.
 """
 
 import json
@@ -22,15 +23,15 @@ PATIENCE_S = 120
 PROGRESS_EVERY = 1_000
 Case = dict[str, Any]
 Check = Callable[[Case], bool | None]
-"""Whether a case agrees; None when it is left out."""
+"""A function that returns whether a case passes, or None if it is skipped."""
 
 
 class TooSlow(Exception):
-    """A case that was given up."""
+    """Raised when a case exceeds its time limit."""
 
 
 def main(arguments: list[str]) -> int:
-    """Run them, and print what disagrees."""
+    """Run the fixtures and print the cases that fail."""
     folder, kind, *rest = arguments
     part, fork = [*rest, *("0/1", FORK)[len(rest) :]]
     at, parts = (int(word) for word in part.split("/"))
@@ -58,7 +59,7 @@ def _give_up(*_: Any) -> None:
 
 
 def judge(check: Check, case: Case) -> str:
-    """The verdict on one case."""
+    """Run one case under the time limit and return its verdict."""
     signal.alarm(PATIENCE_S)
     try:
         agrees = check(case)
@@ -74,14 +75,14 @@ def judge(check: Check, case: Case) -> str:
 
 
 def cases_of(path: Path, fork: str) -> Iterator[Case]:
-    """Every combination of data, gas and value that a file has an answer to."""
+    """Yield each combination of data, gas and value that has an expected result."""
     for name, fixture in json.loads(path.read_text()).items():
         for post in fixture.get("post", {}).get(fork, ()):
             at = post["indexes"]
             tx = dict(fixture["transaction"])
             for field, index in (("data", "data"), ("gasLimit", "gas"), ("value",) * 2):
                 tx[field] = tx[field][at[index]]
-            # A number that no word holds is written "0x:bigint 0x1...".
+            # A number that exceeds 256 bits is written "0x:bigint 0x1...".
             tx["value"] = tx["value"].split(" ")[-1]
             if (lists := tx.pop("accessLists", None)) is not None:
                 tx["accessList"] = lists[at["data"]]
@@ -99,7 +100,7 @@ def cases_of(path: Path, fork: str) -> Iterator[Case]:
 
 
 def native() -> Check:
-    """The machine of the native executor."""
+    """Return a check that runs cases on the native executor's VM."""
     from tests.node.execution.test_native_vectors import run_state_test
 
     def check(case: Case) -> bool:
@@ -113,7 +114,7 @@ def native() -> Check:
 
 
 def pyevm() -> Check:
-    """The machine of the reference."""
+    """Return a check that runs cases on the reference executor's VM."""
     from tests.node.execution.test_state_vectors import run
 
     def check(case: Case) -> bool | None:

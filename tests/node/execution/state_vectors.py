@@ -1,4 +1,4 @@
-"""Public single-transaction state tests, run on a machine below the executor."""
+"""Helpers that load public state tests, to run them directly on an executor's VM."""
 
 import json
 import lzma
@@ -28,7 +28,7 @@ CHAIN_ID = 1
 
 @lru_cache
 def cases() -> tuple[dict[str, Any], ...]:
-    """All cases, in the order of the files; empty when the vectors are not there."""
+    """Return all cases in file order, or none if the vectors are unavailable."""
     return tuple(_read())
 
 
@@ -41,7 +41,7 @@ def _read() -> Iterator[dict[str, Any]]:
 
 
 def alloc_of(pre: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
-    """The accounts before the transaction."""
+    """Return the accounts of the pre-state."""
     return {
         Address(to_bytes(at)): GenesisAccount(
             balance=int(account["balance"], 16),
@@ -57,7 +57,7 @@ def alloc_of(pre: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
 
 
 def transaction_of(tx: Mapping[str, Any]) -> tuple[Transaction, Address]:
-    """The transaction from its fields, with its sender; the signature is left out."""
+    """Return the unsigned transaction with these fields, and its sender."""
     secret = to_bytes(tx["secretKey"])
     fee = _number(tx.get("gasPrice", tx.get("maxFeePerGas")))
     transaction = Transaction(
@@ -83,7 +83,7 @@ def transaction_of(tx: Mapping[str, Any]) -> tuple[Transaction, Address]:
 
 
 def ancestor_of(env: Mapping[str, str], height: int) -> bytes:
-    """What BLOCKHASH answers in these tests."""
+    """Return the value of BLOCKHASH that the state tests expect."""
     number = int(env["currentNumber"], 16)
     if height == number - 1 and env.get("previousHash"):
         return to_bytes(env["previousHash"])
@@ -91,12 +91,12 @@ def ancestor_of(env: Mapping[str, str], height: int) -> bytes:
 
 
 def logs_hash(logs: Any) -> Hash32:
-    """keccak(rlp([[address, topics, data], ...]))."""
+    """Return keccak(rlp([[address, topics, data], ...]))."""
     return keccak256(rlp.encode([[log.address, log.topics, log.data] for log in logs]))
 
 
 def to_bytes(text: str) -> bytes:
-    """From 0x hexadecimal, odd lengths included."""
+    """Decode 0x-prefixed hex, allowing an odd number of digits."""
     digits = text.removeprefix("0x")
     return bytes.fromhex(digits if len(digits) % 2 == 0 else "0" + digits)
 

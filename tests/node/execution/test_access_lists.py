@@ -1,4 +1,4 @@
-"""eth_createAccessList as geth answers it, on each executor."""
+"""Tests that eth_createAccessList matches geth on each executor."""
 
 from pathlib import Path
 
@@ -18,13 +18,13 @@ LOOK = code(1, "SLOAD", UNUSED, "BALANCE")
 ONE_OPERAND = code(7, "SSTORE")
 FOUR_OPERANDS = code(0, 0, UNUSED, "GAS", "CALL")
 FAILING = code(0, 0, 0, 0, UNUSED, 9, "STATICCALL", "INVALID")
-# Reads slot 0; then slot 7 where that was cold, else slot 8.
+# This code reads slot 0, then slot 7 if slot 0 was cold, or else slot 8.
 BY_WARMTH = code(
     *("GAS", 0, "SLOAD", "GAS", "SWAP1", "POP", "SWAP1", "SUB", 1_000, "LT"),
     *("@cold", "JUMPI", 8, "SLOAD", "STOP"),
     *(":cold", 7, "SLOAD"),
 )
-# Reads as many slots as it finds warm, and one more: grows with every run.
+# This code reads slots until it finds a cold one, so its list grows on every run.
 GROWING = code(
     *(0, ":next", "GAS", "DUP2", "SLOAD", "POP", "GAS", "SWAP1", "SUB", 1_000, "LT"),
     *("@cold", "JUMPI", 1, "ADD", "@next", "JUMP", ":cold"),
@@ -38,7 +38,9 @@ def kind(request):
 
 
 def listed(kind: str, folder: Path, runtime: bytes, **more):
-    """(result, list) of a call of Alice's to a contract with this code."""
+    """Return the result and access list of alice's call to a contract with
+    this code.
+    """
     genesis = genesis_with([runtime, b""])
     chain = LocalChain(open_executor(kind, folder, genesis), genesis)
     try:

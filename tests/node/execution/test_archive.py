@@ -1,4 +1,4 @@
-"""An archive answers for every height, and a state survives export and import."""
+"""Tests of reading archived state at every height, and of state export and import."""
 
 import random
 from collections.abc import Iterator
@@ -37,8 +37,10 @@ SHORT_WINDOW = StateSettings(window_blocks=1, checkpoint_blocks=7)
 
 @pytest.fixture
 def genesis() -> Genesis:
-    """STORE sets the slot in the first word to the second, HASHES returns the hash of
-    the block 256 back, and WIPED has storage but is removed when it is touched."""
+    """Return a genesis with three accounts. STORE sets the slot in word 0 to word 1,
+    HASHES returns the hash of the block 256 back, and WIPED has storage but is removed
+    when touched.
+    """
     plain = genesis_for()
     filled = {slot: slot for slot in range(100, 800)}
     alloc = {
@@ -50,7 +52,7 @@ def genesis() -> Genesis:
 
 
 def grow(chain: LocalChain, blocks: int) -> None:
-    """Each block writes or clears a slot; some also create or remove an account."""
+    """Add blocks that write or clear a slot. Some also create or remove an account."""
     for _ in range(blocks):
         number = chain.header.number
         chance = random.Random(number)
@@ -74,7 +76,7 @@ def values(view) -> list:
 
 
 def assert_same_history(chain: LocalChain, executor, folder: Path) -> None:
-    """Compares every height with py-evm, which keeps every trie node."""
+    """Compare the state at every height with py-evm, which keeps every trie node."""
     with closing(open_executor("pyevm", folder, chain.genesis)) as reference:
         for header, block in zip(headers(chain), chain.blocks, strict=False):
             ours, theirs = executor.view(header.digest), reference.view(header.digest)
@@ -97,7 +99,7 @@ def test_every_old_state_equals_that_of_the_reference(tmp_path, genesis, is_rest
         executor.close()
         executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
     with closing(executor):
-        assert not executor.view(genesis.digest)._native.has_trie  # no rewind
+        assert not executor.view(genesis.digest)._native.has_trie  # Nothing is rewound.
         assert_same_history(chain, executor, tmp_path)
 
 

@@ -1,4 +1,6 @@
-"""A call that is tried with little gas returns what it would with all, or nothing."""
+"""Tests that the low-gas fast path for calls returns the full call's result
+or nothing.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -19,9 +21,9 @@ native = pytest.importorskip("chandlery.node.execution.native")
 
 BRIEF = Call(address_of("alice"), CONTRACTS[0], gas=100_000)
 TOLD = code(0, "MSTORE", 32, 0, "RETURN")
-"""Returns the top of the stack."""
+"""Code that returns the top of the stack."""
 BURN = code(3_000_000, "MLOAD", "POP")
-"""Takes 17 million gas."""
+"""Code that consumes 17 million gas."""
 
 
 @contextmanager
@@ -32,7 +34,7 @@ def state_with(*runtimes: bytes) -> Iterator[tuple]:
 
 
 def outputs(*runtimes: bytes, call: Call = BRIEF) -> tuple[bytes | None, bytes | None]:
-    """What comes at once, and what the call returns with all gas if it succeeds."""
+    """Return the fast path's output, and the full call's output if it succeeds."""
     with state_with(*runtimes) as (view, header):
         whole = view.call(replace(call, gas=50_000_000), BlockEnv.of(header), {})
         return view.output_at_once(call, header), None if whole.error else whole.output
@@ -54,7 +56,9 @@ def test_what_needs_more_gas_or_looks_at_it_is_left(runtime: bytes) -> None:
 
 @pytest.mark.parametrize("kind", CALLS)
 def test_a_call_of_another_contract_is_left(kind: str) -> None:
-    """The other would run out of gas, and this one tell that with what it has left."""
+    """On the fast path the callee would run out of gas, and the caller would report
+    that.
+    """
     asks = code(0, 0, 0, 0, 0, CONTRACTS[1], 2**60, kind)
     assert outputs(asks + TOLD, BURN) == (None, (1).to_bytes(32, "big"))
 
@@ -76,7 +80,7 @@ def test_what_fails_is_left() -> None:
     [
         replace(BRIEF, to=Address((4).to_bytes(20, "big"))),
         replace(BRIEF, to=None),
-        replace(BRIEF, gas_price=10**10),  # the sender's balance tells the gas
+        replace(BRIEF, gas_price=10**10),  # The sender's balance reveals the gas.
     ],
     ids=["precompile", "creation", "paid"],
 )
@@ -93,12 +97,13 @@ def test_any_program_returns_the_same_or_is_left(first: bytes, second: bytes) ->
     assert at_once in (None, whole)
 
 
-# What is kept of a call serves other states only where it is right.
+# A cached call result is reused for another state only where it is still correct.
 
 
 def in_worlds(runtime: bytes, call: Call = BRIEF, other: bytes = b"") -> list[bytes]:
-    """What comes at once in two states that differ in all but the contract's code and
-    its slot 0, and in each again. It is held against a whole run."""
+    """Return the fast path's output, twice each, in two states that share only the
+    contract's code and slot 0. Each output is checked against a full run.
+    """
     found = []
     for number in (1, 2, 2, 1):
         genesis = genesis_with([])

@@ -1,4 +1,4 @@
-"""Both executors begin the block after a continuation with the set that is left."""
+"""Tests that both executors switch to the surviving validators after a continuation."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -27,7 +27,7 @@ def native(directory: Path, genesis: Genesis) -> Executor:
 
 
 def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
-    """(state root, header) of the block after; the chain goes on from it."""
+    """Return the state root and header of the first block after a continuation."""
     genesis = genesis_for(validators=MEMBERS)
     first = opened(folder / "state", genesis)
     chain = LocalChain(first, genesis)
@@ -39,7 +39,7 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     record = Continuation(genesis.digest, 1, head.digest, left, tuple(members[2:]))
     genesis = replace(genesis, continued=(record,))
     executor = opened(folder / "state", genesis)
-    if executor.head[0] == 0:  # it was not durable yet
+    if executor.head[0] == 0:  # The block was not durable yet.
         executor.execute(chain.blocks[0])
         executor.commit(head.digest)
     chain.executor, chain.genesis = executor, genesis

@@ -1,4 +1,4 @@
-"""What a process says of the CPU that its native executors spent."""
+"""Tests of how a process reports the CPU time of its native executors."""
 
 import sys
 

@@ -1,8 +1,7 @@
-"""Killed with -9 at any instant, the state opens at a committed block and goes on.
+"""Tests that the state reopens at a committed block after kill -9 at any moment.
 
-A child process commits blocks of a known list and reports each; it is killed at moments
-drawn from a seed, many of them inside a flush, because the child flushes every second
-block.
+A child process commits a known list of blocks and reports each one. It is killed at
+seeded random moments, often during a flush, because it flushes every second block.
 """
 
 import multiprocessing
@@ -26,10 +25,10 @@ from tests.node.execution.signing import Draft, address_of
 BLOCKS = 60
 FLUSH_BLOCKS = 2
 AHEAD_BLOCKS = 2 * FLUSH_BLOCKS
-"""How far a child gets while its parent is late with the kill; there it waits."""
+"""Maximum number of blocks that a child runs ahead before it waits to be killed."""
 KILLED_WITHIN_S = 60
 MODULES = {"native": "chandlery_native", "pyevm": "eth"}
-# What the children need is imported once, by the process that they are forked from.
+# The fork server imports the children's dependencies once.
 PROCESSES = multiprocessing.get_context("forkserver")
 PROCESSES.set_forkserver_preload([__name__])
 
@@ -42,7 +41,7 @@ def opened(kind: str, state: Path) -> Executor:
 def commit_some(
     kind: str, state: Path, blocks: list[bytes], most: int, told: Connection
 ) -> None:
-    """Go on where the state is, and tell every height that is durable."""
+    """Resume from the stored state and report each height that is durable."""
     store.FLUSH_BLOCKS = FLUSH_BLOCKS
     executor = opened(kind, state)
     left = blocks[executor.head[0] :]
@@ -56,7 +55,7 @@ def commit_some(
 def run_and_kill(
     kind: str, state: Path, blocks: list[bytes], after: int
 ) -> tuple[int, bool]:
-    """(the height that the child last told, whether it was killed)."""
+    """Return the last height that the child reported, and whether it was killed."""
     heard, told = PROCESSES.Pipe(duplex=False)
     most = after + AHEAD_BLOCKS
     child = PROCESSES.Process(
@@ -70,7 +69,7 @@ def run_and_kill(
             for _ in range(after):
                 durable = heard.recv()
         except EOFError:
-            pass  # it came to the end of the list
+            pass  # The child committed all blocks.
         else:
             child.kill()
     child.join()
@@ -80,7 +79,7 @@ def run_and_kill(
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], Address]:
-    """Blocks that each add a slot to a contract; the contract's address."""
+    """Return blocks that each add a slot to a contract, and the contract's address."""
     folder = tmp_path_factory.mktemp("written")
     chain = LocalChain(open_executor("auto", folder, genesis_for()), genesis_for())
     at = chain.deploy(code(1, "NUMBER", "SSTORE"))
@@ -120,7 +119,7 @@ def test_killed_at_any_instant_it_opens_at_a_committed_block(
 
 
 def finish(executor: Executor, blocks: list[bytes]) -> None:
-    """The rest of the blocks still executes to its roots."""
+    """Execute the remaining blocks and check that they reach the expected state."""
     for block in blocks[executor.head[0] :]:
         executor.commit(executor.execute(block).digest)
     final = Block.decode(blocks[-1]).header.digest

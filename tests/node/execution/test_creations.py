@@ -1,7 +1,7 @@
-"""Where storage is left nothing is created (EIP-7610), on each executor.
+"""Tests that neither executor creates a contract at an address with storage (EIP-7610).
 
-Only a genesis or a test can leave storage without a nonce or code, so the shells here
-are in the genesis.
+Only a genesis or a test can give an account storage without a nonce or code, so these
+accounts ("shells") are placed in the genesis.
 """
 
 from dataclasses import replace
@@ -30,7 +30,7 @@ BY_CREATOR = Address(
 
 @pytest.fixture(params=("native", "pyevm"))
 def opened(request, tmp_path):
-    """Opens a chain whose genesis has these accounts as well."""
+    """Yield a function that opens a chain with extra genesis accounts."""
     pytest.importorskip({"native": "chandlery_native", "pyevm": "eth"}[request.param])
     chains = []
 
@@ -77,7 +77,7 @@ def test_storage_counts_where_a_contract_creates(opened):
 
 
 def test_a_creation_that_cannot_pay_looks_at_no_address(opened):
-    """It leaves the creator's nonce, and the gas, as they were."""
+    """The creator's nonce and gas stay unchanged."""
     creator = GenesisAccount(balance=0, nonce=1, code=code(0, 0, 0, 1, "CREATE2"))
     chain = opened({CREATOR: creator, BY_CREATOR: shell()})
     executed, _ = chain.send("bob", Draft(CREATOR, gas=200_000))
@@ -86,7 +86,7 @@ def test_a_creation_that_cannot_pay_looks_at_no_address(opened):
 
 
 def test_what_an_earlier_transaction_cleared_away_is_free(opened):
-    """A shell without a balance is gone when it is touched (EIP-161)."""
+    """A shell without a balance is removed when it is touched (EIP-161)."""
     chain = opened({SECOND: shell(balance=0)})
     touching = Draft(SECOND, nonce=0).sign("alice")
     creating = Draft(data=initcode(RUNTIME), nonce=1).sign("alice")

@@ -1,4 +1,4 @@
-"""A state whose file is damaged is computed again; one whose disk fails is not."""
+"""Tests that a state is rebuilt after file corruption, but not after a disk failure."""
 
 import os
 from importlib.util import find_spec

@@ -1,4 +1,4 @@
-"""The executors of a dev chain: one sequence of operations, one state, one answer."""
+"""Tests that both dev executors give the same results for the same operations."""
 
 from collections.abc import Callable
 

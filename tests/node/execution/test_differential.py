@@ -1,7 +1,7 @@
-"""The native executor and the reference, block by block: roots, receipts, errors.
+"""Differential tests of the native and reference executors: roots, receipts, errors.
 
-Blocks are made by Hypothesis from programs that do everything (`programs`). What
-differs in one step differs in every root after it, so few blocks say much.
+Hypothesis builds blocks from the strategies in `programs`. Any difference changes every
+later state root, so a few blocks suffice.
 """
 
 import tempfile
@@ -36,7 +36,7 @@ from tests.node.execution.signing import Draft, address_of, authorization
 native = pytest.importorskip(
     "chandlery_native", reason="the native executor is not installed"
 )
-# It sets the recursion limit, which Hypothesis does not allow within an example.
+# Import it now: it sets the recursion limit, which Hypothesis forbids in an example.
 pytest.importorskip("chandlery.node.execution.native")
 
 FEW = settings(
@@ -84,8 +84,9 @@ def test_both_refuse_the_same_invalid_transactions(broken):
 
 
 def test_one_without_room_is_refused_only_for_what_no_state_mends(tmp_path):
-    """One that cannot pay, and one whose nonce is used, wait for their turn; then the
-    state that they would run on judges them."""
+    """Transactions with too little balance or a used nonce stay pending, and are
+    checked later against the state that they would run on.
+    """
     genesis = genesis_with([b""] * 4)
     first = PyEvmExecutor(tmp_path / "first", genesis)
     second = open_executor("native", tmp_path / "second", genesis)
@@ -108,7 +109,7 @@ def test_one_without_room_is_refused_only_for_what_no_state_mends(tmp_path):
         (3, ErrorKind.GAS_LIMIT),
         (4, ErrorKind.WRONG_CHAIN),
     ]
-    # Beside what is left of the bytes, too.
+    # The same holds when they exceed the block's remaining bytes.
     built = pair.build(plans, BuildLimits(30_000_000, 120, 600_000))
     assert _kinds(built) == [(3, ErrorKind.GAS_LIMIT), (4, ErrorKind.WRONG_CHAIN)]
     first.close()
@@ -124,7 +125,9 @@ def _kinds(built: BuiltBlock) -> list[tuple[int, ErrorKind]]:
 def test_an_account_that_was_touched_and_left_empty_is_gone_for_the_next(
     tmp_path, listed, holds
 ):
-    """EIP-161 within a block: an authorization of such an account refunds nothing."""
+    """EIP-161 applies within a block, so authorizing such an account earns
+    no refund.
+    """
     genesis = genesis_with([b""] * 4)
     poor = address_of(POOR)
     if listed:
@@ -143,7 +146,7 @@ def test_an_account_that_was_touched_and_left_empty_is_gone_for_the_next(
 
 
 def test_a_day_in_the_shop_is_the_same_on_both(tmp_path):
-    """The shop's contract: deployed, filled, ordered from, with orders that fail."""
+    """Deploy and stock the shop contract, then place orders, some of which fail."""
     genesis = genesis_for()
     both = open_executor("native", tmp_path, genesis, verify_with="pyevm")
     chain = LocalChain(both, genesis)
@@ -174,9 +177,9 @@ def test_a_day_in_the_shop_is_the_same_on_both(tmp_path):
 
 
 def test_a_contract_that_nobody_could_pay_for_is_named_by_both():
-    """The code has 5 wei, makes contracts of 1 wei, and calls itself."""
+    """The contract has 5 wei, creates contracts with 1 wei each, and calls itself."""
     create = "5f5f6001f0"
-    create2 = "5a5f5f6001f5"  # the gas that is left is the salt
+    create2 = "5a5f5f6001f5"  # The salt is the remaining gas.
     call_itself = "5f5f5f5f5f305af1"
     for making in (create, create2):
         code = bytes.fromhex(making + "5f55" + call_itself + "00")
@@ -191,7 +194,7 @@ def test_a_broken_delegation_in_a_genesis_is_code_like_any_other():
 
 
 def test_a_trace_reads_no_code_that_no_gas_pays_for():
-    """CREATE2 with a terabyte of memory."""
+    """The code calls CREATE2 with a terabyte of memory."""
     code = bytes.fromhex("5f" + "65010000000000" + "5f5ff500")
     calling = Planned("alice", Draft(CONTRACTS[1], gas=900_000))
     compare([b"", code, b"", b""], [[calling]], b"")
@@ -199,7 +202,7 @@ def test_a_trace_reads_no_code_that_no_gas_pays_for():
 
 @pytest.mark.slow
 def test_every_opcode_has_the_same_name_in_a_trace():
-    """Each begins the code of a creation, also those that only a later fork has."""
+    """Each opcode, including those of later forks, is run as one-byte initcode."""
     plans = [
         Planned("alice", Draft(data=bytes([opcode]), gas=60_000))
         for opcode in range(256)

@@ -1,4 +1,4 @@
-"""A fork does what the chain that it forked would have done."""
+"""Tests that a fork behaves as the original chain would have."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -28,7 +28,7 @@ SEEDS = range(4)
 
 
 class Neighbour(Origin):
-    """The first state of another executor, as if it were far away."""
+    """A fake remote origin that serves another executor's genesis state."""
 
     def __init__(self, kind: str, genesis: Genesis) -> None:
         self._executor = open_dev_executor(kind, genesis)
@@ -47,7 +47,7 @@ class Neighbour(Origin):
         return Known(accounts, slots)
 
     def ask(self, questions: Sequence[Question], block: int | None = None) -> list[Any]:
-        """It foresees nothing."""
+        """Reject all requests, so that nothing is prefetched."""
         return [Failure(-32601, "the method is not available") for _ in questions]
 
     def remembered(self) -> Known:
@@ -58,8 +58,9 @@ class Neighbour(Origin):
 
 
 class ForkPair(DevPair):
-    """The original and a fork of its first state. Their headers differ in the state
-    root, so each goes on from its own."""
+    """A chain and a fork of its genesis state. Their state roots differ, so each builds
+    on its own headers.
+    """
 
     def __init__(self, kind: str, seed: int) -> None:
         super().__init__([lambda genesis: open_dev_executor(kind, genesis)], seed)
@@ -72,7 +73,7 @@ class ForkPair(DevPair):
         self.kept: list[tuple[int, ...]] = []
 
     def each(self, ask: Callable[[DevExecutor, list[Header]], Any]) -> Any:
-        """What both answer."""
+        """Query both executors and assert that they agree."""
         pairs = zip(self.executors, self.chains, strict=True)
         first, second = (ask(executor, chain) for executor, chain in pairs)
         assert first == second
@@ -127,7 +128,7 @@ def _state(height: int, executor: DevExecutor, chain: list[Header]) -> Any:
 
 
 def need(kind: str) -> None:
-    """Skip where this executor cannot fork."""
+    """Skip the test if this executor is not installed."""
     pytest.importorskip({"native": "chandlery_native", "pyevm": "eth"}[kind])
 
 

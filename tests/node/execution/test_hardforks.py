@@ -1,4 +1,4 @@
-"""A chain goes on to osaka at a height: both executors, before it and after it."""
+"""Tests of both executors before and after Osaka activates at a given height."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -54,8 +54,9 @@ DIGEST = bytes(range(32))
 
 
 def passing_on(precompile: int) -> bytes:
-    """Calls a precompile with the data; keeps whether that went well, what it cost, and
-    the first word of the answer, or of the data if there is none."""
+    """Return code that forwards its calldata to a precompile. It stores the success
+    flag, the gas used and the first output word (or input word, if there is no output).
+    """
     copied = code("CALLDATASIZE", 0, 0, "CALLDATACOPY", "GAS")
     called = code(32, 0, "CALLDATASIZE", 0, precompile, "GAS", "STATICCALL")
     kept = code(0, "SSTORE", "GAS", "SWAP1", "SUB", 1, "SSTORE")
@@ -63,13 +64,13 @@ def passing_on(precompile: int) -> bytes:
 
 
 def modexp(base: int, exponent: int, modulus: int, size: int) -> bytes:
-    """Input for MODEXP, of numbers with so many bytes."""
+    """Return MODEXP input with operands of `size` bytes."""
     numbers = (number.to_bytes(size, "big") for number in (base, exponent, modulus))
     return size.to_bytes(32, "big") * 3 + b"".join(numbers)
 
 
 def signed(digest: bytes) -> bytes:
-    """Input that P256VERIFY finds valid."""
+    """Return valid input for P256VERIFY."""
     r, s = decode_dss_signature(CURVE_KEY.sign(digest, ec.ECDSA(Prehashed(SHA256()))))
     public = CURVE_KEY.public_key().public_numbers()
     words = (r, s, public.x, public.y)
@@ -77,7 +78,7 @@ def signed(digest: bytes) -> bytes:
 
 
 def genesis_until(height: int, codes: list[bytes], fork: int = 5) -> Genesis:
-    """A network whose validators have decided on a fork from this height on."""
+    """Return a genesis that schedules a fork at this height."""
     genesis = genesis_with(codes)
     word = Change.of(genesis.consensus, height)._replace(fork=fork).word
     contract = GenesisAccount(nonce=1, code=changes_code(), storage={0: 1, 1: word})
@@ -97,7 +98,7 @@ def pair_on(genesis: Genesis) -> Iterator[Pair]:
 
 
 def views(pair: Pair) -> list[StateView]:
-    """The newest state of both."""
+    """Return both executors' views of the latest state."""
     digest = pair.chain.header.digest
     return [executor.view(digest) for executor in (pair.first, pair.second)]
 
@@ -129,7 +130,7 @@ def test_opcode_precompile_prices_and_limit_come_at_the_height() -> None:
 
 
 def test_a_call_has_the_rules_of_the_block_that_it_names() -> None:
-    """Also one that is long past, or still to come."""
+    """This also holds for blocks far in the past or in the future."""
     counting = Call(address_of("alice"), None, code(1) + CLZ, gas=100_000)
     with pair_on(genesis_until(HEIGHT, [])) as pair:
         for _ in range(HEIGHT + 1):
@@ -203,20 +204,20 @@ def test_both_executors_say_the_same_over_the_height(codes, plans, data):
 
 
 def told_by_native(case: dict[str, Any]) -> tuple[str, str]:
-    """(state root, logs hash)"""
+    """Return the native executor's state root and logs hash for the case."""
     root, logs, _ = run_state_test(case["pre"], case["env"], case["tx"], case["fork"])
     return root, logs
 
 
 def vectors_that_differ(step: int) -> list[str]:
-    """Public state tests that end otherwise on the other, by the rules of osaka."""
+    """Return the public state tests on which the executors differ under Osaka rules."""
     if not cases():
         pytest.skip("the public vectors are not beside the checkout")
     wrong = []
     for case in cases()[::step]:
         if "blobVersionedHashes" in case["tx"]:
             continue
-        # More transactions are refused than by the rules that the test is for.
+        # Osaka rejects more transactions than the fork that the test was written for.
         later = {**case, "fork": "osaka", "expect": {"exception": ""}}
         if run(later) != told_by_native(later):
             wrong.append(case["id"])

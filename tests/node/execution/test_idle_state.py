@@ -1,4 +1,4 @@
-"""Blocks without transactions fill no cache of the native executor."""
+"""Tests that empty blocks do not grow the native executor's caches."""
 
 import psutil
 import pytest
@@ -7,10 +7,10 @@ from tools.engine_figures import opened
 
 MIB = 1 << 20
 WARM_UP_BLOCKS = 16_384
-"""Contracts of the system keep 8,191 hashes each."""
+"""Enough blocks to fill the system contracts, which keep 8,191 hashes each."""
 BLOCKS = 24_576
 MOST_MIB = 8
-"""Half a kilobyte a block would be 12."""
+"""Allowed memory growth. A leak of 0.5 KiB per block would add 12 MiB."""
 
 
 @pytest.mark.long

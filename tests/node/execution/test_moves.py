@@ -1,7 +1,7 @@
-"""Precompiles moved and replaced: both executors give one answer to the same calls.
+"""Tests that both executors agree on calls with moved or replaced precompiles.
 
-Random overrides, and a program that calls everything they name in every way and returns
-what came back and what it cost.
+Each test uses random overrides and a program that calls every overridden address in
+every way, returning the results and their gas costs.
 """
 
 import random
@@ -31,7 +31,7 @@ ANSWER_AT, DATA_BYTES = 0x200, 160
 
 
 def overrides_from(seed: random.Random) -> dict[Address, AccountOverride]:
-    """Some precompiles have moved, to where nobody or a contract is; some have code."""
+    """Return overrides that move some precompiles and replace others with code."""
     chosen = seed.sample(PRECOMPILES, 5)
     moved = dict(zip(seed.sample([*PLACES, chosen[0]], 2), chosen[1:3], strict=True))
     changes = {
@@ -48,7 +48,9 @@ def overrides_from(seed: random.Random) -> dict[Address, AccountOverride]:
 
 
 def program(targets: list[Address], seed: random.Random) -> bytes:
-    """Calls each; returns of every call what it gave, its output and the gas left."""
+    """Return code that calls each target and returns each status, output and
+    gas left.
+    """
     steps: list[str | int | bytes] = [DATA_BYTES, 0, 0, "CALLDATACOPY"]
     at = ANSWER_AT
     for target in targets:
@@ -67,7 +69,7 @@ def test_both_executors_answer_alike(number: int, tmp_path: Path) -> None:
     changes = overrides_from(seed)
     targets = [*changes, *seed.sample(PRECOMPILES, 3), *PLACES]
     genesis = genesis_with([program(targets, seed), b""])
-    # Lengths that MODEXP takes: what is too much for it they say in different words.
+    # Use lengths that MODEXP accepts, because the executors' error messages differ.
     lengths = b"".join(seed.randrange(33).to_bytes(32, "big") for _ in range(3))
     data = lengths + seed.randbytes(DATA_BYTES - len(lengths))
 

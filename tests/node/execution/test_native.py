@@ -1,7 +1,7 @@
-"""What is the native executor's own: settings, memory, past states.
+"""Tests specific to the native executor: settings, memory and historical states.
 
-What both executors share is held by `test_differential`, `test_crash` and the public
-vectors.
+`test_differential`, `test_crash` and the public vectors cover the behaviour that both
+executors share.
 """
 
 import threading
@@ -55,7 +55,9 @@ def chain(genesis):
 
 
 def signed_by_chance(seed: int) -> tuple[bytes, Address | None]:
-    """A transaction signed with random numbers, and whose key coincurve finds there."""
+    """Return a transaction with a random signature, and the sender
+    coincurve recovers.
+    """
     raw = Draft(address_of("bob"), seed).sign("alice")
     fields = rlp.decode(raw[1:])[:-3]
     r, s = (keccak256(b"%d%d" % (seed, half)) for half in range(2))
@@ -83,7 +85,7 @@ def test_senders_of_many_are_those_that_signed(genesis, threads):
     by_chance, signers = zip(*map(signed_by_chance, range(150)), strict=True)
     assert 50 < signers.count(None) < 100
     executor = NativeExecutor(None, genesis, StateSettings(threads=threads))
-    # Mixed, so that known, good and bad ones are recovered side by side.
+    # Interleave them, so known, valid and invalid ones are recovered in parallel.
     raws = [raw for pair in zip(raws, by_chance, strict=True) for raw in pair]
     senders = [sender for pair in zip(senders, signers, strict=True) for sender in pair]
     executor.recover(raws[::7])
@@ -141,12 +143,12 @@ def test_a_block_that_runs_too_long_is_given_up_and_is_valid_all_the_same(genesi
     long = Draft(at, 1, gas=300_000_000, max_fee=10**12).sign("alice")
     built = chain.build([long], limits)
     assert built.included == (0,)
-    # Before its transaction, and while it runs.
+    # The limit expires before the transaction starts, and then while it runs.
     for time_ms in (0, 20):
         with pytest.raises(ExecutionTimeout, match=f"than the {time_ms} ms"):
             other.execute(built.block, time_ms)
     assert other.execute(built.block) == built.executed
-    # What is held is not run again: it is there in time.
+    # A cached block is not executed again, so it meets any time limit.
     assert other.execute(built.block, 0) == built.executed
     other.close()
     chain.executor.close()
@@ -231,7 +233,9 @@ def test_a_call_under_a_clock_ends(chain, time_ms):
 
 @pytest.mark.parametrize("offset", [0, 1, 32, 33, 96, 97, 2**64, 2**256 - 1])
 def test_a_hash_of_memory_is_that_of_the_reference(chain, genesis, tmp_path, offset):
-    """Within memory, across its end and beyond; the same bytes twice, then others."""
+    """The range lies within, across or beyond the end of memory. The same bytes are
+    hashed twice, then changed bytes.
+    """
     filling, changing = bytes.fromhex("365f5f37"), bytes.fromhex("60ff604053")
     giving = bytes.fromhex("5f5260205260405260605ff3")
     at, reference = address_of("bob"), PyEvmExecutor(tmp_path, genesis)
@@ -262,7 +266,7 @@ def test_a_call_that_cannot_begin_has_no_trace(chain):
 
 
 def test_the_number_of_steps_in_a_trace_is_bounded(chain):
-    """500,000 steps of the loop, three of 11 gas together, take 1.9 million of gas."""
+    """500,000 steps use about 1.9 million gas, at 11 gas per three-step iteration."""
     call = Call(address_of("alice"), chain.deploy(LOOP), gas=2_200_000)
     view, env = chain.view(), chain.env()
     with pytest.raises(TraceError, match=r"500000 steps.*option"):
@@ -281,7 +285,7 @@ def test_an_unknown_state_is_named_by_its_digest(chain):
 
 @pytest.mark.long
 def test_a_distant_state_is_read_but_its_proof_is_refused():
-    """A proof rewinds a million changes at most, so that no read takes all memory."""
+    """A proof rewinds at most a million changes, so that no read exhausts memory."""
     with opened("native", 512) as (grown, orders):
         executor = grown.engine.executor
         grown.fill(orders, 200_000)

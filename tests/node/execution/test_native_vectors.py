@@ -1,7 +1,6 @@
-"""Public vectors on the native executor: all state tests and all raw transactions.
+"""Runs all public state tests and raw transaction vectors on the native executor.
 
-Blob transactions, which no block of this chain holds, run here too: the machine below
-the executor knows them.
+Blob transactions run too: this chain never includes them, but the VM supports them.
 """
 
 import json
@@ -28,13 +27,13 @@ REFUSED_HERE = {
     "ttVValue/V_equals38": "malformed",
     "ttValue/TransactionWithHighValue": "overflow",
 }
-"""Valid elsewhere; here a fee has at most 128 bits, and nobody can own so much."""
+"""Cases that are valid on Ethereum but exceed this chain's 128-bit limit on fees."""
 
 
 def run_state_test(
     pre: dict[str, Any], env: dict[str, Any], tx: dict[str, Any], fork: str
 ) -> tuple[str, str, str]:
-    """(state root, logs hash, why the transaction was refused or "")."""
+    """Return the state root, the logs hash and the rejection reason (empty if none)."""
     sender = PrivateKey(to_bytes(tx["secretKey"])).address
     tx = {**tx, "sender": "0x" + sender.hex()}
     texts = (json.dumps(part) for part in (pre, env, tx))
@@ -49,7 +48,7 @@ def test_the_vectors_are_there():
 
 
 def by_folder(names: Iterable[str]) -> list[str]:
-    """The folders of the fixtures; one test each costs less than one a case."""
+    """Return the fixture folders. One test per folder is cheaper than one per case."""
     return sorted({name.rsplit("/", 1)[0] for name in names})
 
 
@@ -69,7 +68,7 @@ def test_the_state_tests_of_a_folder(folder):
 
 
 def test_a_changed_state_gives_another_root():
-    """The adapter is not deaf: one wei more in `pre` changes the answer."""
+    """One more wei in `pre` changes the result, so the adapter does use its input."""
     case = next((case for case in cases() if "exception" not in case["expect"]), None)
     if case is None:
         pytest.skip("the public vectors are not beside the checkout")
@@ -87,7 +86,7 @@ def raw_transactions() -> dict[str, Any]:
 
 
 def judge(name: str, case: dict[str, Any]) -> tuple[Any, Any]:
-    """What is expected of a raw transaction, and what the executor says of it."""
+    """Return the expected and the actual result for a raw transaction."""
     expect = case["result"].get("Cancun") or case["result"]["Shanghai"]
     found = native.inspect_transaction(to_bytes(case["txbytes"]), 1)
     if "exception" in expect:

@@ -1,4 +1,4 @@
-"""How `make` gets the native executor: what it needs, and that nothing stops it."""
+"""Tests of how `make` obtains the native executor, and continues if it cannot."""
 
 import importlib.util
 import os
@@ -17,10 +17,10 @@ RECENT = "1.99.0 (f2d3ce0bd 2026-03-21)"
 
 
 def load(name):
-    """A script that belongs to no package."""
+    """Import a script that is not part of a package."""
     spec = importlib.util.spec_from_file_location(name, RUST / f"{name}.py")
     module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module  # dataclasses look there
+    sys.modules[name] = module  # dataclasses needs this entry.
     spec.loader.exec_module(module)
     return module
 
@@ -30,7 +30,7 @@ provide = load("provide")
 
 @pytest.fixture
 def tools(tmp_path, monkeypatch):
-    """A machine on which only those tools are that a test puts there."""
+    """Restrict PATH to the fake tools that the test installs."""
     folder = tmp_path / "tools of this machine"
     folder.mkdir()
     monkeypatch.setenv("PATH", str(folder))
@@ -58,8 +58,9 @@ def test_a_toolchain_is_named_by_its_compilers(tools):
 
 @pytest.mark.parametrize("earlier", [None, "1.63.0"])
 def test_cargo_is_found_where_rustup_puts_it(tools, tmp_path, monkeypatch, earlier):
-    """A shell that was open before the installation has another PATH, and Debian's
-    Rust may be there."""
+    """A shell opened before rustup ran has an old PATH, which may hold
+    Debian's Rust.
+    """
     if earlier:
         rust(tools, earlier, earlier)
     tools("cc", "exit 0")
@@ -129,10 +130,10 @@ def test_versions_are_compared_as_numbers(version, is_enough):
 
 @pytest.fixture
 def provider(tmp_path, monkeypatch):
-    """One whose builds are counted, and end as `outcome` says."""
+    """Provide a Provider whose fake builds are counted and end with `outcome`."""
     made = provide.Provider(tmp_path / "native", "")
     made.builds, made.outcome = 0, "broken"
-    clock = iter(range(0, 10_000, 100))  # every build takes long
+    clock = iter(range(0, 10_000, 100))  # Each clock reading adds 100 s.
 
     def run(command, log):
         made.builds += 1
@@ -206,7 +207,7 @@ def test_a_build_that_was_stopped_goes_on_the_next_time(provider, tmp_path):
 
 @pytest.mark.slow
 def test_a_wheel_is_taken_where_one_fits(tmp_path, tools):
-    """From a folder, without any toolchain."""
+    """The wheel is installed from a directory, without a toolchain."""
     folder = tmp_path / "wheels here"
     folder.mkdir()
     wheel = folder / "chandlery_native-0.1.0-py3-none-any.whl"
@@ -229,7 +230,7 @@ def test_a_wheel_is_taken_where_one_fits(tmp_path, tools):
 
 
 def test_the_licences_in_the_wheel_are_those_of_the_lock_file():
-    """Else run `python node/execution/rust/licenses.py`."""
+    """If this fails, run `python node/execution/rust/licenses.py`."""
     licenses = load("licenses")
     assert licenses.digest_of_lock() in licenses.RESULT.read_text()
 
@@ -256,7 +257,7 @@ def test_a_change_in_any_of_its_crates_builds_the_executor_anew():
 
 
 def test_libraries_that_precompiles_run_in_are_optimized():
-    """Their gas pays for that speed: a call must not hold up a block."""
+    """Gas prices assume optimized code. A slow precompile would delay blocks."""
     profile = tomllib.loads((RUST / "Cargo.toml").read_text())["profile"]["release"]
     levels = {name: own["opt-level"] for name, own in profile["package"].items()}
     computing = {"crypto-bigint", "p256", "ark-bn254", "aurora-engine-modexp"}

@@ -1,4 +1,4 @@
-"""The reference executor against the contract of `node.execution.executor`."""
+"""Tests that the reference executor implements `node.execution.executor`."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -288,7 +288,7 @@ def test_a_head_that_was_lost_is_replayed_to_the_same_state(tmp_path, genesis):
         chain.add(pay("alice", nonce))
     durable, _ = executor.head
     assert 0 < durable < chain.header.number
-    copytree(tmp_path / "lost", tmp_path / "found")  # as a crash would leave it
+    copytree(tmp_path / "lost", tmp_path / "found")  # The copy simulates a crash.
     executor.close()
     again = PyEvmExecutor(tmp_path / "found", genesis)
     assert again.head[0] == durable
@@ -327,7 +327,7 @@ def test_a_state_of_another_network_is_refused(tmp_path, genesis):
 
 
 def test_block_hashes_of_ancestors_are_seen(chain):
-    at = chain.deploy(bytes.fromhex("60014303405f5500"))  # keeps the parent's hash
+    at = chain.deploy(bytes.fromhex("60014303405f5500"))  # It stores the parent's hash.
     parent = chain.header.digest
     chain.send("alice", Draft(at))
     assert chain.view().slot(at, 0) == int.from_bytes(parent, "big")
@@ -366,7 +366,7 @@ def test_a_proposal_that_runs_too_long_is_given_up_and_is_valid_all_the_same(
 
 
 def test_a_precompile_that_would_overrun_its_time_is_not_begun(chain, tmp_path):
-    """Python's pairing on alt_bn128, and a power, hold the interpreter for long."""
+    """In Python, an alt_bn128 pairing or a large MODEXP blocks the interpreter."""
     pairing = code(32, 0, 192, 0, 0, 8, "GAS", "CALL")
     sizes = code(32, 0, "MSTORE", 2**20, 32, "MSTORE", 32, 64, "MSTORE")
     power = sizes + code(32, 0, 2**20, 0, 0, 5, "GAS", "CALL")

@@ -1,4 +1,4 @@
-"""Receipts as the native package writes them are those that Python writes."""
+"""Tests that the native package and Python serialize receipts identically."""
 
 import sys
 
@@ -24,7 +24,7 @@ pytest.importorskip("chandlery_native", reason="the native executor is not insta
 
 from chandlery.node.execution.native import NativeExecutor
 
-# Two logs, of no topic and of four, over 3 and 0 bytes of memory.
+# This code emits two logs: 3 bytes with no topics, and 0 bytes with four topics.
 LOGS = code(3, 0, "LOG0", 1, 2, 3, 4, 0, 0, "LOG4")
 REVERTS = code(0, 0, "LOG0", 0, 0, "REVERT")
 
@@ -41,7 +41,7 @@ Parts = tuple[Block, tuple[bytes, ...], list[Address]]
 
 
 def block_of_all_kinds(chain: LocalChain) -> Parts:
-    """A block, its receipts, and who sent its transactions."""
+    """Return a block, its receipts and its transactions' senders."""
     logs, reverts = chain.deploy(LOGS), chain.deploy(REVERTS)
     view = chain.view()
     a, b, c, d = (view.nonce(address_of(word)) for word in WORDS)

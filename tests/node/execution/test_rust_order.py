@@ -1,6 +1,6 @@
-"""The modules of the native executor stand in the order that its `lib.rs` states.
+"""Tests that the native executor's modules follow the layering stated in `lib.rs`.
 
-Read from their text: nothing is compiled, and no Rust is needed.
+The tests only read the source text, so they need no Rust toolchain.
 """
 
 import re
@@ -12,16 +12,16 @@ import pytest
 
 SOURCES = Path(__file__).parents[3] / "node/execution/rust/src"
 ORDER = re.compile(r"^//! ```text\n(.*?)^//! ```$", re.MULTILINE | re.DOTALL)
-"""The block at the top of `lib.rs`: what stands lower comes first."""
+"""Matches the list at the top of `lib.rs`, which names lower layers first."""
 USED = re.compile(r"\b(crate|super)::([\w:]*)(?:\{([^;]*)\};)?")
 INLINE_TESTS = "#[cfg(test)]\nmod tests {"
 
 Modules = Mapping[str, str]
-"""Text by path, as in `trie::node`."""
+"""Source text by module path, such as `trie::node`."""
 
 
 def modules_in(folder: Path) -> Modules:
-    """All but the root and the tests, which may use everything."""
+    """Return all modules except the root and the tests, which may use anything."""
     files = [file for file in folder.rglob("*.rs") if file.stem not in {"lib", "tests"}]
     return {path_of(file.relative_to(folder)): file.read_text() for file in files}
 
@@ -31,7 +31,7 @@ def path_of(file: Path) -> str:
 
 
 def needed_by(module: str, modules: Modules) -> Iterator[str]:
-    """The modules that one names, by `crate::`, `super::` or as its own child."""
+    """Yield the modules that this one uses via `crate::`, `super::` or as children."""
     text = re.sub(r"//.*", "", modules[module]).partition(INLINE_TESTS)[0]
     parent = module.rpartition("::")[0]
     for start, path, group in USED.findall(text):
@@ -45,7 +45,7 @@ def needed_by(module: str, modules: Modules) -> Iterator[str]:
 
 
 def owner_of(path: str, modules: Modules) -> Iterator[str]:
-    """The module that an item belongs to; none for those of the root."""
+    """Yield the module that contains the item, or nothing for items of the root."""
     parts = [part for part in path.split("::") if part]
     while parts and "::".join(parts) not in modules:
         parts.pop()
@@ -54,7 +54,7 @@ def owner_of(path: str, modules: Modules) -> Iterator[str]:
 
 
 def circle_in(modules: Modules) -> list[str]:
-    """Modules that need each other, if there are any."""
+    """Return the modules of a dependency cycle, if there is one."""
     needs = {name: {*needed_by(name, modules)} - {name} for name in modules}
     try:
         TopologicalSorter(needs).prepare()
@@ -65,7 +65,7 @@ def circle_in(modules: Modules) -> list[str]:
 
 
 def out_of_order(order: list[str], modules: Modules) -> list[str]:
-    """Who needs something of the crate's top level that stands after it."""
+    """Return the dependencies on top-level modules that come later in the order."""
     found = []
     for module in modules:
         place = order.index(module.partition("::")[0])

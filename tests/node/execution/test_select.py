@@ -1,4 +1,4 @@
-"""Which executor is opened, and what is said when it cannot be."""
+"""Tests of executor selection and of the errors when an executor cannot be opened."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from tests.node.execution.local_chain import genesis_for
 
 
 def without(*absent: str):
-    """A find_spec that knows every module but these."""
+    """Return a fake find_spec that finds every module except these."""
     return lambda name: None if name in absent else object()
 
 
@@ -48,7 +48,7 @@ def test_an_older_build_of_the_native_one_is_not_used(monkeypatch):
 def test_an_executor_does_not_verify_itself(tmp_path):
     with pytest.raises(ExecutorUnavailable, match="cannot verify itself"):
         open_executor("pyevm", tmp_path, genesis_for(), verify_with="pyevm")
-    again = open_executor("pyevm", tmp_path, genesis_for())  # it was closed
+    again = open_executor("pyevm", tmp_path, genesis_for())  # The failure closed it.
     assert isinstance(again, PyEvmExecutor)
     again.close()
 

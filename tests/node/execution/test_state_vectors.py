@@ -1,6 +1,6 @@
-"""Public state tests on the reference machine: a sample always, all with `-m long`.
+"""Runs a sample of the public state tests on the reference VM, or all with `-m long`.
 
-Blob transactions, which this chain refuses, are left out.
+Blob transactions are skipped, because this chain rejects them.
 """
 
 from dataclasses import replace
@@ -34,7 +34,7 @@ FITTING = [case for case in cases() if "blobVersionedHashes" not in case["tx"]]
 
 
 class MemorySource:
-    """Nodes and code of one state."""
+    """An in-memory store for the trie nodes and code of one state."""
 
     def __init__(self) -> None:
         self.nodes: dict = {}
@@ -48,7 +48,7 @@ class MemorySource:
 
 
 def world_of(pre: dict[str, Any]) -> WorldState:
-    """A committed state with these accounts."""
+    """Return a committed state with these accounts."""
     source = MemorySource()
     world = WorldState(source, EMPTY_TRIE_ROOT)
     for at, account in alloc_of(pre).items():
@@ -79,7 +79,9 @@ def context_of(env: dict[str, str]) -> BlockContext:
 
 
 def run(case: dict[str, Any]) -> tuple[str, str]:
-    """(state root, logs hash) after the transaction, refused or not."""
+    """Return the state root and logs hash after the transaction, even if it is
+    rejected.
+    """
     world = world_of(case["pre"])
     rules = Rules(Hardfork[case["fork"].upper()])
     context = replace(context_of(case["env"]), rules=rules)
@@ -108,7 +110,7 @@ def check(case: dict[str, Any]) -> None:
 
 
 def sampled() -> list[dict[str, Any]]:
-    """Every n-th case, the handmade ones of Prague all."""
+    """Return every n-th case, plus all custom Prague cases."""
     step = max(len(FITTING) // SAMPLE, 1)
     return [
         case

@@ -1,4 +1,4 @@
-"""Traces as geth gives them, on each executor: what has steps."""
+"""Tests that each executor's traces contain the same steps as geth's."""
 
 import pytest
 

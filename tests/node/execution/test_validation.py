@@ -1,4 +1,4 @@
-"""Every rule of a transaction, each with the kind it is refused with."""
+"""Tests of each transaction validity rule and of the error kind that it gives."""
 
 import json
 import lzma
@@ -138,7 +138,7 @@ def test_bytes_that_are_no_transaction(raw, kind):
 
 
 def resigned(raw: bytes, **changes: int) -> bytes:
-    """The transaction with other v, r or s."""
+    """Return the transaction with a different v, r or s."""
     kind = raw[:1] if raw[0] < 0xC0 else b""
     fields = rlp.to_list(rlp.decode(raw[len(kind) :]))
     for name, value in changes.items():
@@ -222,8 +222,9 @@ def answer_to(raw: bytes) -> Admitted | TransactionError:
 
 
 def test_public_vectors():
-    """What they refuse is refused, and what they admit is read as they read it; but for
-    unprotected legacy transactions and fees beyond 128 bits, refused on this chain."""
+    """Decoding and rejection match the vectors, except that this chain also rejects
+    unprotected legacy transactions and fees above 128 bits.
+    """
     if not vectors():
         pytest.skip("the public vectors are not beside the checkout")
     seen = {"refused": 0, "admitted": 0, "refused here only": 0}

@@ -1,6 +1,6 @@
-"""Two executors side by side: equal results pass, the first difference halts.
+"""Tests of verifying one executor against another, which halts at the first difference.
 
-The second is a reference executor as well, for one test with a changed gas constant.
+The second executor is also a reference executor, in one test with a changed constant.
 """
 
 from contextlib import ExitStack
@@ -26,7 +26,7 @@ GENESIS = genesis_for()
 
 
 class Costlier(PyEvmExecutor):
-    """A reference executor that gives all refunds instead of a fifth."""
+    """A reference executor that does not cap refunds at a fifth of the gas used."""
 
     name = "costlier"
 
@@ -40,7 +40,7 @@ class Costlier(PyEvmExecutor):
 
 
 class Forgetful(PyEvmExecutor):
-    """A reference executor that tells fewer gas than was used."""
+    """A reference executor that under-reports the gas used."""
 
     name = "forgetful"
 
@@ -50,14 +50,14 @@ class Forgetful(PyEvmExecutor):
 
 
 class Patient(PyEvmExecutor):
-    """A reference executor that takes as long as it needs, as a fast one would."""
+    """A reference executor that ignores the build time limit, to mimic a fast one."""
 
     def build(self, parent, env, raws, limits):
         return super().build(parent, env, raws, LIMITS)
 
 
 class Strict(PyEvmExecutor):
-    """A reference executor that finds every transaction malformed."""
+    """A reference executor that rejects every transaction as malformed."""
 
     name = "strict"
 
@@ -75,7 +75,7 @@ def first(tmp_path):
 
 @pytest.fixture
 def beside(first, tmp_path):
-    """Makes the pair of the first and one of another kind."""
+    """Yield a function that pairs the first executor with one of the given class."""
     with ExitStack() as opened:
 
         def pair(kind):
@@ -137,7 +137,7 @@ def test_a_block_that_both_refuse_is_invalid_and_one_that_one_refuses_halts(
 
 @pytest.mark.slow
 def test_an_own_block_that_takes_the_second_too_long_is_given_up(tmp_path):
-    """The driver offers the builder less then, and at last not this transaction."""
+    """The driver then retries with fewer transactions, and finally without this one."""
     first = Patient(tmp_path / "first", GENESIS)
     both = VerifyingExecutor(first, PyEvmExecutor(tmp_path / "second", GENESIS))
     chain = LocalChain(both, GENESIS)

@@ -1,4 +1,6 @@
-"""Catching up trusts nobody, asks on, and stays within its limits."""
+"""Tests that block sync verifies every block, retries other peers and stays within its
+limits.
+"""
 
 import random
 from dataclasses import dataclass, replace
@@ -35,7 +37,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from tests.common.wording import mentions
 from tests.node.storage.samples import GENESIS, child_of
 
-# Certified chains for tests of catching up: real keys, real seals, empty blocks.
+# The test chains have real keys and seals, and empty blocks.
 
 DOMAIN = SigningDomain(7_001, GENESIS.digest)
 CHECKS = Checks(DOMAIN, Secp256k1Verifier(), HeaderRules(30_000_000, True, 15))
@@ -43,7 +45,6 @@ KEYS = [PrivateKey(bytes([3]) * 31 + bytes([n])) for n in range(1, 8)]
 
 
 def set_of(keys: list[PrivateKey]) -> ValidatorSet:
-    """The validators that hold these keys."""
     return ValidatorSet.of([key.address for key in keys])
 
 
@@ -53,7 +54,9 @@ LATER = KEYS[2:6]
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One block of a chain, encoded, and the set that signs the next."""
+    """An encoded block with its certificate, and the validator set of the
+    next block.
+    """
 
     header: Header
     block: bytes
@@ -62,19 +65,19 @@ class Link:
 
     @property
     def pair(self) -> tuple[bytes, bytes]:
-        """As it travels."""
+        """Return the block and its certificate in wire format."""
         return self.block, self.certificate
 
 
 def seal(height: int, digest: Hash32, keys: list[PrivateKey]) -> bytes:
-    """A certificate with these seals."""
+    """Return an encoded certificate signed with these keys."""
     signed = DOMAIN.digest(MessageCode.COMMIT, commit_payload(height, 0, digest))
     seals = tuple(key.sign(signed) for key in keys)
     return CommitCertificate(height, 0, digest, seals).encode()
 
 
 def chain(length: int, change_at: int = 0) -> list[Link]:
-    """Blocks 1 to `length`; from the block after `change_at` on LATER signs."""
+    """Return blocks 1 to `length`. LATER signs the blocks after `change_at`."""
     links: list[Link] = []
     parent = GENESIS
     signing = FIRST
@@ -101,7 +104,7 @@ PEERS = [Address(bytes([n]) * 20) for n in range(1, 7)]
 
 
 class World:
-    """A machine, peers that hold chains, and a clock."""
+    """A CatchUp state machine with fake peers and a manual clock."""
 
     def __init__(self) -> None:
         first = set_of(FIRST)
@@ -119,7 +122,7 @@ class World:
         self.perform(self.machine.on_status(peer, len(links), self.now_ms))
 
     def perform(self, effects: list[SyncEffect]) -> None:
-        """Answer asks and apply blocks until nothing is left to do."""
+        """Answer requests and apply blocks until no effects remain."""
         waiting = list(effects)
         while waiting:
             effect = waiting.pop(0)
@@ -149,7 +152,7 @@ class World:
         return self.machine.on_head(link.header, link.validators, self.now_ms)
 
     def wait(self, until_ms: int) -> None:
-        """Let time pass, ringing at every deadline."""
+        """Advance the clock, firing every deadline on the way."""
         while True:
             deadline = self.machine.deadline_ms()
             if deadline is None or deadline > until_ms:
@@ -194,7 +197,7 @@ def test_a_peer_that_is_ahead_for_long_is_asked_and_its_blocks_applied_in_order(
 
 
 def test_consensus_that_keeps_up_is_left_alone(world: World, links: list[Link]) -> None:
-    """In normal running somebody is always one block ahead for a moment."""
+    """In normal operation, some peer is often one block ahead for a moment."""
     for link in links[:10]:
         world.announce(PEERS[0], links[: link.header.number])
         world.wait(world.now_ms + LIMITS.grace_ms - 1)
@@ -247,7 +250,7 @@ def test_a_silent_peer_is_blamed_and_another_asked(
 def test_a_request_is_overdue_also_when_another_event_came_first(
     world: World, links: list[Link]
 ) -> None:
-    """A status at the very moment of the deadline must not hide it."""
+    """A status that arrives exactly at the deadline must not hide the timeout."""
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
     world.wait(LIMITS.grace_ms)
@@ -293,7 +296,7 @@ def lie(links: list[Link], at: int, block: bytes, certificate: bytes) -> list[Li
 
 
 def lies(links: list[Link]) -> dict[str, list[Link]]:
-    """Chains with one block that is not what it must be."""
+    """Return chains that each have one invalid block."""
     at, height = 10, 11
     true = links[at]
     other = Block(true.header, (b"\x02another",)).encode()
@@ -441,20 +444,20 @@ def test_effects_are_the_only_outcome(world: World) -> None:
     assert all(type(effect) in kinds for effect in effects)
 
 
-# What a block must show before it is executed, each check on its own.
+# These tests cover each check that a block must pass before it is executed.
 
 FIRST_LINK, SECOND_LINK = chain(2)
 
 
 def refusal(block: bytes, certificate: bytes) -> str:
-    """Why it may not follow the genesis block."""
+    """Return why the block is rejected as a child of the genesis block."""
     with pytest.raises(BlockRefused) as refused:
         verify(block, certificate, GENESIS, set_of(FIRST), CHECKS)
     return str(refused.value)
 
 
 def sealed(link: Link, **fields: object) -> bytes:
-    """The true certificate with other fields."""
+    """Return the link's certificate with some fields replaced."""
     true = CommitCertificate.decode(link.certificate)
     return replace(true, **fields).encode()  # type: ignore[arg-type]
 

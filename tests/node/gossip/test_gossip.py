@@ -1,4 +1,6 @@
-"""Transactions are pushed once, without echo, and repaired slowly within bounds."""
+"""Tests that gossip pushes each transaction once, never echoes it, and repairs gaps at
+a bounded rate.
+"""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -25,11 +27,11 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
-# A few nodes that gossip with one another in memory, message by message.
+# The nodes in these tests exchange gossip messages in memory.
 
 
 class ListPool:
-    """The simplest thing that gossip can read as a pool."""
+    """A minimal pool that gossip can read."""
 
     def __init__(self) -> None:
         self.held: dict[Hash32, bytes] = {}
@@ -38,7 +40,7 @@ class ListPool:
         return len(self.held)
 
     def put(self, raw: bytes) -> bool:
-        """Whether it is news."""
+        """Add the transaction and return whether it was new."""
         tx_hash = keccak256(raw)
         if tx_hash in self.held:
             return False
@@ -56,7 +58,7 @@ class ListPool:
 
 
 class GossipNode:
-    """One node: a pool, its gossip, and how many copies of anything reached it."""
+    """A node with a pool, its gossip, and a count of the copies that it received."""
 
     def __init__(self, name: int, limits: GossipLimits | None) -> None:
         self.address = Address(bytes([name]) * 20)
@@ -70,7 +72,7 @@ class GossipNode:
 
 
 class GossipMesh:
-    """Nodes and the links between them; time moves when told."""
+    """Nodes and the links between them, with a manual clock."""
 
     def __init__(self, count: int, limits: GossipLimits | None = None) -> None:
         self.nodes = [GossipNode(n + 1, limits) for n in range(count)]
@@ -93,11 +95,11 @@ class GossipMesh:
         self.link(*((a, b) for a in range(count) for b in range(a + 1, count)))
 
     def submit(self, node: int, *raws: bytes) -> None:
-        """A client of this node submits transactions."""
+        """Submit transactions to this node as a client would."""
         self.nodes[node].admit(raws, None, self.at_ms)
 
     def advance(self, by_ms: int, step_ms: int = 1) -> None:
-        """Let time pass; everything sent arrives at once."""
+        """Advance the clock. Messages are delivered without delay."""
         for _ in range(0, by_ms, step_ms):
             self.at_ms += step_ms
             for at, node in enumerate(self.nodes):
@@ -245,7 +247,8 @@ def test_repair_sends_nothing_twice_to_one_peer() -> None:
     gossip.on_connected(PEER, 0)
     pool.put(b"a")
     gossip.on_admitted([(keccak256(b"a"), b"a")], PEER, 0)
-    gossip.on_connected(OTHER, 50)  # sent to it now; at 100 its relay is due
+    # It gets the transaction now. The relay is due at 100.
+    gossip.on_connected(OTHER, 50)
     sent = [item for at in range(50, 1_000, 10) for item in gossip.tick(at)]
     assert [item.peer for item in sent] == [OTHER]
 
@@ -329,7 +332,7 @@ def test_repair_skips_what_was_included_meanwhile() -> None:
 def test_a_busy_node_relays_nothing_until_its_pool_has_shrunk() -> None:
     limits = GossipLimits(relay_after_ms=50, repair_interval_ms=10, busy_count=8)
     mesh = GossipMesh(3, limits)
-    mesh.link((0, 1), (1, 2))  # what 0 has reaches 2 through 1 alone
+    mesh.link((0, 1), (1, 2))  # Nodes 0 and 2 are linked only through node 1.
     wanted = raws(10)
     mesh.submit(0, *wanted)
     mesh.advance(500)
@@ -360,7 +363,7 @@ def test_a_peer_whose_pool_stays_much_smaller_is_sent_ours_again() -> None:
     gossip.tick(0)
     lacking = Status(9, ZERO_HASH, 1)
     gossip.on_status(PEER, lacking, 9, 1_000)
-    gossip.on_status(PEER, Status(9, ZERO_HASH, 2), 9, 1_500)  # half is near enough
+    gossip.on_status(PEER, Status(9, ZERO_HASH, 2), 9, 1_500)  # Half is close enough.
     gossip.on_status(PEER, lacking, 9, 2_000)
     gossip.on_status(PEER, lacking, 9, 2_999)
     assert gossip.tick(2_999) == []
@@ -395,7 +398,7 @@ def test_a_peer_that_came_back_is_a_new_one() -> None:
     mesh.submit(0, b"tx0")
     mesh.advance(10)
     mesh.cut(0, 1)
-    mesh.nodes[1].pool.held.clear()  # it restarted: its pool is empty
+    mesh.nodes[1].pool.held.clear()  # Simulate a restart with an empty pool.
     mesh.nodes[1].gossip = Gossip(mesh.nodes[1].pool)
     mesh.link((0, 1))
     mesh.advance(300)
@@ -403,7 +406,9 @@ def test_a_peer_that_came_back_is_a_new_one() -> None:
 
 
 def test_a_newcomer_is_not_taken_for_the_peer_whose_place_it_has() -> None:
-    """Not even for what is behind the oldest, which it is offered at once."""
+    """This holds even beyond the oldest transactions, which it is
+    offered immediately.
+    """
     mesh = GossipMesh(3, GossipLimits(busy_count=10_000, repair_count=10_000))
     raws = [b"tx%d" % n for n in range(MAX_BACKLOG + 1)]
     mesh.link((0, 1))
@@ -428,7 +433,7 @@ def test_peers_come_and_go_without_a_look_at_what_is_final() -> None:
     assert (seen.mask(b"final"), seen.mask(b"waits")) == (1, 0)
 
 
-# The bounded memory of who has which transactions.
+# These tests cover the bounded record of which peers have which transactions.
 
 
 def test_marks_accumulate_over_both_generations() -> None:
@@ -466,7 +471,7 @@ def test_the_bit_of_a_peer_that_left_means_nobody() -> None:
     assert seen.screen([b"a", b"b", b"x"], 0) == [b"x"]
 
 
-# Asking for the transactions of proposed blocks.
+# These tests cover fetching the transactions of proposed blocks.
 
 A, B, C = (Address(bytes([n]) * 20) for n in (1, 2, 3))
 PEERS = [A, B, C]
@@ -521,7 +526,7 @@ def test_who_has_nothing_or_stays_silent_makes_place_for_the_next() -> None:
     assert fetch.tick(109, PEERS) == []
     peer, _, _ = asked(fetch.tick(110, PEERS))
     assert peer == C
-    # Everyone was asked: begin again, with another than the last.
+    # After all peers were asked, it starts over with a different peer than the last.
     peer, _, _ = asked(fetch.tick(210, PEERS))
     assert peer == A
 

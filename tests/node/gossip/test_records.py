@@ -1,4 +1,4 @@
-"""Signed records of where nodes are found, and the book that keeps them."""
+"""Tests of signed node address records and of the address book."""
 
 import pytest
 
@@ -37,7 +37,9 @@ def record(kind: RecordKind = RecordKind.PUBLIC, location: str = URL) -> NodeRec
 
 
 def test_the_signed_bytes_are_those_that_browsers_check() -> None:
-    """Pages compute the same: a change of one byte would make all nodes unknown."""
+    """Web pages compute the same bytes, so any change would make them reject
+    all nodes.
+    """
     content = [
         *(b"chandlery/node/1", b"\x1b\x59", GENESIS, b"\x02"),
         [bytes.fromhex("01a3185c5000"), URL.encode()],
@@ -151,7 +153,7 @@ def test_what_only_this_machine_finds_is_known(
     ],
 )
 def test_an_address_is_told_in_one_form(seen: str, told: str) -> None:
-    """Peers take any other for a fault."""
+    """Peers treat any other form as a protocol violation."""
     assert ip_of(seen) == told
     assert read_ip(told.encode()) == told
     if seen != told:
@@ -177,7 +179,7 @@ def test_a_damaged_record_is_refused(change: str) -> None:
         decode_record(rlp.encode(fields))
 
 
-# The newest records count, and neither memory nor traffic grow with what is sent.
+# The newest record wins, and memory and traffic stay bounded whatever peers send.
 
 ADDRESS_BOOK_DOMAIN = SigningDomain(7_001, Hash32(bytes(32)))
 NOW = 1_800_000_000_000
@@ -209,7 +211,7 @@ def test_the_newest_record_counts() -> None:
 
 
 def test_a_date_from_the_future_hides_nothing() -> None:
-    """Neither a new one, nor one that was taken while clocks were wrong."""
+    """This covers new records and those accepted while the clocks were wrong."""
     far = NOW + MAX_AHEAD_MS + 1
     assert not book_of().is_news(address_book_record(A, far), NOW)
     assert book_of().is_news(address_book_record(A, far - 1), NOW)
@@ -230,7 +232,7 @@ def test_who_makes_many_keys_displaces_nobody() -> None:
     assert not book.is_news(address_book_record(C), NOW)
     assert book.is_news(address_book_record(A), NOW)
     assert book.is_news(address_book_record(others[0], NOW + 1), NOW)
-    # The next day there is room again.
+    # Once the old records expire, there is room again.
     later = NOW + KEPT_MS + 1
     assert book.is_news(address_book_record(C, later), later)
     assert len(book.all(later)) == 0

@@ -1,1 +1,1 @@
-"""Input that would end a process, for every parser of a node."""
+"""Tests that no input can crash the process through any of the node's parsers."""

@@ -26,7 +26,8 @@ LOOP = code(":again", "@again", "JUMP")
 RETURN_WORD = (0, "MSTORE", 32, 0, "RETURN")
 BASE_FEE = code("BASEFEE", *RETURN_WORD)
 LOG = code(7, 0, 0, "LOG1")
-# The second word of the data names a slot for the first; slot 1 becomes slot 0.
+# This code stores calldata word 0 in the slot given by word 1, then copies slot 0 to
+# slot 1.
 STORE = code(
     *(0, "CALLDATALOAD", 32, "CALLDATALOAD", "SSTORE"), *(0, "SLOAD", 1, "SSTORE")
 )
@@ -217,7 +218,7 @@ def test_a_plain_transfer_is_estimated_at_the_intrinsic_gas(chain):
     ("runtime", "data"),
     [
         (STORE, (5).to_bytes(32, "big") * 2),
-        (ECHO, b"\1" * 500),  # the floor of EIP-7623 decides
+        (ECHO, b"\1" * 500),  # The EIP-7623 floor determines the gas.
         (code("GAS", 40_000, "GT", "@no", "JUMPI", "STOP", ":no", "INVALID"), b""),
     ],
 )

@@ -1,4 +1,4 @@
-"""What osaka adds to py-evm, by its proposals."""
+"""Tests of the Osaka EIPs that are added to py-evm."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from chandlery.node.primitives.types import Address
 
 
 class Frame:
-    """As much of one as a precompile or an opcode needs."""
+    """A minimal call frame for running a precompile or an opcode."""
 
     def __init__(self, data: bytes = b"", gas: int = 100_000) -> None:
         nobody = Address(bytes(20))
@@ -37,7 +37,7 @@ def test_clz_counts_the_zeros_before_the_first_one(word: int, zeros: int) -> Non
 
 
 def numbers(*lengths: int, exponent: int = 0, given: bool = True) -> bytes:
-    """Input for MODEXP: ones, but for the exponent."""
+    """Return MODEXP input with the given exponent, and ones for the other operands."""
     head = b"".join(length.to_bytes(32, "big") for length in lengths)
     base, exponent_bytes, modulus = lengths
     power = exponent.to_bytes(exponent_bytes, "big")
@@ -88,7 +88,7 @@ P = 2**256 - 2**224 + 2**192 + 2**96 - 1
 
 
 def changed(place: int, word: int) -> bytes:
-    """SIGNED with another one of its five words."""
+    """Return SIGNED with one of its five words replaced."""
     at = 32 * place
     return SIGNED[:at] + word.to_bytes(32, "big") + SIGNED[at + 32 :]
 

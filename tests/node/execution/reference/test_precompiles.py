@@ -1,4 +1,4 @@
-"""MODEXP where the base has no bytes, on each executor: 0 ** 0 is 1."""
+"""Tests of MODEXP with an empty base on each executor, where 0 ** 0 must be 1."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Calls as deep as the EVM allows, whatever recursion limit the interpreter has."""
+"""Tests that calls reach the EVM's maximum depth under any Python recursion limit."""
 
 import inspect
 import sys
@@ -33,7 +33,7 @@ def chain(tmp_path):
 
 @pytest.fixture
 def low_limit():
-    """A recursion limit barely above the test's own depth, as Hypothesis sets it."""
+    """Set the recursion limit just above the current depth, as Hypothesis does."""
     before = sys.getrecursionlimit()
     limit = len(inspect.stack(0)) + LIMIT
     sys.setrecursionlimit(limit)

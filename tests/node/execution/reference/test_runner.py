@@ -1,7 +1,7 @@
-"""Gas, refunds, authorizations and creations of one transaction, to the unit.
+"""Tests of a transaction's exact gas, refunds, authorizations and creations.
 
-The public state tests hold all of it; these hold it without them, and two cases that
-py-evm's own machine gets wrong.
+The public state tests cover this too, but may be unavailable. This file also has two
+cases that py-evm's own VM gets wrong.
 """
 
 from dataclasses import replace
@@ -77,7 +77,7 @@ def test_a_failing_transaction_pays_all_its_gas_and_a_reverting_one_what_it_used
 
 
 def delegate(chain: LocalChain, target: Address, nonce: int, chain_id: int = 0) -> int:
-    """The gas of a transaction that lets bob's account run the target."""
+    """Delegate bob's account to the target and return the gas used."""
     signed = authorization("bob", target, nonce, chain_id)
     draft = Draft(CLOSED_PORT, type=SET_CODE, authorizations=[signed])
     return gas_of(chain, "alice", draft)

@@ -1,4 +1,4 @@
-"""The durable state: formats, damage, laziness."""
+"""Tests of the state store's formats, corruption handling and laziness."""
 
 import sqlite3
 from pathlib import Path
@@ -30,7 +30,7 @@ def store(tmp_path):
 
 
 def add(store: StateStore, height: int, value: bytes) -> StoredHead:
-    """A block that sets every key to the value."""
+    """Store a block that sets every key to the value."""
     newest = store.newest
     root = newest.root if newest else EMPTY_TRIE_ROOT
     nodes: dict = {}

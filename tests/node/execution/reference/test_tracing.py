@@ -1,4 +1,4 @@
-"""The struct logger and the callTracer, in geth's shape."""
+"""Tests that the struct logger and the callTracer use geth's output format."""
 
 import pytest
 
@@ -26,14 +26,14 @@ def trace_call(chain, to, config=STEPS, data=b"", **more):
 
 
 def trace_last(chain, config):
-    """The transactions of the newest block, on its parent's state."""
+    """Trace the newest block's transactions on its parent's state."""
     parent = chain.executor.view(chain.parent)
     return parent.trace_block(chain.blocks[-1], config)
 
 
 @pytest.fixture
 def traced(chain):
-    """A chain that remembers the head before the newest block."""
+    """Provide a chain that records the previous head in `parent`."""
     commit = chain.commit
 
     def remembering(built):

@@ -1,4 +1,4 @@
-"""The journaled world against a plain model that copies everything."""
+"""Tests of the journaled world state against a simple model that copies everything."""
 
 import copy
 
@@ -27,7 +27,7 @@ class MemorySource:
 
 
 class Model:
-    """Accounts as dictionaries; a snapshot is a deep copy."""
+    """A model that keeps accounts in dictionaries and snapshots them by deep copy."""
 
     def __init__(self) -> None:
         self.accounts: dict = {}
@@ -71,7 +71,7 @@ def apply(world: WorldState, model: Model, step: tuple) -> None:
         world.set_code(at, value)
         model.account(at)["code"] = value
     elif kind == "slot":
-        if at in model.accounts:  # only what exists has storage
+        if at in model.accounts:  # Only existing accounts have storage.
             world.set_slot(at, *value)
             model.account(at)["storage"][value[0]] = value[1]
     elif kind == "delete":
@@ -80,7 +80,7 @@ def apply(world: WorldState, model: Model, step: tuple) -> None:
 
 
 def sealed(source: MemorySource, world: WorldState) -> WorldState:
-    """The next block's world."""
+    """Commit the world state and return the one for the next block."""
     result = world.seal()
     source.nodes.update(result.nodes)
     source.codes.update(result.codes)
