@@ -1,4 +1,6 @@
-"""Settings: flag > environment > node.toml > default, and nothing misspelt passes."""
+"""Tests of settings precedence (flag, environment, node.toml, default) and of misspelt
+names.
+"""
 
 import re
 from pathlib import Path
@@ -67,7 +69,7 @@ def test_variables_that_are_no_settings_are_left_alone(
 
 
 def test_every_variable_that_the_sources_read_is_known() -> None:
-    """Else whoever sets it would be told that it is none."""
+    """Otherwise users who set the variable would be warned that it is unknown."""
     read = {
         name
         for package in ("node", "central_baseline", "bench", "chandlery_common")

@@ -1,4 +1,6 @@
-"""What a gateway makes of a chain without a quorum, and of silent nodes."""
+"""Tests of the gateway with a chain that lost its quorum, and with
+unresponsive nodes.
+"""
 
 import asyncio
 import logging
@@ -26,7 +28,7 @@ PATIENCE_S = 60
 
 
 class MadeNode:
-    """Serves a made chain up to `height`."""
+    """A fake node that serves a MadeChain up to `height`."""
 
     def __init__(self, chain: MadeChain) -> None:
         self.chain = chain
@@ -57,7 +59,7 @@ class MadeNode:
 
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
-    """One that went on without a quorum after block 2."""
+    """Yield a node whose chain was continued without a quorum after block 2."""
     monkeypatch.setattr(f"{NODES}.TIMEOUT_MS", PATIENCE_S * 1_000)
     made = MadeNode(continued_chain())
     app = web.Application()
@@ -126,11 +128,11 @@ async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
             await gateway.close()
 
 
-# Nodes of which one takes questions and says nothing.
+# In these tests, one node accepts requests but does not respond.
 
 
 class Server:
-    """Answers every question with its name, or not before `speaks`."""
+    """A server that answers each request with its name, once `speaks` is set."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -170,7 +172,7 @@ async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
     async with Server("well") as well, Server("silent") as silent:
 
         def settings(url: str, **given: Any) -> ForkSettings:
-            """Only the silent one can run out of time."""
+            """Return settings in which only the silent node can time out."""
             if url == well.url:
                 given["timeout_ms"] = PATIENCE_S * 1_000
             return ForkSettings(url, **given)
@@ -187,7 +189,7 @@ async def test_a_silent_node_is_waited_for_once_and_heard_when_it_speaks_again(
             assert await told() == [["well"]]
             assert silent.waiting, "it was asked again, and nobody waited for it"
             silent.speaks.set()
-            in_a_row = 0  # once, it might only have been the quicker
+            in_a_row = 0  # A single response might only mean that it was faster.
             async with asyncio.timeout(PATIENCE_S):
                 while in_a_row < 20:
                     are_both = sorted(await told()) == [["silent"], ["well"]]

@@ -1,4 +1,4 @@
-"""What a scrape shows: every name with its help, counts and durations as they were."""
+"""Tests of the names, help texts and values of the exported metrics."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ STATUS: dict[str, Any] = {
 
 
 def scraped(measures: Measures) -> dict[str, float]:
-    """Sample -> value."""
+    """Scrape the metrics and return the value of each sample."""
     collector = NodeCollector(lambda: STATUS, measures.counters, measures.histograms)
     lines = exposition(collector).decode().splitlines()
     rows = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
@@ -27,7 +27,7 @@ def scraped(measures: Measures) -> dict[str, float]:
 def test_rounds_and_their_durations_are_told() -> None:
     measures = Measures()
     measures.entered(8, 0, 1_000)
-    measures.entered(8, 0, 1_200)  # the timer was only moved
+    measures.entered(8, 0, 1_200)  # The timer was only rescheduled.
     measures.entered(8, 1, 1_400)
     measures.committed(1)
     measures.left(1_430)

@@ -1,9 +1,10 @@
-"""Coverage-guided fuzzing, with atheris, of what a node parses itself.
+"""Coverage-guided fuzzing of the node's own parsers with atheris.
 
-    python -m tests.node.hostile.fuzz TARGET [libFuzzer's options, such as -runs=100000]
+    python -m tests.node.hostile.fuzz TARGET [libFuzzer options, such as -runs=100000]
 
-A target fails on any exception other than its parser's own refusal, and JSON-RPC on an
-internal error. libFuzzer prints the input and saves it in the working directory.
+A target fails on any exception other than its parser's rejection error. The JSON-RPC
+target fails on an internal error. libFuzzer prints the failing input and saves it in
+the working directory.
 """
 
 import asyncio
@@ -67,11 +68,11 @@ KEYS = (
 )
 
 Target = tuple[Callable[[bytes], None], list[bytes]]
-"""The function that libFuzzer calls, and the inputs that it starts from."""
+"""The function that libFuzzer calls, and its seed corpus."""
 
 
 def of_bytes(node: DevNode, names: tuple[str, ...]) -> Target:
-    """The first byte selects the parser."""
+    """Return a target whose first input byte selects one of the named parsers."""
     chosen = [parser for parser in parsers(node) if parser.name in names]
     assert len(chosen) == len(names)
 
@@ -85,7 +86,7 @@ def of_bytes(node: DevNode, names: tuple[str, ...]) -> Target:
 
 
 def value_of(data: Any, depth: int = 0) -> Any:
-    """A JSON value, mostly made of the words that methods look for."""
+    """Return a JSON value built mostly from words that the methods recognize."""
     kind = data.ConsumeIntInRange(0, 5 if depth < 6 else 2)
     size = data.ConsumeIntInRange(0, 4)
     if kind < 2:
@@ -99,7 +100,9 @@ def value_of(data: Any, depth: int = 0) -> Any:
 
 
 def of_rpc(node: DevNode, runner: asyncio.Runner) -> Target:
-    """A node's methods only: those of a dev chain may mine for hours, or open a URL."""
+    """Return a JSON-RPC target. It omits dev methods, which may mine for hours or open
+    a URL.
+    """
     service = RpcService(node.chain, RpcConfig(call_gas_cap=100_000))
     dispatcher = service.dispatcher
     dispatcher.cache = ResponseCache(node.chain)

@@ -1,11 +1,10 @@
-"""Feeds every parser of a node what could end its process; `test_parsers` runs it.
+"""Feed hostile input to every parser of a node. `test_parsers` runs this script.
 
     python -m tests.node.hostile.parsers [SEED [ROUNDS]]
 
-It runs with little more memory than it begins with, each input has CPU_S of its own,
-and py-evm is imported, which lets Python recurse until the stack is full. Each input is
-answered or refused in the parser's own words. ROUNDS is how often each sound input is
-spoiled.
+Memory is limited, and each input may use CPU_S of CPU time. py-evm is imported because
+it raises the recursion limit beyond the stack size. Each input must be parsed, or be
+rejected with the parser's own error. ROUNDS is the number of mutations per valid input.
 """
 
 import asyncio
@@ -46,15 +45,14 @@ from tests.node.execution.signing import Draft, authorization
 from tests.node.transport.test_frames import DOMAIN, MESSAGES, consensus
 from tests.node.transport.test_handshake import HELLO, proof_for, server
 
-# Deep, wide and huge input in each format that a node reads, and sound input spoiled.
-#
-# All choices come from a seed. `size` is about how many bytes a shape has.
+# Inputs are deep, wide or huge values in each format that a node reads, and seeded
+# mutations of valid values. `size` is a shape's approximate size in bytes.
 
 Shape = tuple[str, bytes]
 
 
 def json_shapes(size: int) -> Iterator[Shape]:
-    """Values; some of them end too early."""
+    """Yield extreme JSON values, some of them truncated."""
     yield "open lists", b"[" * size
     yield "lists in lists", b"[" * (size // 2) + b"]" * (size // 2)
     yield "objects in objects", b'{"a":' * (size // 6) + b"1" + b"}" * (size // 6)
@@ -74,7 +72,7 @@ def json_shapes(size: int) -> Iterator[Shape]:
 
 
 def rlp_shapes(size: int) -> Iterator[Shape]:
-    """Items, and what claims to be some."""
+    """Yield extreme RLP items, some of them malformed."""
     yield "lists in lists", _nested(size)
     yield "many lists", _list_of(b"\xc0" * size)
     yield "many strings", _list_of(b"\x80" * size)
@@ -85,7 +83,7 @@ def rlp_shapes(size: int) -> Iterator[Shape]:
 
 
 def msgpack_shapes(size: int) -> Iterator[Shape]:
-    """The same for frames."""
+    """Yield extreme MessagePack frames, some of them malformed."""
     yield "arrays in arrays", b"\x91" * size
     yield "many arrays", b"\xdd" + size.to_bytes(4, "big") + b"\x90" * size
     yield "many frames", b"\x91\x04" * (size // 2)
@@ -96,7 +94,7 @@ def msgpack_shapes(size: int) -> Iterator[Shape]:
 
 
 def spoiled(random: Random, sound: bytes) -> bytes:
-    """Sound input with something wrong: cut, flipped, doubled, or a length raised."""
+    """Mutate valid input by truncating, flipping, duplicating or inflating a length."""
     raw = bytearray(sound)
     for _ in range(random.randint(1, 4)):
         at = random.randrange(len(raw))
@@ -128,7 +126,7 @@ def _list_of(payload: bytes) -> bytes:
 
 
 def _nested(size: int) -> bytes:
-    """Each list holds the next; about so many bytes."""
+    """Return nested RLP lists of about `size` bytes."""
     headers, inner = [b"\xc0"], 1
     while inner < size:
         headers.append(_header(inner, 0xC0))
@@ -139,26 +137,26 @@ def _nested(size: int) -> bytes:
 MEMORY_BYTES = 400_000_000
 CPU_S = 3.0
 BODY_BYTES = 900_000
-"""A little less than a node takes by default."""
+"""Slightly less than a node's default limit on request bodies."""
 PACKED_BYTES = 8_000_000
 FOR_DUMPS = ("lists in lists", "many lists")
-"""A state comes packed, a thousand times smaller than it is."""
+"""Shapes for state dumps, which can expand a thousandfold when decompressed."""
 MESSAGE_BYTES = 60_000
 PARAMETER_BYTES = 40_000
 FOR_METHODS = ("a text of lists", "many names", "a long hex text", "a long number")
-"""What is itself nested too deeply does not come as far."""
+"""Shapes for parameters. Deeply nested ones would be rejected before the method."""
 CALL = b'{"jsonrpc":"2.0","id":1,"method":"%b","params":[%b]}'
 AT = b'"0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266"'
 REFUSED = (rlp.RlpError, UnsupportedType, codec.MessageInvalid, FrameError)
 
 
 class TooSlow(BaseException):
-    """An input took more than CPU_S."""
+    """Raised when an input takes more than CPU_S."""
 
 
 @dataclass(frozen=True)
 class Parser:
-    """`read` answers, or raises one of REFUSED or HandshakeRefused."""
+    """A parser whose `read` must return, or raise REFUSED or HandshakeRefused."""
 
     name: str
     read: Callable[[bytes], object]
@@ -167,7 +165,7 @@ class Parser:
 
 
 def parsers(node: DevNode) -> Iterator[Parser]:
-    """Those of bytes."""
+    """Yield the parsers that take raw bytes."""
     chain = MadeChain()
     receipt = receipt_of(placed_log(7))
     chain.add(receipt)
@@ -214,7 +212,7 @@ def parsers(node: DevNode) -> Iterator[Parser]:
 
 
 def feed_bytes(parser: Parser, random: Random, rounds: int) -> None:
-    """Every shape, then sound input with something wrong in it."""
+    """Feed the parser every shape, then mutations of its valid inputs."""
     inputs = [shape for size in (1_000, MESSAGE_BYTES) for shape in parser.shapes(size)]
     inputs += [
         ("spoiled", spoiled(random, sound))
@@ -230,7 +228,7 @@ def feed_bytes(parser: Parser, random: Random, rounds: int) -> None:
 
 
 async def feed_rpc(node: DevNode) -> None:
-    """Bodies of every shape, and parameters of some for each method."""
+    """Send every shape as a request body, and some as parameters of each method."""
     for name, value in json_shapes(BODY_BYTES):
         await ask(node, f"body: {name}", value)
         await ask(node, f"batch: {name}", b"[%b,%b]" % (value, value))
@@ -241,7 +239,7 @@ async def feed_rpc(node: DevNode) -> None:
             continue
         packed = b'"0x%b"' % gzip.compress(value, 1).hex().encode()
         await ask(node, f"state dump: {name}", CALL % (b"anvil_loadState", packed))
-    others = ("evm_", "hardhat_")  # the same methods once more
+    others = ("evm_", "hardhat_")  # prefixes of method aliases
     for method in sorted(node.dispatcher.methods):
         if method.startswith(others):
             continue
@@ -254,7 +252,7 @@ async def feed_rpc(node: DevNode) -> None:
 
 
 async def ask(node: DevNode, name: str, body: bytes) -> None:
-    """The answer is JSON-RPC, and not that something broke."""
+    """Assert that the response is valid JSON-RPC and not an internal error."""
     with limited(name, body):
         answer = orjson.loads(await node.dispatcher.answer(body) or b"[]")
         for each in answer if isinstance(answer, list) else [answer]:
@@ -262,7 +260,7 @@ async def ask(node: DevNode, name: str, body: bytes) -> None:
 
 
 async def feed_control(folder: Path) -> None:
-    """Lines for a supervisor, each over a connection of its own."""
+    """Send hostile lines to a supervisor's control socket, one per connection."""
 
     async def handle(_: str, request: dict[str, Any]) -> dict[str, Any]:
         return {"op": request["op"]}
@@ -284,7 +282,7 @@ async def feed_control(folder: Path) -> None:
 
 
 def feed_commands(folder: Path) -> None:
-    """Files for `chandlery verify` and `replay`: one line says what is wrong."""
+    """Check that `chandlery verify` and `replay` reject hostile files in one line."""
     chain = MadeChain()
     chain.add(receipt_of(placed_log(7)))
     genesis, file = folder / "genesis.json", folder / "file"
@@ -312,7 +310,7 @@ def feed_commands(folder: Path) -> None:
 
 @contextlib.contextmanager
 def limited(name: str, data: bytes) -> Iterator[None]:
-    """CPU_S for one input; what goes wrong is said with its name."""
+    """Limit one input to CPU_S, and add its name to any failure."""
     signal.setitimer(signal.ITIMER_PROF, CPU_S)
     try:
         yield
@@ -327,14 +325,14 @@ def _too_slow(*_: object) -> None:
 
 
 def limit_memory() -> None:
-    """Little more than there is now."""
+    """Limit the address space to its current size plus MEMORY_BYTES."""
     pages = int(Path("/proc/self/statm").read_text().split()[0])
     most = pages * resource.getpagesize() + MEMORY_BYTES
     resource.setrlimit(resource.RLIMIT_AS, (most, most))
 
 
 async def run(seed: str, rounds: int, folder: Path) -> None:
-    """All that a node reads."""
+    """Feed hostile input to everything that a node reads."""
     node = await DevNode.open(DevSettings(executor="pyevm"))
     limit_memory()
     for parser in parsers(node):

@@ -1,4 +1,4 @@
-"""atheris finds no input that breaks a parser (`pytest -m long`; it is optional)."""
+"""Optional fuzzing of the parsers with atheris (`pytest -m long`)."""
 
 import os
 import subprocess

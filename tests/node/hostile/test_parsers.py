@@ -1,4 +1,4 @@
-"""Input ends no process, whatever is nested, repeated or claimed in it."""
+"""Tests that no nested, repeated or oversized input crashes the process."""
 
 import subprocess
 import sys

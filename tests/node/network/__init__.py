@@ -1,1 +1,1 @@
-"""Four real validators in four processes, used only as a client would."""
+"""Black-box tests of networks in which each validator is a real process."""

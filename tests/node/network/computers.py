@@ -1,5 +1,6 @@
-"""Computers for tests: namespaces with a systemd, a user and a disk of their own, on a
-small internet that has no link to the machine that they run on. Needs root."""
+"""Test computers: namespaces with their own systemd, user and disk, on an isolated
+network. They require root.
+"""
 
 import contextlib
 import os
@@ -16,11 +17,12 @@ from tests.programs import judge
 
 SYSTEMD = "/lib/systemd/systemd"
 TARGETS = ("sysinit", "basic", "multi-user", "network-online", "shutdown")
-"""The only units besides those of a test: this systemd starts nothing of the system."""
+"""The only units besides the test's own, so that systemd starts no system services."""
 USER_ID = 2_345
 COMMAND_S = 120
 KEPT = (str(Path(__file__).parents[3]), sys.prefix, sys.base_prefix)
-"""What computers run. They see it also where it lies in a temporary folder."""
+"""Paths that the computers run code from, kept visible even in a temporary directory.
+"""
 
 BOOT = """
 set -e
@@ -73,7 +75,7 @@ def _run(*words: str, text: str | None = None) -> None:
 
 
 class Computer:
-    """NAME.example, whose user is NAME."""
+    """A computer with the host name NAME.example and the user NAME."""
 
     def __init__(self, name: str, space: str, disk: Path, group: Path) -> None:
         self.name, self.disk = name, disk
@@ -81,11 +83,12 @@ class Computer:
         self._space, self._group = space, group
         self._process: subprocess.Popen[bytes] | None = None
         self._first = 0
-        """The id of its systemd."""
+        """The process id of the computer's systemd."""
         python = Path(sys.executable)
         above = {*python.parents, *python.resolve().parents}
         self._closed = [at for at in above if not at.stat().st_mode & 1]
-        """Its user may enter them, to get at this Python."""
+        """Private directories that the user must be able to enter to reach this Python.
+        """
         for folder in ("etc", "units", "work/etc", f"home/{name}"):
             (disk / folder).mkdir(parents=True)
         for closed in self._closed:
@@ -101,7 +104,7 @@ class Computer:
             (disk / f"units/{target}.target").write_text(unit)
 
     def boot(self) -> None:
-        """Returns when its systemd takes commands."""
+        """Boot the computer and wait until its systemd accepts commands."""
         self._group.mkdir(exist_ok=True)
         closed = " ".join(map(str, self._closed))
         given = {"DISK": str(self.disk), "CLOSED": closed, "SYSTEMD": SYSTEMD}
@@ -132,7 +135,7 @@ class Computer:
         )
 
     def cut_power(self) -> None:
-        """Every process ends at once."""
+        """Kill all of the computer's processes."""
         if self._process is not None:
             with contextlib.suppress(psutil.NoSuchProcess):
                 for first in psutil.Process(self._process.pid).children():
@@ -143,7 +146,9 @@ class Computer:
             Path(folder).rmdir()
 
     def tried(self, line: str, as_root: bool = False) -> tuple[int, str, str]:
-        """Exit code, output and errors of what is typed into a shell at home."""
+        """Run a shell line in the home directory. Return exit code, stdout
+        and stderr.
+        """
         user = str(0 if as_root else USER_ID)
         path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
         ended = subprocess.run(
@@ -160,14 +165,14 @@ class Computer:
         return ended.returncode, ended.stdout, ended.stderr
 
     def run(self, line: str, as_root: bool = False) -> str:
-        """The output of what must succeed."""
+        """Run a shell line, assert that it succeeds, and return its output."""
         code, output, errors = self.tried(line, as_root)
         assert code == 0, f"{self.name}: {line}\n{output}{errors}"
         return output
 
 
 class Internet:
-    """One bridge, with addresses that are set aside for documentation."""
+    """A network bridge that uses the address ranges reserved for documentation."""
 
     def __init__(self, folder: Path, groups: Path, undo: contextlib.ExitStack) -> None:
         self._folder, self._groups, self._undo = folder, groups, undo
@@ -189,7 +194,7 @@ class Internet:
     def add(
         self, name: str, *, has_router: bool, has_4: bool = True, has_6: bool = True
     ) -> Computer:
-        """A router passes on ports 443 and 30301, and no others."""
+        """Add a computer. Its optional router forwards only ports 443 and 30301."""
         number = len(self._computers) + 1
         space = self._space(name)
         outer = self._space(f"{name}-router") if has_router else space
@@ -221,7 +226,7 @@ class Internet:
         return made
 
     def _add_6(self, name: str, number: int, outer: str, space: str) -> None:
-        """Each has a net of its own, whether or not there is a router before it."""
+        """Give the computer its own IPv6 subnet, whether or not it has a router."""
         net = f"2001:db8:{number}:"
         self._hosts += f"{net}:2 {name}.example\n"
         others = (at for at in range(1, 10) if at != number)
@@ -238,7 +243,7 @@ class Internet:
             self._ip(space, own, f"route add default via {net}:1")
 
     def boot(self) -> None:
-        """All computers, which know each other's names."""
+        """Boot all computers, each with a hosts file that lists the others."""
         for computer in self._computers:
             (computer.disk / "etc/hosts").write_text(self._hosts)
             computer.boot()
@@ -246,7 +251,7 @@ class Internet:
 
 @contextlib.contextmanager
 def internet(folder: Path) -> Iterator[Internet]:
-    """Skips the test where there can be none."""
+    """Yield an isolated network, or skip the test if one cannot be created."""
     judge("systemd-analyze")
     mounted = psutil.disk_partitions(all=True)
     groups = next((at.mountpoint for at in mounted if at.fstype == "cgroup2"), None)

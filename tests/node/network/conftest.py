@@ -1,4 +1,4 @@
-"""One network of four validators for all tests of this folder."""
+"""Fixtures for the four-validator network that the tests in this directory share."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,9 @@ CHAIN_ID = 424_242
 
 @pytest.fixture(autouse=True)
 def patient_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one honest node of a gateway is not given up because it stood still."""
+    """Raise the gateway's timeout, so a stall does not make it drop its only honest
+    node.
+    """
     monkeypatch.setattr(nodes, "TIMEOUT_MS", 20_000)
 
 
@@ -25,6 +27,8 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(started: Cluster) -> Iterator[Cluster]:
-    """Four running validators with a history; what a test breaks is mended after it."""
+    """Yield four running validators with some history, and repair them after
+    the test.
+    """
     yield started
     started.mend()

@@ -1,4 +1,4 @@
-"""A node that lies: it passes questions on, and changes the answers."""
+"""A proxy for a node that forwards requests and falsifies the responses."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,11 +7,11 @@ import aiohttp
 from aiohttp import web
 
 Lie = Callable[[list[Any], Any], Any]
-"""From parameters and the true answer to the false one."""
+"""A function that maps the parameters and the true result to a false result."""
 
 
 class Liar:
-    """`lies` are by method; `told` counts them."""
+    """The proxy. `lies` maps methods to falsifiers, and `told` counts their uses."""
 
     def __init__(self, honest: str) -> None:
         self._honest = honest

@@ -37,7 +37,7 @@ def network(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]
 
 
 def pay(network: Cluster) -> dict:
-    """Make a block through the first node, and return the receipt."""
+    """Send a transfer through the first node and return its receipt."""
     sender, node = network.accounts[0], network.nodes[0].eth
     raw = network.transfer(sender, node.get_transaction_count(sender.address))
     return node.wait_for_transaction_receipt(node.send_raw_transaction(raw), DEADLINE_S)

@@ -1,4 +1,4 @@
-"""Four real nodes change their settings and hard fork under load; a fifth follows."""
+"""Tests of changing settings and the hard fork under load, with a follower attached."""
 
 import asyncio
 import json
@@ -26,7 +26,7 @@ GAS_LIMIT, PERIOD_MS = 25_000_000, 1_500
 
 
 class Buyers:
-    """Each sends one transfer after another, from a thread of its own."""
+    """Clients that each send transfers sequentially from their own thread."""
 
     def __init__(self, cluster: Cluster, count: int) -> None:
         self.sent: list[bytes] = []
@@ -49,7 +49,7 @@ class Buyers:
             nonce += 1
 
     def stop(self) -> list[bytes]:
-        """Hashes of all that was accepted."""
+        """Stop the clients and return the hashes of all accepted transfers."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
@@ -122,7 +122,7 @@ def test_settings_change_under_load_and_who_comes_later_verifies_all(
 
 
 def follower_of(network: Cluster) -> Validator:
-    """A new node, which the others let in; it keeps few states."""
+    """Add a follower to the network. It retains only a few states."""
     new = network.directory / "node5"
     chandlery("join", str(network.directory), "--dir", str(new), "--no-start")
     with (new / "node.toml").open("a") as file:
@@ -137,8 +137,9 @@ def follower_of(network: Cluster) -> Validator:
 
 
 async def told_by_gateway(network: Cluster, height: int) -> tuple[Any, ...]:
-    """What somebody sees who believes no node: the gas limit, and calls before the fork
-    and after it."""
+    """Return what a verifying gateway reports: the gas limit, and call results before
+    and after the fork.
+    """
     genesis = load_genesis(network.directory)
     gateway = await Gateway.open(genesis, network.urls, RpcConfig(port=0))
     try:
@@ -150,7 +151,7 @@ async def told_by_gateway(network: Cluster, height: int) -> tuple[Any, ...]:
 
 
 def counted(node: Eth, at: Any) -> int | None:
-    """How many zeros a 1 begins with, by the opcode of osaka; None before."""
+    """Return the result of Osaka's CLZ opcode for 1, or None before Osaka."""
     program: Any = {"data": "0x60011e5f5260205ff3"}
     try:
         return int.from_bytes(node.call(program, at), "big")

@@ -1,4 +1,6 @@
-"""Validators that die: commits go on, stop, come back, and nothing final is lost."""
+"""Tests that the chain continues or recovers after validator crashes, losing no final
+block.
+"""
 
 import contextlib
 import os
@@ -17,7 +19,7 @@ ACKNOWLEDGED_BEFORE_DEATH = 3
 
 
 def commit_something(cluster: Cluster, at: int) -> None:
-    """A transfer through one node becomes final."""
+    """Send a transfer through one node and wait until it is final."""
     node = cluster.nodes[at]
     sent = node.eth.send_raw_transaction(next_transfer(cluster, at))
     node.eth.wait_for_transaction_receipt(sent, timeout=RESUME_S)
@@ -69,7 +71,7 @@ def test_one_dead_of_four_costs_no_commit_two_dead_stop_all(cluster: Cluster) ->
 
 
 class Load:
-    """A client that sends one transfer after the other until its node dies."""
+    """A client that sends transfers sequentially until its node is killed."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.acknowledged: list[bytes] = []
@@ -77,7 +79,7 @@ class Load:
         self._sender = cluster.accounts[2]
 
     def run(self) -> None:
-        """Acknowledged is what came back with a receipt: it is in a final block."""
+        """Send transfers. One counts as acknowledged once its receipt is returned."""
         node = self._cluster.nodes[0]
         nonce = node.eth.get_transaction_count(self._sender.address)
         with contextlib.suppress(OSError):
@@ -90,12 +92,12 @@ class Load:
                 if "result" in answer:
                     digest = answer["result"]["transactionHash"]
                     self.acknowledged.append(bytes.fromhex(digest[2:]))
-                else:  # it was on its way when all died, and has survived
+                else:  # It was in flight during the crash, and survived.
                     assert answer["error"]["message"].startswith(SURVIVED), answer
                 nonce += 1
 
     def wait_for(self, count: int, running: Future[None]) -> None:
-        """Until so many are acknowledged; raises what ended `run` before."""
+        """Wait for `count` acknowledgements, re-raising any error from `run`."""
         wait_until(
             lambda: len(self.acknowledged) >= count or running.done(),
             "transfers are acknowledged",
@@ -105,7 +107,9 @@ class Load:
 
 
 def kill_all_under_load(cluster: Cluster, times: int) -> None:
-    """All four die at once, again and again; what was acknowledged stays."""
+    """Repeatedly kill all four nodes, and check that no acknowledged transfer
+    is lost.
+    """
     load = Load(cluster)
     with ThreadPoolExecutor(1) as pool:
         for _ in range(times):

@@ -1,4 +1,4 @@
-"""The gateway between a program and nodes of which the preferred one lies."""
+"""Tests of the gateway when its preferred node returns false responses."""
 
 import asyncio
 import json
@@ -28,14 +28,15 @@ from chandlery.node.rpc.params import BlockId
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster
 
-# Stores the first word of the call in slot 0, and logs it; without one, gives slot 0.
+# This code stores the first calldata word in slot 0 and logs it. Without calldata, it
+# returns slot 0.
 CODE = "36600f5760005460005260206000f35b6000358060005560005260206000a000"
 SIZE = f"60{len(CODE) // 2:02x}"
 CREATE = f"0x{SIZE}600c600039{SIZE}6000f3"
 
 
 class Running:
-    """Liar and gateway on a loop of their own."""
+    """A lying proxy and a gateway, running on their own event loop."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._loop = asyncio.new_event_loop()
@@ -44,7 +45,7 @@ class Running:
         self.liar = Liar(cluster.urls[0])
         self.do(self.liar.start())
         genesis = load_genesis(cluster.directory)
-        # Nobody listens at the second one: the port is reserved for this test.
+        # The second URL has a reserved port on which nothing listens.
         gone = f"http://127.0.0.1:{free_ports(1)[0]}"
         urls = [self.liar.url, gone, cluster.urls[1]]
         self.gateway: Gateway = self.do(Gateway.open(genesis, urls, RpcConfig(port=0)))
@@ -69,7 +70,7 @@ def running(cluster: Cluster) -> Iterator[Running]:
 
 
 def changed(name: str, value: Any) -> Any:
-    """A lie about one field."""
+    """Return a falsifier that replaces one field."""
     return lambda _, true: {**true, name: value}
 
 
@@ -127,7 +128,7 @@ def test_a_program_works_on_although_its_node_lies(
     raw = cluster.sign(buyer, {"to": at, "data": data, "gas": 2 * gas}, nonce)
     receipt = w3.eth.wait_for_transaction_receipt(w3.eth.send_raw_transaction(raw), 60)
     assert receipt["status"] == 1
-    # Who was shown a receipt reads the state after it.
+    # After a client has seen a receipt, its reads reflect that transaction.
     assert w3.eth.get_transaction_count(buyer.address) == nonce + 1
     assert int(w3.eth.call({"to": at}).hex(), 16) == 42
     number = receipt["blockNumber"]
@@ -137,7 +138,7 @@ def test_a_program_works_on_although_its_node_lies(
     assert int(log["data"].hex(), 16) == 42
     assert w3.eth.get_logs({"fromBlock": 0, "address": at}) == [log]
     assert w3.eth.get_block(number, True) == honest.eth.get_block(number, True)
-    # One lie alone, about what is asked on the way to what can be proven.
+    # Falsify only an intermediate lookup that leads to the provable result.
     liar.lies = {"eth_getBlockTransactionCountByNumber": lambda *_: "0x0"}
     nodes = Nodes([liar.url, cluster.urls[1]])
     chain = ProvenChain(load_genesis(cluster.directory), nodes)
@@ -151,7 +152,7 @@ def test_a_program_works_on_although_its_node_lies(
 def test_a_transaction_is_sent_once_and_its_receipt_awaited(
     cluster: Cluster, running: Running
 ) -> None:
-    """`eth_sendRawTransactionSync`, as some clients send."""
+    """Some clients use `eth_sendRawTransactionSync` for this."""
     sender = cluster.accounts[4]
     nonce = cluster.nodes[1].eth.get_transaction_count(sender.address)
     raw = "0x" + cluster.transfer(sender, nonce).hex()
@@ -159,7 +160,7 @@ def test_a_transaction_is_sent_once_and_its_receipt_awaited(
     answer = running.w3.provider.make_request(method, [raw])
     assert answer["result"]["status"] == "0x1"
     assert running.liar.told == {}
-    late = cluster.transfer(sender, nonce + 2)  # behind a gap
+    late = cluster.transfer(sender, nonce + 2)  # This leaves a nonce gap.
     refused = running.w3.provider.make_request(method, [f"0x{late.hex()}", "0x1"])
     assert refused["error"]["code"] == 4
     cluster.nodes[1].eth.send_raw_transaction(cluster.transfer(sender, nonce + 1))
@@ -169,7 +170,7 @@ def test_a_transaction_is_sent_once_and_its_receipt_awaited(
 def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
     cluster: Cluster, running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every method is given every usual kind of parameters."""
+    """Every method is called with each common kind of parameters."""
     blocked_by: set[str] = set()
     begin, method = OriginClient.begin, "eth_getTransactionReceipt"
 
@@ -180,7 +181,8 @@ def test_no_method_waits_for_the_nodes_on_the_loop_that_serves_everybody(
         return begin(client, questions)
 
     monkeypatch.setattr(OriginClient, "begin", watched)
-    monkeypatch.setattr(gateway_module, "STATES", 0)  # what is kept hides a question
+    # A cache hit would hide an upstream request.
+    monkeypatch.setattr(gateway_module, "STATES", 0)
     sender, node = cluster.accounts[4], cluster.nodes[1].eth
     nonce = node.get_transaction_count(sender.address)
     sent = node.send_raw_transaction(cluster.transfer(sender, nonce))

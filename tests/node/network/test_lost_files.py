@@ -1,7 +1,7 @@
-"""Any file of a stopped node may be cut, emptied or lost: it is mended, or named.
+"""Tests that a truncated, emptied or missing node file is repaired or reported.
 
-All files in turn, as they are found. The quick form opens one node as its process does;
-the long one starts the network, sells, and looks whether the node is back.
+Each file is damaged in turn. The quick test opens one node in process. The long test
+starts the network, sends a transfer and checks that the node recovers.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from tools.cluster import chandlery
 
 NODE = "node4"
 NOT_MENDED = ("key.json", "password", "safety.log", "blocks.db")
-"""Nobody else has these, or should decide about them: the node says what to do."""
+"""Files that cannot be repaired automatically, so the node prints instructions."""
 BACK_S = 60.0
 
 
@@ -45,14 +45,14 @@ DAMAGES: tuple[Callable[[Path], None], ...] = (cut, empty, Path.unlink)
 
 
 async def opened(node: Path) -> str:
-    """Open all that a node needs, as its process does; what it says when it cannot."""
+    """Open the node's files as its process would. Return the error message, if any."""
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
             ports, *_ = _open_ports(stack, load_config(node), genesis, key)
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
-                raise  # a fault of the program, not a sentence for people
+                raise  # This is a bug, not a user-facing error.
             return str(error)
         can_sign = ports.safety.load().can_sign
         return "" if can_sign else "safety.log is missing: `chandlery recover`"
@@ -95,7 +95,7 @@ def test_with_any_file_lost_the_network_comes_up_and_sells(tmp_path: Path) -> No
     ]
     for file in files:
         if file.name == "accounts.json":
-            continue  # the test's own purse
+            continue  # The test needs these accounts.
         for damage in DAMAGES:
             network = tmp_path / "net"
             shutil.copytree(made, network)
@@ -137,13 +137,13 @@ def test_a_validator_comes_back_from_a_lost_disk_and_signs(tmp_path: Path) -> No
         wait_until(lambda: signing(network) == "yes", "it signs again", BACK_S)
         assert (lost / "safety.log").exists()
         chandlery("fault", str(network), "kill", "node1")
-        sell(network, at=1)  # three of four are a quorum, and it is one of them
+        sell(network, at=1)  # The quorum now depends on the repaired node.
     finally:
         chandlery("network", "down", str(network))
 
 
 def kill_all(network: Path) -> None:
-    """As a power cut does: SQLite's write-ahead logs stay."""
+    """Kill all nodes, leaving SQLite's write-ahead logs as a power failure would."""
     for node in network.glob("node*"):
         socket = network / CONTROL_SOCKET
         call_control(socket, "kill", component=node.name, restart_after_s=-1)
@@ -151,7 +151,7 @@ def kill_all(network: Path) -> None:
 
 
 def signing(network: Path, at: int = 3) -> str:
-    """Whether a node signs, or why not."""
+    """Return the node's signing status, or the reason that it does not sign."""
     try:
         return str(call(url(network, at), "qbft_status")["consensus"]["signing"])
     except CommandError as error:
@@ -159,7 +159,7 @@ def signing(network: Path, at: int = 3) -> str:
 
 
 def up(network: Path, *options: str) -> str:
-    """Start it; what was said of files."""
+    """Start the network and return its stderr, which reports damaged files."""
     ended = chandlery("network", "up", str(network), *options, check=False)
     assert ended.returncode in (0, 1), ended.stderr
     return ended.stderr
@@ -171,7 +171,7 @@ def url(network: Path, at: int) -> str:
 
 
 def head(network: Path) -> int:
-    """Of the damaged node; -1 while it does not answer."""
+    """Return the damaged node's height, or -1 if it does not respond."""
     try:
         return int(call(url(network, 3), "eth_blockNumber"), 16)
     except CommandError:
@@ -179,7 +179,7 @@ def head(network: Path) -> int:
 
 
 def sell(network: Path, at: int = 0) -> int:
-    """A transfer that becomes final; in which block."""
+    """Send a transfer, wait until it is final, and return its block number."""
     there = url(network, at)
     account = Account.from_key(
         json.loads((network / "accounts.json").read_text())[0]["private_key"]

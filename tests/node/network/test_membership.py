@@ -1,4 +1,4 @@
-"""Validators come and go through the contract, on real processes."""
+"""Tests of adding and removing validators through the contract, with real processes."""
 
 import asyncio
 import json
@@ -32,8 +32,9 @@ def vote(cluster: Cluster, at: int, action: str, *words: str) -> None:
 
 
 def proven_signers(cluster: Cluster) -> ValidatorSet:
-    """Who signed the newest block, to somebody who only has the genesis file. The
-    preferred node lies about when the set has changed."""
+    """Return the newest block's validators as verified from the genesis file alone,
+    while the preferred node lies about when the set changed.
+    """
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()

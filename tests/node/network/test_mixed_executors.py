@@ -43,7 +43,7 @@ FAST = ConsensusConfig(
 
 
 def some(strategy: SearchStrategy[Any], count: int, chosen: int) -> list[Any]:
-    """So many values, the same for the same seed."""
+    """Draw `count` values deterministically from the seed."""
     found: list[Any] = []
 
     @seed(chosen)
@@ -63,7 +63,7 @@ def some(strategy: SearchStrategy[Any], count: int, chosen: int) -> list[Any]:
 
 @pytest.fixture
 def chosen() -> int:
-    """The seed; a failure shows it."""
+    """Choose a random seed and print it, so a failure can be reproduced."""
     number = random.randrange(2**32)
     print(f"seed {number}")
     return number
@@ -122,7 +122,7 @@ def test_a_thousand_blocks_on_different_executors(
     height = 0
     while height < BLOCKS:
         for planned in rng.choices(pool, k=rng.randint(0, BATCH)):
-            # Each account by one node, whose count of the pending ones is right.
+            # Each account always uses the same node, so its pending nonce is accurate.
             node = nodes[WORDS.index(planned.word) if planned.word in WORDS else 0]
             at = "0x" + address_of(planned.word).hex()
             nonce = int(ask(node, "eth_getTransactionCount", at, "pending"), 16)
@@ -144,7 +144,9 @@ def test_a_thousand_blocks_on_different_executors(
 
 
 def ask(node: Validator, method: str, *params: Any) -> Any:
-    """The result, also of a node that is slow to answer. Raises RuntimeError."""
+    """Return the call's result, retrying if the node is slow. May
+    raise RuntimeError.
+    """
 
     def answer() -> tuple[Any] | None:
         try:
@@ -161,7 +163,7 @@ def _newer(node: Validator, seen: int) -> int | None:
 
 
 def _agreed(nodes: list[Validator]) -> tuple[int, set[str]]:
-    """Every node has the same blocks; their transactions, and who proposed them."""
+    """Assert that all nodes agree. Return the transaction count and the proposers."""
     included, coinbases = 0, set()
     for node in nodes:
         wait_until(

@@ -1,4 +1,4 @@
-"""Document, dashboard and alerts name what a node's endpoint really answers."""
+"""Tests that the docs, dashboard and alerts match the metrics that a node exports."""
 
 import json
 import os
@@ -43,12 +43,12 @@ def scrape(started: Cluster) -> str:
 
 
 def families(scraped: str) -> dict[str, str]:
-    """Name -> type."""
+    """Return the type of each metric, by name."""
     return dict(re.findall(r"^# TYPE (\S+) (\S+)$", scraped, re.MULTILINE))
 
 
 def expressions(document: Any) -> Iterator[str]:
-    """Every `expr` in a dashboard or a file of rules."""
+    """Yield every `expr` in a dashboard or rules file."""
     if isinstance(document, dict):
         if "expr" in document:
             yield document["expr"]
@@ -116,7 +116,7 @@ def test_prometheus_takes_the_documented_settings(tmp_path: Path) -> None:
 
 
 def test_every_panel_has_data_when_asked_once_a_minute(tmp_path: Path) -> None:
-    """That is how often Prometheus asks unless it is told otherwise."""
+    """One minute is Prometheus's default scrape interval."""
     queries = list(expressions(json.loads((FOLDER / "dashboard.json").read_text())))
     labels = 'instance="anna", round="0", reason="r", method="m", kind="k"'
     series = [
@@ -132,7 +132,7 @@ def test_every_panel_has_data_when_asked_once_a_minute(tmp_path: Path) -> None:
     check_rules(tmp_path, series, {"promql_expr_test": asked})
 
 
-# For each alert: metrics that raise it, and the value as its summary shows it.
+# Each alert maps to metrics that trigger it and the value that its summary shows.
 FAULTS = {
     "ChandleryOneMoreLossStopsTheChain": (
         {"validator": 1, "validators_signing": 3, "quorum": 3, "validators": 4},
@@ -152,7 +152,7 @@ SUMMARY_WORDS = {
 
 
 def filled_in(template: str, value: str) -> str:
-    """The summary that Prometheus must make of a template, for the instance "anna"."""
+    """Render a summary template as Prometheus would for the instance "anna"."""
     text = template.replace("{{ $labels.instance }}", "anna")
     text = re.sub(r"{{ if gt \$value 0.*?{{ else }}(.*?){{ end }}", r"\1", text)
     return re.sub(r"{{ \$value.*?}}", value, text)
@@ -184,7 +184,7 @@ def test_an_alert_says_what_is_the_matter(tmp_path: Path, name: str) -> None:
 
 
 def check_rules(folder: Path, series: list[Any], asked: dict[str, Any]) -> None:
-    """Prometheus' own tool plays the series, and looks at what comes of them."""
+    """Replay the series with promtool and check the expected results."""
     test = {"interval": "1m", "input_series": series, **asked}
     whole = {"rule_files": [str(FOLDER / "alerts.yml")], "tests": [test]}
     (folder / "test.yml").write_text(yaml.safe_dump(whole))
@@ -193,7 +193,7 @@ def check_rules(folder: Path, series: list[Any], asked: dict[str, Any]) -> None:
 
 @pytest.mark.needs("logrotate")
 def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
-    """Also in a folder that a group may write to, as with the umask of many systems."""
+    """Rotation must work in a group-writable directory, which many umasks produce."""
     text = (FOLDER.parent / "operating.md").read_text()
     [found] = [block for block in code_blocks(text) if "postrotate" in block]
     logs = tmp_path / "logs"
@@ -202,7 +202,7 @@ def test_logrotate_rotates_as_the_document_says(tmp_path: Path) -> None:
     logs.chmod(0o775)
     if os.geteuid() == 0:
         os.chown(logs, -1, 1)
-    with subprocess.Popen(["sleep", "60"]) as node:  # SIGHUP ends it
+    with subprocess.Popen(["sleep", "60"]) as node:  # SIGHUP terminates it.
         (tmp_path / "LOCK").write_text(str(node.pid))
         mine = found.replace("/srv/chandlery/node", str(tmp_path))
         mine = re.sub(r"\bsu \S+ \S+", f"su {os.geteuid()} {os.getegid()}", mine)

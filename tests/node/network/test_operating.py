@@ -1,5 +1,6 @@
-"""docs/together.md and docs/operating.md as they are written, on computers behind
-routers, under the systemd units that are printed."""
+"""Runs the steps of docs/together.md and docs/operating.md on computers behind routers,
+using the generated systemd units.
+"""
 
 import json
 import shutil
@@ -31,7 +32,7 @@ mkdir /etc/former && tar -xf /home/*/former.tar -C /etc/former &&
 mkdir /etc/systemd/system/{UNIT}.d && cd /etc/systemd/system/{UNIT}.d &&
 printf '[Service]\\nEnvironment=PYTHONPATH=/etc/former/src\\n' > former.conf
 """
-"""All computers share one Python: this puts a release before the installed one."""
+"""The computers share one Python, so this puts a release ahead of the installed one."""
 ENVIRONMENT = f"cat /proc/$(systemctl show -P MainPID {UNIT})/environ"
 RENEW = """
 mkdir -p /etc/letsencrypt/live/anna.example && cd /etc/letsencrypt/live/anna.example &&
@@ -44,7 +45,7 @@ install -o anna -m 600 fullchain.pem privkey.pem /home/anna/me/ && cat fullchain
 
 @pytest.fixture
 def computers(tmp_path: Path) -> Iterator[list[Computer]]:
-    """Carla and Dora have no protocol in common."""
+    """Yield the computers. Carla and Dora have no IP version in common."""
     with internet(tmp_path) as net:
         made = [
             net.add("anna", has_router=True),
@@ -58,13 +59,13 @@ def computers(tmp_path: Path) -> Iterator[list[Computer]]:
 
 
 def height(computer: Computer, url: str = "http://127.0.0.1:8545") -> int:
-    """0 while nobody answers."""
+    """Return the node's height, or 0 if it does not respond."""
     code, output, _ = computer.tried(f"{HEIGHT} {url}")
     return 0 if code else int(json.loads(output).get("result", "0"), 16)
 
 
 def goes_on(computers: Sequence[Computer], what: str) -> None:
-    """Each of them gets a block that none has now."""
+    """Wait until every computer has a block newer than any current one."""
     newest = max(map(height, computers))
     wait_until(lambda: min(map(height, computers)) > newest, what, WAIT_S, 1.0)
     print(f"{what}: beyond block {newest}")
@@ -77,7 +78,7 @@ def run_for_good(computer: Computer) -> None:
 
 
 def found(founders: Sequence[Computer]) -> list[str]:
-    """Their lines."""
+    """Found a network and return the founders' peer lines."""
     lines = [
         each.run(f"chandlery node new me --address {each.name}.example:30301").strip()
         for each in founders
@@ -94,7 +95,7 @@ def found(founders: Sequence[Computer]) -> list[str]:
 
 
 def join(computer: Computer, member: Computer, line: str, more: str = "") -> str:
-    """The address of its node."""
+    """Join the network and return the new node's address."""
     shutil.copyfile(member.home / "me/genesis.json", computer.home / "genesis.json")
     computer.run(
         f"chandlery join genesis.json --peer {line} --dir me --no-start "
@@ -116,7 +117,7 @@ def reboot_each(computers: Sequence[Computer]) -> None:
 
 
 def open_to_everybody(anna: Computer, reader: Computer) -> None:
-    """And renew the certificate."""
+    """Open the public RPC port, then renew its certificate."""
 
     def renew() -> None:
         (reader.home / "anna.pem").write_text(anna.run(RENEW, as_root=True))
@@ -140,7 +141,7 @@ def open_to_everybody(anna: Computer, reader: Computer) -> None:
 
 
 def former_release() -> bytes:
-    """Its sources, as an archive."""
+    """Return the previous release's sources as an archive."""
     words = ("git", "-C", str(ROOT), "archive", RELEASES[-1])
     ended = subprocess.run(words, capture_output=True)
     if ended.returncode:
@@ -149,7 +150,7 @@ def former_release() -> bytes:
 
 
 def change_release(computers: Sequence[Computer], line: str, what: str) -> None:
-    """Node by node; each signs again before the next one's turn."""
+    """Switch releases one node at a time, waiting until each signs again."""
     for number, each in enumerate(computers):
         again = f"systemctl daemon-reload && systemctl restart {UNIT}"
         each.run(f"{line.strip()} && {again}", as_root=True)

@@ -1,7 +1,8 @@
-"""The promise of the walking skeleton: the same orders on every node, provably final.
+"""End-to-end tests that every node has the same orders and that they are provably
+final.
 
-The certificate check here is an independent program: pyrlp, eth_keys and eth_hash in
-their plainest use, nothing of `node`.
+The certificate check is independent: it uses only pyrlp, eth_keys and eth_hash, and no
+code from `node`.
 """
 
 import json
@@ -22,7 +23,7 @@ from tools.cluster import Cluster, chandlery
 TRANSFERS = ORDERS = 200
 ORDER_GAS = 300_000
 DELIVERY = bytes(192)
-BATCH = 50  # as many requests as a node answers together
+BATCH = 50  # requests per JSON-RPC batch
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def shop(cluster: Cluster) -> Contract:
 
 
 def send_all(cluster: Cluster, raws: list[bytes]) -> list[str]:
-    """Spread over all nodes, as clients would; returns the hashes."""
+    """Send the transactions, spread over all nodes, and return their hashes."""
     count = len(cluster.nodes)
     hashes = []
     for at in range(count):
@@ -47,7 +48,7 @@ def send_all(cluster: Cluster, raws: list[bytes]) -> list[str]:
 
 
 def ask_all(cluster: Cluster, at: int, method: str, values: list[str]) -> list[Any]:
-    """The results of one method for each of the values, a batch after the other."""
+    """Call the method for each value, in batches, and return the results."""
     provider: Any = cluster.nodes[at].provider
     results = []
     for start in range(0, len(values), BATCH):
@@ -59,7 +60,7 @@ def ask_all(cluster: Cluster, at: int, method: str, values: list[str]) -> list[A
 
 
 def assert_final_everywhere(cluster: Cluster, hashes: list[str]) -> list[Any]:
-    """The receipts, which are the same on every node."""
+    """Assert that every node has the same receipts, and return them."""
     node = cluster.nodes[0]
     for transaction_hash in hashes:
         node.eth.wait_for_transaction_receipt(HexBytes(transaction_hash))
@@ -155,7 +156,7 @@ def test_a_block_header_hashes_to_its_hash_for_an_unmodified_library(
 
 
 def test_balances_are_conserved(cluster: Cluster) -> None:
-    """No wei came or went besides what was burned as base fee."""
+    """The total balance changes only by the burned base fees."""
     node = cluster.nodes[0]
     head = node.eth.block_number
     genesis: dict[str, Any] = json.loads(

@@ -1,5 +1,5 @@
-"""docs/together.md: four friends found a chain on machines of their own, and a fifth
-joins it.
+"""Runs docs/together.md: four people found a chain on separate machines, and a fifth
+joins.
 """
 
 import contextlib
@@ -22,12 +22,12 @@ from chandlery.common.timing import wait_until
 from chandlery.node.storage.keystore import load_node_key
 from tests.commands import called
 
-# Machines for tests: network namespaces on one bridge, each with an address.
+# The test machines are network namespaces on one bridge, each with its own address.
 
 
 @dataclass(frozen=True)
 class Machine:
-    """One namespace; processes started with `prefix` live in it."""
+    """A network namespace. Commands started with `prefix` run inside it."""
 
     name: str
     address: str
@@ -37,7 +37,7 @@ class Machine:
         return "ip", "netns", "exec", self.name
 
     def link(self, other: "Machine", is_there: bool) -> None:
-        """Have what is sent to the other arrive, or vanish without a word."""
+        """Deliver or silently drop the packets sent to the other machine."""
         route = ("replace", other.address, "dev", "eth0")
         if not is_there:
             route = ("replace", "blackhole", other.address)
@@ -50,8 +50,9 @@ def _ip(*words: str) -> None:
 
 @contextlib.contextmanager
 def machines(count: int) -> Iterator[list[Machine]]:
-    """So many machines that reach each other and this process; skips the test where
-    namespaces cannot be made."""
+    """Yield machines that can reach each other and this process. Skip the test if
+    namespaces cannot be created.
+    """
     number = os.getpid() % 60_000
     bridge, net = f"chb{number}", f"10.{200 + number // 250 % 50}.{number % 250}"
     made = [Machine(f"ch{number}-{at}", f"{net}.{at + 2}") for at in range(count)]
@@ -85,11 +86,11 @@ def _add(made: Sequence[Machine], bridge: str) -> None:
 
 
 START_S = 60.0
-SILENCE_S = 15.0  # an idle chain has made blocks by then
+SILENCE_S = 15.0  # An idle chain produces blocks within this time.
 
 
 class Friend:
-    """A person with a machine and a folder."""
+    """An operator with a machine and a directory."""
 
     def __init__(self, machine: Machine, folder: Path) -> None:
         self.machine, self.folder = machine, folder
@@ -98,7 +99,7 @@ class Friend:
         self.process: subprocess.Popen[bytes] | None = None
 
     def make(self) -> str:
-        """Only this line leaves the machine."""
+        """Create a node and return its peer line, the only data that is shared."""
         self.folder.mkdir()
         words = ("--address", f"{self.machine.address}:30301", "--rpc-host", "0.0.0.0")
         return self.run("node", "new", str(self.node), *words)
@@ -122,7 +123,7 @@ class Friend:
             self.process.wait(20)
 
     def ask(self, method: str, *params: Any) -> Any:
-        """None while the node does not answer."""
+        """Return the call's result, or None if the node does not respond."""
         with contextlib.suppress(NoAnswer):
             return call(self.url, method, *params, timeout_s=2)
 
@@ -140,7 +141,9 @@ def friends(tmp_path: Path) -> Iterator[list[Friend]]:
 
 
 def found(founders: list[Friend]) -> tuple[str, str]:
-    """The lines they exchanged, and the genesis; returns after the first block."""
+    """Found a chain and wait for its first block. Return the peer lines and the genesis
+    hash.
+    """
     lines = "".join(friend.make() for friend in founders)
     at = int(time.time()) + 5
     hashes = set()
@@ -156,7 +159,7 @@ def found(founders: list[Friend]) -> tuple[str, str]:
     return lines, said.split()[-1]
 
 
-@pytest.mark.long  # new links between machines make browsers of other tests start over
+@pytest.mark.long  # New interfaces interrupt other tests' browsers.
 @pytest.mark.timeout(300)
 def test_four_found_a_chain_and_a_fifth_becomes_a_validator(
     friends: list[Friend],
@@ -198,7 +201,7 @@ def test_four_found_a_chain_and_a_fifth_becomes_a_validator(
 def connect(
     pairs: list[tuple[Friend, Friend]], graph: list[tuple[Friend, Friend]]
 ) -> None:
-    """Leave only the links of the graph."""
+    """Cut all links except those in the graph."""
     for one, other in pairs:
         one.machine.link(other.machine, is_there=(one, other) in graph)
         other.machine.link(one.machine, is_there=(one, other) in graph)
@@ -207,11 +210,11 @@ def connect(
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_any_connected_graph_of_links_is_enough(friends: list[Friend]) -> None:
-    """Ten graphs of five, one after the other: trees, every other with a link more."""
+    """Try ten graphs of five nodes in turn: trees, half of them with one extra link."""
     found(friends)
     pairs = list(combinations(friends, 2))
     connect(pairs, [])
-    time.sleep(3)  # what was on its way arrives
+    time.sleep(3)  # Let messages in flight arrive.
     alone = [friend.height() for friend in friends]
     time.sleep(SILENCE_S)
     assert [friend.height() for friend in friends] == alone, "the links are not cut"

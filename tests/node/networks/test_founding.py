@@ -1,4 +1,4 @@
-"""Several people found a network; its directories, and blocks that fit its rounds."""
+"""Tests of founding a network with several operators, and of its generated settings."""
 
 import json
 import os
@@ -36,13 +36,13 @@ A, B = "0x" + "1a" * 20, "0x" + "2b" * 20
 
 @pytest.fixture(scope="module")
 def lines(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """The lines of three friends, whose folders are elsewhere."""
+    """Return the peer lines of three nodes in separate directories."""
     folder = tmp_path_factory.mktemp("friends")
     return [create_node(folder / str(n), f"host{n}.example").line for n in range(3)]
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: object, code: int = 0) -> str:
-    """What a command prints; what it says about an error if it ends with one."""
+    """Run a command and return its stdout, or its stderr if it is expected to fail."""
     assert main([str(word) for word in words]) == code
     printed = capsys.readouterr()
     return printed.err if code else printed.out
@@ -177,7 +177,7 @@ def test_a_genesis_without_new_options_has_the_hash_it_always_had() -> None:
 
 
 def test_a_node_is_not_made_among_other_files(tmp_path: Path) -> None:
-    """Its key would be committed with somebody's sources."""
+    """The node's key could end up committed with someone's sources."""
     sources = tmp_path / "node"
     sources.mkdir()
     (sources / "__init__.py").write_text("")
@@ -217,7 +217,7 @@ def test_joining_uses_a_folder_of_its_own_and_goes_on_with_one_of_before(
     assert not Path("my-node").exists()
 
 
-# What a new network's directories say: settings of nodes that share a machine.
+# These tests cover the generated settings of nodes that share a machine.
 
 
 @pytest.mark.parametrize("validators", [1, 4])
@@ -268,7 +268,7 @@ def test_metrics_give_way_to_whoever_has_their_port() -> None:
     assert 0 not in metrics_ports([65_000], are_fixed=True)
 
 
-# A new network's blocks fit its rounds, however fast the executor is.
+# A new network's blocks must execute within a round, whatever the executor's speed.
 
 
 @pytest.mark.parametrize("gas_per_s", [1e5, 1e7, 1e9, 1e12])

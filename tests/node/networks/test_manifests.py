@@ -1,4 +1,4 @@
-"""What runs a node for good: valid in each format, and it really starts a node."""
+"""Tests that the generated service manifests are valid and really start a node."""
 
 import configparser
 import json
@@ -32,7 +32,9 @@ START_S = 60
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Its folder has a blank, a quote, a dollar and a percent sign in its name."""
+    """Create a node whose path has a space, a quote, a dollar sign and a
+    percent sign.
+    """
     ports = free_ports(2)
     plan = NetworkPlan(validators=1, rpc_port=ports[0], p2p_port=ports[1], accounts=1)
     made = create_network(tmp_path_factory.mktemp("net") / "n", plan)[0].directory
@@ -83,7 +85,7 @@ def test_docker_brings_back_a_node_that_ended_unless_that_was_for_safety(
         return 0
 
     def end() -> None:
-        """With exit code 0, as at a reboot. `docker kill` would mean: stay down."""
+        """Exit with code 0, as at a reboot. After `docker kill` it would stay down."""
         compose("exec", "--detach", "node", "sh", "-c", "kill -TERM 1")
 
     with composed(tmp_path):
@@ -112,7 +114,7 @@ def test_the_kubernetes_manifests_obey_the_api(
     for document in documents:
         kubernetes_validate.validate(document, "1.30", strict=True)
     service, node_set = (document["spec"] for document in documents)
-    # Where a chain stands still no node is ready; its peers must find it all the same.
+    # No node is ready while the chain is stalled, but peers must still find each other.
     assert service["publishNotReadyAddresses"] is True
     pod = node_set["template"]["spec"]
     there = {volume["name"] for volume in pod["volumes"]}
@@ -136,7 +138,7 @@ def test_a_real_kubernetes_takes_the_manifests(
 def test_a_copy_for_kubernetes_is_whole_before_the_node_starts(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`kubectl cp` writes file by file, and ends with the container that waits."""
+    """`kubectl cp` copies file by file, and aborts when the waiting container exits."""
     text = printed(node, "kubernetes", capsys)
     copy, move = re.findall(r"^#   kubectl (.+)$", text, re.MULTILINE)
     source, target = shlex.split(copy)[1:3]
@@ -145,7 +147,7 @@ def test_a_copy_for_kubernetes_is_whole_before_the_node_starts(
     waits = pod["initContainers"][0]["command"]
     inside = [word.replace("/node", str(tmp_path)) for word in waits]
     with subprocess.Popen(inside) as waiting:
-        # As kubectl does with a folder that is there: below its own name.
+        # Like kubectl, copy into a subdirectory because the target already exists.
         shutil.copytree(node, tmp_path / node.name)
         assert waiting.poll() is None
         words = shlex.split(move.partition(" -- ")[2])
@@ -158,7 +160,7 @@ def test_a_copy_for_kubernetes_is_whole_before_the_node_starts(
 def test_a_port_for_everybody_is_open_in_containers_and_finds_its_certificate(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Let's Encrypt names a link, and puts another file behind it."""
+    """Let's Encrypt provides a symlink, and changes its target on renewal."""
     public = tmp_path / "node"
     shutil.copytree(node, public)
     for folder in ("live", "archive"):
@@ -209,7 +211,7 @@ def test_the_systemd_unit_s_command_starts_the_node(
     unit.write_text(text)
     parser = configparser.RawConfigParser(strict=False)
     parser.read_string(text)
-    # SIGHUP is no failure to systemd: `on-failure` would leave the node down after it.
+    # systemd treats SIGHUP as a clean exit, so `on-failure` would not restart the node.
     assert parser["Service"]["Restart"] == "always"
     assert "ExecReload" not in parser["Service"]
     line = parser["Service"]["ExecStart"].replace("%%", "%").replace("$$", "$")

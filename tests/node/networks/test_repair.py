@@ -1,4 +1,6 @@
-"""What one node has lost is written again, and damage keeps no other down."""
+"""Tests that a node's lost files are recreated, and that its damage does not keep other
+nodes from starting.
+"""
 
 import json
 import shutil
@@ -41,7 +43,7 @@ def network(made: Path, tmp_path: Path) -> Path:
 
 
 def damaged(path: Path, how: str) -> None:
-    """Cut a file in half, empty it, or remove it."""
+    """Truncate the file to half its size, empty it, or remove it."""
     if how == "gone":
         path.unlink()
     else:
@@ -116,7 +118,7 @@ def test_one_command_makes_a_lost_node_anew_in_its_place(
     assert ended.returncode == 0, ended.stderr
     found = read_network(network)[3]
     assert (found.rpc_url, found.p2p_address) == (lost.rpc_url, lost.p2p_address)
-    # A key that signed before waits until that cannot be contradicted.
+    # A restored key waits until it cannot contradict its earlier signatures.
     assert is_returning(lost.directory) == has_copy
     assert (found.address == lost.address) == has_copy
 
@@ -201,11 +203,11 @@ def test_a_network_whose_port_another_answers_at_is_not_started(tmp_path: Path) 
     assert not (tmp_path / "net" / "supervisor.log").exists()
 
 
-# One damaged node keeps nobody else down, and a moved network knows its new place.
+# The other nodes start despite a damaged one, and a moved network still works.
 
 
 def damage(node: Path) -> None:
-    """Leave it without a folder for its state."""
+    """Replace the node's state directory with a file."""
     shutil.rmtree(node / "state", ignore_errors=True)
     (node / "state").write_text("torn")
 

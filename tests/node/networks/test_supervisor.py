@@ -1,4 +1,6 @@
-"""The supervisor with real processes: policy of restarts, control socket, clean end."""
+"""Tests of the supervisor's restart policy, control socket and shutdown, with real
+processes.
+"""
 
 import asyncio
 import contextlib
@@ -27,7 +29,7 @@ def process(directory: Path, name: str, program: str = SLEEPER) -> ManagedProces
 
 
 class Running:
-    """A supervisor in this loop, and a client that talks to it from a thread."""
+    """A supervisor on this event loop, with a client that calls it from a thread."""
 
     def __init__(self, directory: Path, *processes: ManagedProcess) -> None:
         self.said: list[str] = []
@@ -156,7 +158,7 @@ async def test_disk_bytes_are_not_more_than_what_was_written(tmp_path: Path) -> 
     made = Running(tmp_path, process(tmp_path, "node1", program))
     await made.ready()
     row = await made.until("node1", lambda _: (tmp_path / "written").exists())
-    few = 4096  # of whatever a process writes beside its files, to pipes for one
+    few = 4096  # Allow for other writes, such as those to pipes.
     assert (await made.row("node1"))["write_bytes"] <= 4000 + few, row
     made.supervisor.stop()
     await asyncio.wait_for(made.task, DEADLINE_S)
@@ -165,12 +167,15 @@ async def test_disk_bytes_are_not_more_than_what_was_written(tmp_path: Path) -> 
 async def test_a_network_runs_where_there_is_no_linux(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without /proc and prctl: psutil finds the nodes and what they cost."""
+    """Without /proc and prctl, psutil finds the nodes and measures their
+    resource use.
+    """
     monkeypatch.setattr("chandlery.common.processes.children.IS_LINUX", False)
     monkeypatch.setattr("chandlery.common.processes.meter.IS_LINUX", False)
     made = Running(tmp_path, process(tmp_path, "node1"))
     await made.ready()
-    await made.until("node1", lambda row: row["rss_bytes"] > 0)  # none before it ran
+    # It is 0 before the start.
+    await made.until("node1", lambda row: row["rss_bytes"] > 0)
     await made.call("pause", component="node1")
     await made.call("kill", component="node1", restart_after_s=0)
     row = await made.until("node1", lambda row: row["restarts"] == 1)

@@ -1,4 +1,4 @@
-"""Signatures: known keys, one valid signature each, and every refusal."""
+"""Tests of secp256k1 keys and signatures, including rejection of invalid ones."""
 
 import pytest
 from eth_account import Account

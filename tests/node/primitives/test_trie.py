@@ -1,4 +1,4 @@
-"""Tries against py-trie, public vectors and their own proofs."""
+"""Tests of the trie against py-trie, public vectors and its own proofs."""
 
 import json
 
@@ -31,7 +31,7 @@ BATCHES = st.lists(st.dictionaries(KEYS, VALUES, max_size=8), max_size=6)
 
 
 class Store:
-    """Nodes in memory, and a root that moves."""
+    """An in-memory node store with a current root."""
 
     def __init__(self) -> None:
         self.nodes: dict = {}
@@ -48,7 +48,7 @@ class Store:
 
 
 def oracle_root(content: dict) -> bytes:
-    """What py-trie makes of the content, set key by key."""
+    """Return the root that py-trie computes for the content."""
     oracle = HexaryTrie({})
     for key, value in content.items():
         if value:

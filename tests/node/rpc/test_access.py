@@ -1,4 +1,4 @@
-"""What a browser sends for a page commands the node only where the page may."""
+"""Tests that browser requests can control the node only from permitted origins."""
 
 import asyncio
 import contextlib
@@ -29,11 +29,11 @@ SHOP = "https://shop.example"
 FOREIGN: tuple[dict[str, str], ...] = (
     {"Origin": "https://evil.example"},
     {"Origin": "http://localhost:3000"},
-    {"Origin": "null"},  # a sandboxed frame, a file, a redirect
+    {"Origin": "null"},  # sent for a sandboxed frame, a file or a redirect
     {"Sec-Fetch-Site": "cross-site"},
     {"Sec-Fetch-Site": "same-site"},
 )
-# What the Fetch standard lets every page send without asking.
+# The Fetch standard lets any page send these content types without a preflight.
 UNASKED = (
     None,
     "text/plain",
@@ -50,7 +50,7 @@ ASKED = ("application/json", "Application/JSON ; charset=utf-8")
 
 
 class Served:
-    """A server with one method that has an effect."""
+    """A server with one method that has a side effect."""
 
     def __init__(self, server: RpcServer, session: aiohttp.ClientSession) -> None:
         self.server = server
@@ -75,7 +75,7 @@ class Served:
     async def post(
         self, headers: dict[str, str], kind: str | None, body: bytes = ASK
     ) -> aiohttp.ClientResponse:
-        """The answer, read; a `kind` of None sends no type at all."""
+        """Post a request and read the response. `kind=None` omits the Content-Type."""
         if kind is not None:
             headers = {**headers, "Content-Type": kind}
         async with self.session.post(
@@ -86,7 +86,7 @@ class Served:
 
 
 class Quiet:
-    """A backend with no news."""
+    """A backend that publishes no events."""
 
     heads = removed = admitted = Topic[Any]()
 
@@ -123,7 +123,7 @@ async def test_no_page_of_another_origin_commands_with_what_browsers_send_unaske
 
 
 async def test_json_is_left_to_the_browser_which_asks_first() -> None:
-    """Wallets and development servers that pass requests on name their origin."""
+    """Wallets and development proxies forward requests with their own Origin header."""
     async with serving() as served:
         for headers in (*FOREIGN, {"Origin": "chrome-extension://nkbihfbeogaeaoeh"}):
             for kind in ASKED:
@@ -256,7 +256,7 @@ OTHER = {"Origin": "https://shop.example", "Host": "node.example"}
 
 @pytest.fixture
 async def service(tmp_path: Path) -> AsyncIterator[RpcService]:
-    """A node's two ports; the public one speaks HTTPS."""
+    """Yield a node's two RPC ports. The public one uses HTTPS."""
     create_certificate(tmp_path / "tls")
     public = PublicConfig("127.0.0.1", free_ports(1)[0], "tls/cert.pem", "tls/key.pem")
     node = await DevNode.open(DevSettings(executor="pyevm"))
@@ -269,7 +269,7 @@ async def service(tmp_path: Path) -> AsyncIterator[RpcService]:
 
 
 async def ask(url: str, method: str) -> tuple[int, Any, Any]:
-    """Status, headers, answer; the certificate is not verified."""
+    """Return the status, headers and body, without verifying the certificate."""
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": []}
     async with (
         aiohttp.ClientSession() as session,

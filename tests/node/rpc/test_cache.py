@@ -1,4 +1,4 @@
-"""What is asked again on the same block is not computed again."""
+"""Tests that repeated requests on the same block are served from the cache."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ ASKED = {"to": "0x" + "11" * 20, "data": "0x01"}
 
 
 class Chain:
-    """Counts what it computes; the answer names the block."""
+    """A fake chain that records its computations and puts the block in each result."""
 
     def __init__(self) -> None:
         self.block = b"1"
@@ -93,7 +93,7 @@ async def test_memory_is_bounded(chain: Chain, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(cache, "MAX_CACHE_BYTES", 100)
     for data in ("0x01", "0x02", "0x01", "0x02", "0x02"):
         await chain.ask({**ASKED, "data": data})
-    assert len(chain.computed) == 4  # the first is kept, the second has no room
+    assert len(chain.computed) == 4  # Only the first response fits in the cache.
 
 
 async def test_a_batch_asks_its_bulk_handler_only_for_what_is_new(chain: Chain) -> None:
@@ -145,7 +145,7 @@ async def test_a_cached_result_gives_the_same_response_as_a_computed_one(
 
 
 def brief_calls(chain: Chain) -> list[bytes]:
-    """Let calls with data come at once; gives the parameters of all that are tried."""
+    """Enable the fast path for calls with data, and return a list of its attempts."""
     tried: list[bytes] = []
 
     def call(params: bytes) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Blocks and states that are not there: geth's words for each case."""
+"""Tests that errors for missing blocks and states match geth's messages."""
 
 from collections.abc import AsyncIterator
 from typing import Any, NoReturn

@@ -1,4 +1,4 @@
-"""The envelope of JSON-RPC 2.0 and its parameters."""
+"""Tests of the JSON-RPC 2.0 envelope and of parameter parsing."""
 
 import asyncio
 import logging
@@ -163,7 +163,7 @@ async def test_requests_are_counted_by_method(dispatcher: Dispatcher) -> None:
 
 
 async def ones(params: list[Any]) -> list[Any]:
-    """Many at once: the number asked for, or why not."""
+    """Handle a batch in bulk, returning a result or an error for each row."""
     refusal = RpcError(-32000, "no")
     return [refusal if row == [0] else [len(params), *row] for row in params]
 
@@ -211,7 +211,7 @@ async def test_a_method_that_is_replaced_has_no_bulk_handler_any_more() -> None:
 
 
 async def deep(params: Any) -> Any:
-    """As nested as the trace of calls that many deep."""
+    """Return a result nested like a call trace of the requested depth."""
     innermost = answer = {"calls": [], "at": 0}
     for at in range(1, params[0]):
         answer = {"calls": [answer, {"at": -at}], "at": at}
@@ -225,7 +225,8 @@ async def test_an_answer_may_be_as_deep_as_the_deepest_calls(depth: int) -> None
     body = orjson.dumps(request("deep", params=[depth]))
     answer = await dispatcher.answer(body)
     assert answer is not None
-    for at in reversed(range(1, depth)):  # peel it: no parser goes that deep
+    # Unwrap it manually, as no parser goes this deep.
+    for at in reversed(range(1, depth)):
         end = b',{"at":-%d}],"at":%d}' % (at, at)
         assert answer.count(end) == 1
     assert answer.count(b'{"calls":[') == depth
@@ -269,7 +270,7 @@ async def test_slow_reads_of_a_batch_take_turns_and_have_their_time(
     assert [answer["error"]["code"] for answer in answers] == [-32002] * 3
 
 
-# Parameters: what clients send becomes values, and errors name the argument.
+# These tests check that parameters are parsed, and that errors name the argument.
 
 HASH = "0x" + "ab" * 32
 ADDRESS = "0x" + "cd" * 20
@@ -336,7 +337,7 @@ def test_missing_and_surplus_arguments_are_named() -> None:
 def test_a_receipt_timeout_out_of_range_means_the_nodes_own(
     given: Any, waits_ms: int
 ) -> None:
-    """EIP-7966."""
+    """EIP-7966 specifies this behaviour."""
     assert receipt_timeout_ms(Params(["0x", given], 2)) == waits_ms
 
 

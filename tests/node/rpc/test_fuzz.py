@@ -1,4 +1,4 @@
-"""Whatever comes in, what goes out is JSON-RPC with a code that says what is wrong."""
+"""Tests that any input gets a valid JSON-RPC response with a meaningful error code."""
 
 import copy
 import json
@@ -14,10 +14,8 @@ from chandlery.node.rpc.websocket import Subscriptions
 from tests.node.devchain.asking import Asker, dev_chain
 from tests.node.devchain.conftest import executor
 
-# Requests that nobody sends on purpose: sound ones with something wrong in them.
-#
-# All choices come from a seed. Numbers are small or far too large, nothing between:
-# what lies there would be honest work that takes long.
+# Requests are seeded mutations of valid ones. Numbers are either small or far too
+# large, because values in between would be valid but slow.
 
 AT, OTHER = "0x" + "77" * 20, "0x" + "c1" * 20
 FIRST = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266"
@@ -160,7 +158,7 @@ WORDS = [WORD, "0x" + "0" * 64, "0x" + "f" * 64]
 
 
 def akin(random: Random, value: Any) -> Any:
-    """A value of the same form; any at all for what has none."""
+    """Return a random value of the same form, or any value if it has no known form."""
     if isinstance(value, bool):
         return not value
     if not isinstance(value, str) or not value.startswith("0x"):
@@ -170,7 +168,7 @@ def akin(random: Random, value: Any) -> Any:
 
 
 def hostile(random: Random, depth: int = 0) -> Any:
-    """Any value at all."""
+    """Return an arbitrary JSON value."""
     kind = random.randrange(8)
     if depth > 3 or kind < 5:
         return random.choice(SCALARS)
@@ -184,7 +182,7 @@ def hostile(random: Random, depth: int = 0) -> Any:
 
 
 def spoiled(random: Random, sound: Any) -> Any:
-    """The same with one to three of its parts replaced, removed or doubled."""
+    """Return a copy with one to three parts replaced, removed or duplicated."""
     root = [copy.deepcopy(sound)]
     for _ in range(random.randint(1, 3)):
         parent, key = random.choice(list(_places(root)))
@@ -203,7 +201,7 @@ def spoiled(random: Random, sound: Any) -> Any:
 
 
 def _places(parent: Any) -> Any:
-    """Every (container, key) in a value."""
+    """Yield every (container, key) pair in a value."""
     keys = list(parent) if isinstance(parent, dict) else range(len(parent))
     for key in keys:
         yield parent, key
@@ -212,7 +210,7 @@ def _places(parent: Any) -> Any:
 
 
 def request(random: Random, methods: list[str]) -> dict[str, Any]:
-    """A request of any method, mostly of one that takes much."""
+    """Return a random request, usually for a method with complex parameters."""
     name = random.choice(list(SOUND) if random.random() < 0.8 else methods)
     if name in SOUND:
         params = spoiled(random, random.choice(SOUND[name]))
@@ -280,7 +278,7 @@ SPOILERS: list[Callable[[Random, bytes], bytes]] = [
 
 
 def body(random: Random, methods: list[str]) -> bytes:
-    """The bytes of a request, sound as JSON or not."""
+    """Return a request body, which is sometimes invalid JSON."""
     raw = json.dumps(request(random, methods)).encode()
     if random.random() < 0.7:
         return raw
@@ -319,7 +317,7 @@ def _check_error(error: dict[str, Any]) -> None:
 async def test_no_body_is_answered_with_an_internal_error(executor: str) -> None:
     random = Random(f"{SEED}/{executor}")
     async with dev_chain() as ask:
-        # As on a WebSocket, which has two methods more.
+        # Include the two extra methods of WebSocket connections.
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, BODIES)
         extra = subscriptions.table()
         methods = sorted({*ask.node.dispatcher.methods, *extra})

@@ -57,7 +57,8 @@ async def test_every_refusal_on_a_websocket_carries_its_id(
         served.session.ws_connect(served.url) as socket,
     ):
         gate = served.server.gate
-        gate.requests.held_bytes = gate.responses.held_bytes = 1  # of another client
+        # held for another client
+        gate.requests.held_bytes = gate.responses.held_bytes = 1
         for message in (
             call("request_memory", "wait", "a" * 20_000),
             call("response_memory", "give", 100_000),
@@ -72,7 +73,7 @@ async def test_every_refusal_on_a_websocket_carries_its_id(
 
 
 class Full(RequestScheduler):
-    """Admits nothing, and notes the priorities that it was asked for."""
+    """A scheduler that admits nothing and records the requested priorities."""
 
     def __init__(self) -> None:
         super().__init__()

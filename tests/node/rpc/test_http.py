@@ -1,4 +1,4 @@
-"""Requests in whatever pieces are read as what they are, and answered in JSON-RPC."""
+"""Tests of HTTP request parsing, including fragmented and malformed requests."""
 
 import asyncio
 import gzip
@@ -39,14 +39,14 @@ def post(content: bytes, *fields: str, length: bool = True) -> bytes:
 
 
 def chunked(content: bytes, size: int) -> bytes:
-    """With an extension and a trailer, which mean nothing here."""
+    """Return a chunked request with chunk extensions and a trailer to be ignored."""
     parts = [content[at : at + size] for at in range(0, len(content), size)]
     raw = b"".join(b"%x;a=b\r\n%b\r\n" % (len(part), part) for part in parts)
     return post(raw + b"0\r\nX: y\r\n\r\n", "Transfer-Encoding: chunked", length=False)
 
 
 class Client:
-    """One connection."""
+    """A raw HTTP client for one connection."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -58,7 +58,7 @@ class Client:
             return await self.reader.readuntil(END)
 
     async def answer(self) -> tuple[int, dict[str, object]]:
-        """Status and body of the next response."""
+        """Return the status and body of the next response."""
         head = await self.head()
         length = int(head.lower().partition(b"content-length: ")[2].split()[0])
         async with asyncio.timeout(20):
@@ -228,14 +228,14 @@ async def test_a_large_request_counts_until_it_is_answered(
 
 
 LARGE = 20_000_000
-"""More than sockets and transports hold for a reader."""
+"""A response size that exceeds the socket and transport buffers."""
 ROOM = 1_000
-"""For what is around a result."""
+"""Allowance in bytes for the envelope around a result."""
 
 
 @pytest.fixture
 async def held() -> AsyncIterator[tuple[UnreadResponses, str]]:
-    """A server that answers with as many bytes as it is asked for, and its URL."""
+    """Yield the unread-response tracker and URL of a server that returns any size."""
     async with serving() as served:
         yield served.server.gate.responses, served.url
 
@@ -245,7 +245,7 @@ def asking(size: int) -> bytes:
 
 
 async def ask(url: str, size: int) -> asyncio.StreamWriter:
-    """Asks and does not read."""
+    """Request a response of this size without reading it."""
     port = int(url.split(":")[2][:-1])
     _, writer = await asyncio.open_connection("127.0.0.1", port, limit=1)
     body = asking(size)
@@ -292,7 +292,7 @@ async def test_who_reads_no_more_loses_the_connection(
     idle.close()
 
 
-# Whatever comes over a socket is answered in JSON-RPC, and the next one is served.
+# Any bytes on a socket get a JSON-RPC response, and later clients are still served.
 
 ASK = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId"}'
 POST = b"POST / HTTP/1.1\r\nHost: 127.0.0.1\r\n"
@@ -347,7 +347,7 @@ async def port() -> AsyncIterator[int]:
 
 
 async def told(port: int, request: bytes) -> tuple[int, bytes]:
-    """Status and body of the first answer."""
+    """Send the request and return the status and body of the first response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(request)
     async with asyncio.timeout(20):
@@ -359,7 +359,7 @@ async def told(port: int, request: bytes) -> tuple[int, bytes]:
 
 
 async def everything(port: int, request: bytes) -> bytes:
-    """What comes back after a request that ends with the connection."""
+    """Send the request, half-close the connection and return all that comes back."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(request)
     writer.write_eof()
@@ -373,7 +373,7 @@ async def everything(port: int, request: bytes) -> bytes:
 
 
 async def http_connections_ask(port: int) -> None:
-    """The node answers."""
+    """Assert that the node still responds."""
     status, body = await told(port, SOUND)
     assert (status, json.loads(body)["result"]) == (200, "0x7a69")
 
@@ -431,7 +431,7 @@ async def test_a_compressed_body_counts_with_its_decompressed_size(
 
 
 async def test_no_bytes_at_all_stop_the_node(port: int) -> None:
-    """Sound requests and refused ones, cut, joined and with bytes changed."""
+    """Valid and invalid requests are truncated, concatenated and corrupted."""
     random = Random(1)
     for _ in range(150):
         parts = random.choices([SOUND, *NO_REQUESTS.values()], k=random.randint(1, 3))

@@ -55,7 +55,7 @@ def shop(cluster: Cluster, w3: Web3, owner: LocalAccount) -> Contract:
 
 
 def add_option(cluster: Cluster, shop: Contract, name: str) -> Any:
-    """Send a transaction of the owner that emits an event; returns its receipt."""
+    """Send an owner transaction that emits an event, and return its receipt."""
     owner = cluster.accounts[0]
     fields = {
         "to": shop.address,
@@ -382,7 +382,7 @@ def test_half_a_request_does_not_hold_the_node(cluster: Cluster, w3: Web3) -> No
 
 
 def test_the_suggested_fees_are_enough(cluster: Cluster, w3: Web3) -> None:
-    """As web3.py builds a transaction when nothing is said about fees."""
+    """Build the transaction as web3.py does when no fees are specified."""
     sender = cluster.accounts[7]
     transaction = {
         "to": "0x" + "11" * 20,

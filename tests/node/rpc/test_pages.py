@@ -1,4 +1,4 @@
-"""Pages on the JSON-RPC port: the published files and nothing else."""
+"""Tests that the JSON-RPC port serves the published page files and nothing else."""
 
 import json
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ FACTS = {"world": "chain", "rpc": "/", "chain_id": 7_101}
 
 @pytest.fixture
 async def url(tmp_path: Path) -> AsyncIterator[str]:
-    """The pages beside no methods at all; notes lie in `tmp_path`."""
+    """Serve the pages without any RPC methods. Their notes are stored in `tmp_path`."""
     pages, backend = Pages(FACTS, tmp_path), cast("Any", None)
     server = RpcServer(backend, Dispatcher({}, 1), RpcConfig(port=0), pages=pages)
     await server.start()

@@ -1,4 +1,4 @@
-"""The pending block is the one that is made next, whatever is asked of it."""
+"""Tests that every method's view of the pending block matches the block mined next."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -15,9 +15,9 @@ LOGS = "0x60055f5fa1"  # PUSH1 5 PUSH0 PUSH0 LOG1
 ADDS = "0x5f546001015f5500"  # PUSH0 SLOAD PUSH1 1 ADD PUSH0 SSTORE STOP
 REVERTS = "0x5f5ffd"
 DIES = "0x33ff"  # CALLER SELFDESTRUCT
-CREATION = "0x602a5f526001601ff3"  # of the code 0x2a
+CREATION = "0x602a5f526001601ff3"  # deploys the code 0x2a
 CREATED = "0xe7f1725e7734ce288f8367e1bb143e90bb3f0512"
-"""By the second transaction of the first account."""
+"""The address created by the first account's second transaction."""
 HISTORY = "0x0000f90827f1c53a10cb7a02335b175320002935"
 CALL_TREE = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
 ASKED: tuple[tuple[str, list[Any]], ...] = (
@@ -50,7 +50,7 @@ SAME_BEFORE = {
     "eth_estimateGas",
     "qbft_getValidatorsByBlockNumber",
 }
-"""Methods whose answers are not changed by what waits here."""
+"""Methods whose results this file's pending transactions do not affect."""
 PLACELESS = dict.fromkeys(
     ("blockHash", "blockNumber", "blockTimestamp", "transactionIndex")
 )
@@ -59,7 +59,7 @@ NOT_TOLD = {"hash": None, "nonce": None, "miner": None}
 
 @pytest.fixture
 async def ask() -> AsyncIterator[Asker]:
-    """A chain on which a bit of everything waits."""
+    """Yield a chain with pending transactions of many kinds."""
     async with dev_chain() as asker:
         await asker("anvil_setCode", LOGGER, LOGS)
         await asker("anvil_setCode", CODED, ADDS)
@@ -82,7 +82,7 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 async def made(ask: Asker) -> Block:
-    """The block that is made of what waits."""
+    """Mine the pending transactions and return the block."""
     await ask("evm_mine")
     return ask.node.chain.sealed[-1].block
 
@@ -132,7 +132,7 @@ async def test_every_method_answers_as_it_does_once_the_block_is_made(
 
 
 def at(params: list[Any], tag: str) -> list[Any]:
-    """Parameters with the block in the place of "BLOCK", or at the end."""
+    """Return the parameters with `tag` in place of "BLOCK", or else appended."""
     if "BLOCK" in params:
         return [tag if param == "BLOCK" else param for param in params]
     if "BLOCK" in str(params):
@@ -156,7 +156,7 @@ async def test_what_the_pending_block_does_not_know_yet_is_null(ask: Asker) -> N
 async def test_a_transaction_meets_what_waits_before_it(
     ask: Asker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A contract that is not made yet can be called, and the gas for that be told."""
+    """Calls and gas estimates work on a contract whose creation is still pending."""
     await ask("evm_mine")
     creation = {"from": ask.accounts[0], "data": "0x645f5ffd00005f526005601bf3"}
     sent = await ask("eth_sendTransaction", creation)
@@ -168,7 +168,7 @@ async def test_a_transaction_meets_what_waits_before_it(
         with pytest.raises(Asked, match="execution reverted"):
             await ask(method, call)
     assert await ask.number("eth_estimateGas", call, "latest") == 21_000
-    monkeypatch.setattr(chain, "MAX_RUN_FIRST", 0)  # it would take too long
+    monkeypatch.setattr(chain, "MAX_RUN_FIRST", 0)  # Too many are pending to run first.
     assert await ask.number("eth_estimateGas", call) == 21_000
 
 

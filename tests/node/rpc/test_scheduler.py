@@ -1,4 +1,4 @@
-"""The order of requests, their time slices and the overload rule, on a test's clock."""
+"""Tests of request ordering, time slices and the overload rule, on a fake clock."""
 
 import asyncio
 
@@ -22,7 +22,9 @@ REQUEST_S = 0.3 * SLICE_S
 
 
 class Loop:
-    """Time passes only when somebody works; `done` has what ran, in order."""
+    """A harness whose clock advances only during work. `done` lists the work
+    in order.
+    """
 
     def __init__(self) -> None:
         self.now_s = 5.0

@@ -1,4 +1,4 @@
-"""Encoding transactions, and why they are refused, in geth's words."""
+"""Tests of transaction encoding, and that rejection messages match geth's."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -48,12 +48,12 @@ def test_a_signed_transaction_is_encoded_as_it_was(fields: dict[str, Any]) -> No
     assert "0x" + sender.hex() == account.address.lower()
 
 
-# Why a call or transaction is refused: in geth's words, and for the right reason.
+# Calls and transactions are rejected for the right reason, with geth's message.
 
 __all__ = ["executor"]
 
 AT, STRANGER = "0x" + "77" * 20, "0x" + "78" * 20
-TOO_LARGE_CODE = "0x620060015ff3"  # returns 24,577 bytes of it
+TOO_LARGE_CODE = "0x620060015ff3"  # returns 24,577 bytes of code
 TELLS_PRICE = "0x3a5f5260205ff3"  # GASPRICE
 TELLS_SIZE = "0x365f5260205ff3"  # CALLDATASIZE
 TELLS_BLOB = "0x5f495f5260205ff3"  # BLOBHASH
@@ -201,7 +201,7 @@ async def _never_drops_blobs(ask: Asker) -> None:
             assert said.startswith("transaction type not supported"), method
     simulated = {"blockStateCalls": [{"calls": [request]}]}
     assert "type not supported" in await refusal(ask, "eth_simulateV1", simulated)
-    for method in CALLS:  # nothing asks for them: the answer is the right one
+    for method in CALLS:  # The code does not read blobs, so the result is correct.
         assert await ask(method, {**request, "maxFeePerBlobGas": "0x1"}, "latest")
     await ask("anvil_setCode", AT, TELLS_BLOB)
     for method in CALLS:

@@ -1,4 +1,4 @@
-"""Who may ask, and how many connections a port takes."""
+"""Tests of the RPC server's access control and connection limits."""
 
 import asyncio
 import contextlib
@@ -47,7 +47,7 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 @contextlib.asynccontextmanager
 async def serving(**settings: Any) -> AsyncIterator[str]:
-    """A dev chain on a free port; its URL."""
+    """Run a dev chain on a free port and yield its URL."""
     config = RpcConfig(port=0, **settings)
     node = await DevNode.open(DevSettings(executor="pyevm", rpc=config))
     try:
@@ -57,7 +57,7 @@ async def serving(**settings: Any) -> AsyncIterator[str]:
 
 
 async def post(url: str, headers: dict[str, str] | None = None) -> tuple[int, Any, Any]:
-    """Status, headers and answer of a request."""
+    """Post a request and return the status, headers and body of the response."""
     async with (
         aiohttp.ClientSession() as session,
         session.post(url, json=ASK, headers=headers) as answer,
@@ -146,7 +146,9 @@ async def test_another_name_of_this_machine_is_refused() -> None:
 
 
 async def test_a_node_that_listens_beyond_its_machine_answers_to_addresses() -> None:
-    """No page can make a browser send another address than the one it asks."""
+    """An IP address in Host is safe, because a page cannot forge it by
+    DNS rebinding.
+    """
     async with serving(host="0.0.0.0", token=TOKEN) as url:
         here = url.replace("0.0.0.0", "127.0.0.1")
         bearer = {"Authorization": f"Bearer {TOKEN}"}
@@ -200,7 +202,9 @@ def site() -> HttpServer:
 async def connect(
     server: asyncio.Server, tls: ssl.SSLContext | None = None
 ) -> tuple[bytes, asyncio.StreamWriter]:
-    """The first line of what a new connection is told, and the connection."""
+    """Open a connection and send a request. Return the status line and
+    the connection.
+    """
     port = server.sockets[0].getsockname()[1]
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
     writer.write(REQUEST)
@@ -208,7 +212,9 @@ async def connect(
 
 
 def test_who_comes_when_there_are_too_many_is_told_so() -> None:
-    """On the loop that nodes run on, whose transports are no `asyncio.Transport`."""
+    """This uses the nodes' event loop, whose transports are
+    not `asyncio.Transport`s.
+    """
 
     async def scenario() -> None:
         served = site()
@@ -239,7 +245,7 @@ def test_who_comes_when_there_are_too_many_is_told_so() -> None:
 def test_who_is_silent_before_tls_counts_and_makes_room(
     tmp_path: Path, run: Callable[[Any], None], is_full: bool
 ) -> None:
-    """Or strangers could take all descriptors of the node, each for a minute."""
+    """Otherwise idle connections could hold all file descriptors for a minute each."""
     create_certificate(tmp_path)
     most = 1 if is_full else LEAST_HANDSHAKES + 5
     room = max(most - 1, LEAST_HANDSHAKES)
@@ -298,7 +304,7 @@ SAID = {
 def test_a_client_that_is_gone_is_forgotten_at_once(
     tmp_path: Path, has_tls: bool, said: str
 ) -> None:
-    """Not when cycles are collected next: thousands may come until then."""
+    """Thousands of clients could connect before the next garbage collection."""
     create_certificate(tmp_path)
     ours, theirs = server_context(tmp_path), client_context()
 
@@ -315,7 +321,7 @@ def test_a_client_that_is_gone_is_forgotten_at_once(
         served = site()
         server = await listen(served, "127.0.0.1", 0, 9, ours if has_tls else None)
         port = server.sockets[0].getsockname()[1]
-        await visit(served, port)  # what is imported at first use stays
+        await visit(served, port)  # Warm up lazy imports.
         gc.disable()
         tracemalloc.start()
         try:
@@ -340,7 +346,8 @@ async def test_there_is_room_again_when_one_leaves() -> None:
         other.close()
         writer.close()
         await writer.wait_closed()
-        while not line.startswith(b"HTTP/1.1 204 "):  # it learns of it in its own turn
+        # The server notices the close later.
+        while not line.startswith(b"HTTP/1.1 204 "):
             line, writer = await connect(server)
             writer.close()
     finally:

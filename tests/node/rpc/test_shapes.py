@@ -1,7 +1,7 @@
-"""The recorded exchanges of ethereum/execution-apis: our answers have their shape.
+"""Tests that responses have the shape of the examples in ethereum/execution-apis.
 
-The examples' chain is not ours, so what their requests name (transactions, blocks,
-contracts) is replaced by things of the same kind on a dev chain.
+The examples come from another chain, so the transactions, blocks and contracts that
+they name are replaced by equivalents on a dev chain.
 """
 
 import json
@@ -16,7 +16,7 @@ from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tests.node.devchain.conftest import executor
 from tests.vectors import PUBLIC_VECTORS
 
-# Shapes of JSON-RPC answers: which keys, and of what kind each value is.
+# The shape of a response is its set of keys and the kind of each value.
 
 QUANTITY = re.compile(r"0x(0|[1-9a-f][0-9a-f]*)\Z")
 DATA = re.compile(r"0x([0-9a-f]{2})*\Z")
@@ -34,16 +34,16 @@ LATER_KEYS = {
     "chainId",
     "status",
 }
-"""Of forks after some of the examples; this chain has them always."""
+"""Keys from forks newer than some examples, which this chain always includes."""
 EARLIER_KEYS = {"root"}
-"""Of a fork before ours: receipts had a state root."""
+"""Keys from older forks, in which receipts had a state root."""
 SOMETIMES_KEYS = {"storage", "error"}
-"""Of a step of a trace that touches storage or fails."""
+"""Keys that a trace step has only if it touches storage or fails."""
 MAY_BE_EMPTY = {"withdrawals"}
 
 
 def differences(expected: Any, actual: Any, path: str = "") -> list[str]:
-    """Where the shape of `actual` is not that of `expected`; empty when nowhere."""
+    """Return the places where the shape of `actual` differs from that of `expected`."""
     if isinstance(expected, dict) and isinstance(actual, dict):
         if expected and all(key.startswith("0x") for key in expected):
             return _values(list(expected.values()), list(actual.values()), path)
@@ -71,7 +71,9 @@ def _values(expected: list[Any], actual: list[Any], path: str) -> list[str]:
 def _objects(
     examples: list[Mapping[str, Any]], actual: Mapping[str, Any], path: str
 ) -> list[str]:
-    """Keys that all examples have are needed, those that some have are allowed."""
+    """Compare objects. Keys in all examples are required, and the others
+    are optional.
+    """
     needed = set.intersection(*(set(example) for example in examples))
     allowed = set.union(*(set(example) for example in examples)) | LATER_KEYS
     allowed |= SOMETIMES_KEYS
@@ -87,7 +89,7 @@ def _objects(
 
 
 def kind_of(path: str, value: Any) -> str:
-    """The kind of one value."""
+    """Return the kind of a scalar value."""
     if not isinstance(value, str):
         return type(value).__name__
     key = path.rsplit(".", 1)[-1].split("[", 1)[0]
@@ -109,7 +111,7 @@ ROOT = Path(__file__).resolve().parents[3]
 VECTORS = PUBLIC_VECTORS / "execution-apis"
 EXAMPLES = sorted(VECTORS.glob("*/*.io"))
 EXAMPLE_HEAD = {"number": 0x36, "time": 0x21C}
-"""What the blocks of simulations follow."""
+"""The head of the example chain, on which the example simulations build."""
 
 EMITTER = "0x7dcd17433742f4c0ca53122ab541d0ba67fc27df"
 ENVIRONMENT = "0x9344b07175800259691961298ca11c824e65032d"
@@ -119,7 +121,7 @@ CODES = {
     # Counts in slot 0 and emits; from the example of eth_getCode.
     EMITTER: "0x3680600080376000206000548082558060010160005560005263656d697460206000a2",
     ENVIRONMENT: "0x435f5246602052604060" + "00f3",
-    # Returns 0xffee for two bytes of calldata, reverts with one byte else.
+    # Returns 0xffee for two bytes of calldata, and otherwise reverts with one byte.
     TWO_BYTES: "0x36600214600b5760015ffd5b61ffee5f526002601ef3",
 }
 STORES = "0x5f546001015f55"  # initcode that counts in slot 0 and deploys nothing
@@ -129,7 +131,7 @@ pytestmark = pytest.mark.skipif(not EXAMPLES, reason="the public vectors are not
 
 
 async def fill_chain(ask: Asker) -> dict[str, Any]:
-    """Blocks with every kind of transaction; what the examples name -> ours."""
+    """Mine every kind of transaction. Return a map from the examples' names to ours."""
     for at, code in CODES.items():
         await ask("anvil_setCode", at, code)
         await ask("anvil_setBalance", at, "0x76")
@@ -185,8 +187,7 @@ async def fill_chain(ask: Asker) -> dict[str, Any]:
 
 
 async def on_our_head(ask: Asker, value: Any) -> Any:
-    """Numbers and times of blocks as far above our head as they are above that of the
-    examples."""
+    """Shift block numbers and timestamps from the example chain's head to ours."""
     head = await ask.block()
     ours = {"number": int(head["number"], 16), "time": int(head["timestamp"], 16)}
 
@@ -203,7 +204,7 @@ async def on_our_head(ask: Asker, value: Any) -> Any:
 
 
 def replaced(value: Any, names: dict[str, Any]) -> Any:
-    """The same with what the examples name replaced by ours."""
+    """Return the value with the examples' names replaced by ours."""
     if isinstance(value, dict):
         return {key: replaced(item, names) for key, item in value.items()}
     if isinstance(value, list):
@@ -212,12 +213,12 @@ def replaced(value: Any, names: dict[str, Any]) -> Any:
 
 
 def _words(message: str) -> str:
-    """Without the numbers, which follow the chain's clock."""
+    """Mask the numbers in a message, because they depend on the chain's clock."""
     return re.sub(r"\d+", "#", message)
 
 
 def read(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The first request of an example and its answer."""
+    """Return an example's first request and its response."""
     lines = path.read_text().splitlines()
     request = next(line[3:] for line in lines if line.startswith(">>"))
     answer = next(line[3:] for line in lines if line.startswith("<<"))
@@ -247,7 +248,7 @@ async def test_answers_have_the_shape_of_the_examples(ask: Asker) -> None:
 
 
 async def differing(ask: Asker, path: Path, names: dict[str, Any]) -> Any:
-    """What of our answer has another shape than that of the example."""
+    """Return how the shape of our response differs from the example's."""
     request, expected = read(path)
     params = replaced(request["params"], names)
     if request["method"] == "eth_simulateV1":

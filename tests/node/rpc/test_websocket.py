@@ -1,4 +1,4 @@
-"""Clients of a WebSocket that do not read what they are sent."""
+"""Tests of WebSocket clients that do not read their messages."""
 
 import asyncio
 import contextlib
@@ -27,7 +27,7 @@ IN_FLIGHT = 8
 
 @pytest.fixture
 async def ask() -> AsyncIterator[Asker]:
-    """A dev chain that listens on a free port."""
+    """Yield a dev chain that listens on a free port."""
     settings = DevSettings(executor="pyevm", rpc=RpcConfig(port=0))
     node = await DevNode.open(settings)
     try:
@@ -38,7 +38,7 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 class Client:
-    """A WebSocket client that reads only when it is told to."""
+    """A WebSocket client that reads only on demand."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -53,7 +53,7 @@ class Client:
         self.writer.write(head + bytes(4) + payload)  # masked with zeros
 
     async def receive(self) -> bytes:
-        """The payload of the next frame."""
+        """Return the payload of the next frame."""
         _, size = await self.reader.readexactly(2)
         if size >= 126:
             length = await self.reader.readexactly(2 if size == 126 else 8)
@@ -61,7 +61,7 @@ class Client:
         return await self.reader.readexactly(size)
 
     async def receive_all(self) -> int:
-        """How many frames come until the connection is cut."""
+        """Read until the connection is closed, and return the number of frames."""
         count = 0
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionResetError):
             while True:
@@ -72,7 +72,7 @@ class Client:
 
 @contextlib.asynccontextmanager
 async def connected(ask: Asker) -> AsyncIterator[Client]:
-    """A client with small buffers."""
+    """Yield a client with small socket buffers."""
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     sock.setblocking(False)
@@ -105,7 +105,7 @@ async def test_who_does_not_read_what_it_subscribed_to_is_disconnected(
 
 
 class Watched(SendQueue):
-    """Remembers the most that waited."""
+    """A send queue that records its peak size."""
 
     most = 0
     was_full: asyncio.Event
@@ -124,12 +124,12 @@ async def test_who_does_not_read_its_answers_is_answered_when_it_does(
     monkeypatch.setattr(websocket_module, "MAX_REQUESTS_IN_FLIGHT", IN_FLIGHT)
     Watched.was_full = asyncio.Event()
     await ask("anvil_setCode", AT, CODE)
-    requests = 80  # ten megabytes: more than sockets hold
+    requests = 80  # Ten megabytes exceed the socket buffers.
     async with connected(ask) as client:
         for number in range(requests):
             client.send(number, "eth_call", {"to": AT}, "latest")
         await Watched.was_full.wait()
-        for _ in range(30):  # others are answered meanwhile
+        for _ in range(30):  # Other clients are served meanwhile.
             await ask("eth_call", {"to": AT}, "latest")
         answers = [json.loads(await client.receive()) for _ in range(requests)]
     assert sorted(answer["id"] for answer in answers) == list(range(requests))

@@ -1,1 +1,1 @@
-"""The simulator finds what is planted, and nothing in what stands."""
+"""Tests that the simulator detects injected bugs and reports none in correct runs."""

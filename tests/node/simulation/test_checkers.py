@@ -1,4 +1,4 @@
-"""Each checker objects to what it is there for, planted into an honest history."""
+"""Tests that each checker detects a violation injected into a correct history."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -28,7 +28,7 @@ OTHER = keccak256(b"another block")
 
 @pytest.fixture(scope="module")
 def world() -> World:
-    """An honest run; every test works on a copy of its history."""
+    """Return a correct run. Each test modifies a copy of its history."""
     held: list[World] = []
     outcome = simulate_with(SCRIPT, held.append)
     assert outcome.verdict.is_clean
@@ -36,7 +36,7 @@ def world() -> World:
 
 
 def judged(world: World, change: Callable[[History], None]) -> Verdict:
-    """The verdict on a changed copy of the history."""
+    """Return the verdict on a modified copy of the history."""
     original = world.history
     world.history = replace(
         original,
@@ -92,7 +92,7 @@ def test_an_acknowledged_transaction_that_is_nowhere(world: World) -> None:
 
 
 def find(history: History, kind: type) -> tuple[int, FirstSent]:
-    """The last message of a kind that was signed, and where."""
+    """Return the index and record of the last signed message of this kind."""
     found = [
         (at, fact)
         for at, fact in enumerate(history.signed)

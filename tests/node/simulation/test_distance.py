@@ -1,7 +1,7 @@
-"""What an order waits on four validators that stand far from each other.
+"""Tests of order latency with four geographically distant validators.
 
-The least is its own way to the proposer and three messages to a quorum; whatever comes
-on top is the nodes' own doing. Disks and executors take a few milliseconds each.
+The minimum is the trip to the proposer plus three message delays to reach a quorum.
+Anything more is the nodes' overhead. Disks and executors take a few milliseconds each.
 """
 
 import asyncio
@@ -24,30 +24,32 @@ from tests.node.simulation.test_seeds import complaint
 Link = tuple[str, str]
 ORDERS = 40
 RETRANSMISSION_S = 0.2
-"""A lost packet arrives so much later, and what follows it no sooner."""
+"""Delay in seconds that a lost packet adds to itself and to the packets behind it."""
 
 
 class Lossy(dict[Link, float]):
-    """Ways of which one loses a tenth of its packets."""
+    """One-way link delays, where one link loses a tenth of its packets."""
 
     def __init__(self, ways_s: dict[Link, float], lossy: Link) -> None:
         super().__init__(ways_s)
         self._lossy, self._random = (lossy, lossy[::-1]), Random(1)
 
     def get(self, link: Link, otherwise: float = 0.0) -> float:  # type: ignore[override]
-        """What the next message takes."""
+        """Return the delay of the next message on this link."""
         is_lost = link in self._lossy and self._random.random() < 0.1
         return self[link] + RETRANSMISSION_S * is_lost
 
 
 class Shop:
-    """Sends one order after another to validators in turn, as the only client."""
+    """A single client that sends orders sequentially, rotating through
+    the validators.
+    """
 
     def __init__(self, way_ms: int, dead: str = "", lossy: Link | None = None) -> None:
         self.way_ms = way_ms
         self.waits_ms: list[float] = []
         self.above_ms: list[float] = []
-        """What each waited beyond the least."""
+        """Each order's latency above the theoretical minimum."""
         self.rounds: list[int] = []
         """The round that committed each block."""
         self._dead, self._lossy = dead, lossy
@@ -108,7 +110,7 @@ def test_a_link_that_loses_packets_at_most_doubles_the_wait() -> None:
 
 @pytest.mark.parametrize("way_ms", [20, 75, 150])
 def test_the_turn_of_a_dead_validator_costs_five_round_trips(way_ms: int) -> None:
-    """From the second time on: the first time nobody knows that it is dead."""
+    """The first turn is excluded, because the failure has not been detected yet."""
     shop = Shop(way_ms, dead="B")
     _first, second, *_ = sorted(shop.above_ms, reverse=True)
     assert shop.rounds.count(1) > 5

@@ -32,12 +32,12 @@ SCRIPT = replace(
     heal_s=6.0,
 )
 FIRST_WRITES = 25
-"""Until all four have proposed: then the same writes come again."""
+"""Number of writes until all four validators have proposed and the pattern repeats."""
 LATER_WRITES = 46
 
 
 def crashing(write: int, moment: Moment) -> Plan:
-    """The script, with a power cut of A at its `write`-th durable write."""
+    """Return the script with a power failure of A at its `write`-th durable write."""
     fault = Fault(0.0, 3.0, Kind.WRITE, ("A",), write + VALUES[moment])
     return replace(SCRIPT, faults=(fault,))
 
@@ -50,7 +50,9 @@ def test_the_script_writes_often_enough() -> None:
 
 
 def test_a_fresh_network_begins_at_once() -> None:
-    """Whoever was asked twice for signatures answers twice: no wait until the third."""
+    """Peers answer a repeated signature request, so no node waits for a
+    third attempt.
+    """
     first = next(line for line in simulate(SCRIPT).lines if " final 1 " in line)
     assert int(first.split()[0]) < 1_000
 
@@ -87,7 +89,7 @@ def test_all_may_crash_at_the_same_write(moment: Moment) -> None:
 
 
 def test_a_crash_during_recovery_is_one_more_crash() -> None:
-    """The first durable writes after a restart are recovery's own."""
+    """The first durable writes after a restart belong to the recovery."""
     for write in range(1, 5):
 
         def cut_at_restart(world: World, write: int = write) -> None:
@@ -107,19 +109,19 @@ def test_a_crash_during_recovery_is_one_more_crash() -> None:
         assert not complaint(simulate_with(SCRIPT, cut_at_restart)), write
 
 
-# Wrong clocks cost no more than the time for which they are wrong.
+# A wrong clock disrupts the chain only for as long as it is wrong.
 
 HOUR_S = 3_600.0
 
 
 def all_ahead(until_s: float, *more: Fault) -> Plan:
-    """Every clock is an hour ahead from the second second on."""
+    """Return a plan in which every clock is an hour ahead from 2 s until `until_s`."""
     ahead = Fault(2.0, until_s, Kind.JUMP, SCRIPT.validators, HOUR_S)
     return replace(SCRIPT, faults=(ahead, *more))
 
 
 def timestamps(plan: Plan) -> list[tuple[int, int]]:
-    """(when it became final at A, its time) of every block."""
+    """Return, for each block, the time at which A finalized it and its timestamp."""
     held: list[World] = []
     assert not complaint(simulate_with(plan, held.append))
     finals = [f for f in held[0].history.finals if f.host == "A"]
@@ -137,7 +139,7 @@ def test_a_chain_goes_on_at_once_when_clocks_that_were_ahead_are_put_right() -> 
 
 @pytest.mark.parametrize("until_s", [3.7, 4.4])
 def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) -> None:
-    """COMMITs are lost meanwhile: the block has to be proposed again afterwards."""
+    """COMMITs are lost in the meantime, so the block must be proposed again later."""
     lost = Fault(1.9, until_s + 0.2, Kind.MUTE, (), float(MessageCode.COMMIT))
     made = timestamps(all_ahead(until_s, lost))
     assert any(at_ms > 5_000 for at_ms, _ in made)
@@ -151,13 +153,15 @@ def test_nodes_that_run_before_the_genesis_time_wait_for_it() -> None:
 
 
 def test_a_clock_that_is_put_right_before_the_genesis_time_starts_nothing() -> None:
-    """It is an hour ahead for a second, and with it the validators are no quorum."""
+    """Two clocks are an hour ahead for a second, and two validators are not
+    a quorum.
+    """
     ahead = Fault(0.5, 1.5, Kind.JUMP, SCRIPT.validators[:2], HOUR_S)
     made = timestamps(replace(SCRIPT, founded_s=4, faults=(ahead,)))
     assert made[0][0] >= 4_000
 
 
-# A paused process does nothing; what waited for it comes in order when it goes on.
+# A paused process does nothing, and handles its queued events in order on resuming.
 
 PAUSED = Fault(2.0, 5.0, Kind.PAUSE, ("A",))
 
@@ -201,7 +205,7 @@ def test_a_host_killed_while_it_is_paused_starts_again() -> None:
     assert any("A  start 2" in line for line in outcome.lines)
 
 
-# Hosts that move find each other again over others, and nobody edits a list.
+# Hosts that change address find each other through their peers, without manual edits.
 
 MOVES = tuple(Fault(3.0, 3.0, Kind.MOVE, (name,)) for name in "AB")
 PLAN = replace(calm(4), faults=MOVES, heal_s=4.0)
@@ -220,14 +224,14 @@ def test_without_records_they_are_lost_and_the_checker_says_so() -> None:
     assert mentions(finding, "addresses:", "A and B")
 
 
-# The settings of a chain change in the middle of faults.
+# These tests change the chain's settings while faults are active.
 
 CHANGE = Fault(2.0, 16.0, Kind.CHANGE, (), 1.0)
 FIRST = consensus_of(4).gas_limit
 
 
 def gas_limits(*faults: Fault) -> list[int]:
-    """Of the blocks of a clean run, each once."""
+    """Return the distinct gas limits of the blocks in a run without violations."""
     held: list[World] = []
     plan = replace(calm(4), faults=(CHANGE, *faults))
     assert not complaint(simulate_with(plan, held.append))

@@ -36,7 +36,7 @@ PATH = Path("file")
 
 
 def written(seed: int) -> tuple[Disk, int]:
-    """A disk with a file that holds b"durable", synced."""
+    """Return a disk with one synced file that contains b"durable"."""
     disk = Disk(Random(seed))
     file = disk.open(PATH, O_RDWR | O_CREAT)
     disk.pwrite(file, b"durable", 0)
@@ -121,7 +121,7 @@ def test_full_and_failing_disks_say_so() -> None:
     disk.commit(lambda: None)
 
 
-# Ledgers that share what executing a block gave are as good as those that do not.
+# Ledgers that share execution results must behave like independent ones.
 
 GENESIS = genesis_of(4)
 
@@ -131,7 +131,7 @@ def ledger(shared: Executions | None = None) -> Ledger:
 
 
 def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
-    """A block with one payment on the genesis block."""
+    """Build a block with one transfer on top of the genesis block."""
     rules = GENESIS.consensus.header_rules
     env = BlockEnv(
         number=1,

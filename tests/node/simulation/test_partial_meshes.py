@@ -1,7 +1,7 @@
-"""Any connected graph of links is enough: blocks go on wherever a quorum is connected.
+"""Tests that blocks are produced on any link graph in which a quorum is connected.
 
-A world is led from graph to graph: links break and come back, and validators die, while
-clients go on shopping. All checkers judge the whole run.
+The simulation moves through a series of graphs. Links fail and recover and validators
+crash while clients keep ordering. All checkers examine the whole run.
 """
 
 import asyncio
@@ -25,16 +25,16 @@ from tests.node.simulation.test_seeds import complaint
 Link = tuple[str, str]
 Graph = frozenset[Link]
 BOUND_S = 25.0
-"""As after a healing: (f+1) capped timers, a block's time and slack."""
+"""Maximum recovery time: f + 1 capped timeouts, one block time and some slack."""
 
 
 def calm(size: int, seed: int = 0) -> Plan:
-    """No faults but those of the test."""
+    """Return a plan without any random faults."""
     return replace(plan_of(seed, size), spare="", liars=(), twins=(), faults=())
 
 
 def component(names: Iterable[str], graph: Graph) -> set[str]:
-    """The largest group of these validators that is connected without the others."""
+    """Return the largest group of these validators that is connected on its own."""
     left, largest = set(names), set[str]()
     while left:
         found, edge = set[str](), {min(left)}
@@ -50,7 +50,7 @@ def component(names: Iterable[str], graph: Graph) -> set[str]:
 
 
 def graphs_of(size: int) -> list[Graph]:
-    """All graphs of so many validators in which a quorum is connected."""
+    """Return all graphs of `size` validators in which a quorum is connected."""
     names = NAMES[:size]
     links = list(combinations(names, 2))
     subsets = [s for n in range(len(links) + 1) for s in combinations(links, n)]
@@ -59,7 +59,7 @@ def graphs_of(size: int) -> list[Graph]:
 
 
 def shapes_of(size: int) -> list[Graph]:
-    """One of each shape: whatever differs only by names is the same."""
+    """Return one graph from each isomorphism class."""
     seen, shapes = set[Graph](), list[Graph]()
     for graph in graphs_of(size):
         if graph not in seen:
@@ -72,15 +72,15 @@ def shapes_of(size: int) -> list[Graph]:
 
 
 class Tour:
-    """Leads a world through graphs, as the only fault."""
+    """A fault schedule that takes the simulation through a series of graphs."""
 
     def __init__(self, steps: Sequence[tuple[Graph, str]]) -> None:
-        """Each with its links and the validators that are dead meanwhile."""
+        """Each step is a graph of links and the validators that are down during it."""
         self.steps = steps
         self.stuck: list[str] = []
 
     def prepare(self, world: World) -> None:
-        """To be called before the simulation starts."""
+        """Install the tour. Call this before the simulation starts."""
         self._world = world
         self._cut = set[Link]()
         world.before_healing = self._run
@@ -108,7 +108,9 @@ class Tour:
         self._cut = cut
 
     async def _is_going_on(self, names: set[str]) -> bool:
-        """Whether each of them makes a block final that none of them had."""
+        """Return whether each named validator finalizes a block that none
+        had before.
+        """
         hosts = [self._world.hosts[name] for name in sorted(names)]
         begun_s, before = self._world.loop.time(), max(host.height for host in hosts)
         while min(host.height for host in hosts) <= before:
@@ -128,7 +130,9 @@ def go_through(size: int, steps: Sequence[tuple[Graph, str]]) -> None:
 def with_deaths(
     size: int, graphs: Iterable[Graph], random: Random
 ) -> Iterator[tuple[Graph, str]]:
-    """Each graph, and again without f validators, if that leaves a quorum connected."""
+    """Yield each graph, and again with f validators down if a quorum
+    stays connected.
+    """
     for graph in graphs:
         yield graph, ""
         names = NAMES[:size]
@@ -139,7 +143,7 @@ def with_deaths(
 
 
 def sparse_graphs(size: int, random: Random) -> Iterator[Graph]:
-    """A tree and at most two links more: what is left when most are cut."""
+    """Yield random trees with at most two extra links."""
     while True:
         names = random.sample(NAMES[:size], size)
         tree = [(random.choice(names[:n]), names[n]) for n in range(1, size)]
@@ -169,7 +173,9 @@ def test_many_more_graphs_are_enough(size: int) -> None:
 
 
 def test_a_full_mesh_carries_nothing_for_others() -> None:
-    """Each consensus message comes from its author, and nobody tells of links."""
+    """Each consensus message comes from its author, and no missing links
+    are announced.
+    """
     strange: list[str] = []
 
     def prepare(world: World) -> None:

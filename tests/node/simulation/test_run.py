@@ -1,4 +1,4 @@
-"""Runs from one seed are the same, can be shrunk, and recover lost logs."""
+"""Tests of simulation determinism, shrinking, and recovery of lost safety logs."""
 
 import json
 import os
@@ -21,7 +21,7 @@ FIRST_SEED, SEEDS = 31, 4
 
 
 def digests_of(hash_seed: str) -> list[str]:
-    """Of the event logs of several seeds, in a process of their own."""
+    """Return the event log digests of several seeds, computed in a subprocess."""
     words = ["simulate", "--seed", str(FIRST_SEED), "--count", str(SEEDS), "--json"]
     done = subprocess.run(
         [sys.executable, "-m", "chandlery", *words],
@@ -48,7 +48,7 @@ def test_a_run_within_the_same_process_repeats_itself() -> None:
     assert simulate(plan_of(6)).digest != first.digest
 
 
-# Shrinking leaves what a failure needs, and positions that reproduce it.
+# Shrinking keeps only the faults that a failure needs, and reports their positions.
 
 
 def test_only_what_the_failure_needs_is_left() -> None:
@@ -70,13 +70,13 @@ def test_plans_keep_to_what_the_protocol_promises() -> None:
         assert plan_of(seed) == plan
 
 
-# Lost, foreign, older and copied safety logs, and what `recover` promises of them.
+# These tests cover `recover` with lost, foreign, outdated and copied safety logs.
 
 CALM = replace(SCRIPT, heal_s=10.0)
 
 
 def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
-    """The plan with these faults; clean."""
+    """Run the plan with these faults and assert that no checker fails."""
     held: list[World] = []
     outcome = simulate_with(replace(plan, faults=faults), held.append)
     assert not complaint(outcome)
@@ -88,7 +88,7 @@ def signed_by(world: World, name: str, from_ms: int) -> list[FirstSent]:
 
 
 def ends(world: World) -> list[tuple[str, object]]:
-    """Who ended by itself, and its exit code."""
+    """Return the name and exit code of each host that exited on its own."""
     codes = [getattr(ended.error, "exit_code", None) for ended in world.history.ended]
     names = [ended.host for ended in world.history.ended]
     return list(zip(names, codes, strict=True))
@@ -151,8 +151,9 @@ def test_a_single_validator_ends_at_once_without_its_log() -> None:
 
 
 def test_a_copy_of_a_running_host_silences_the_key_not_the_network() -> None:
-    """Both are silenced as soon as they sign different payloads, here blocks of another
-    time; until then nobody can tell them apart, nor is anybody harmed."""
+    """Both hosts stop signing once they sign different payloads, here blocks with
+    different timestamps. Until then they are indistinguishable and harmless.
+    """
     ahead = Fault(4.3, CALM.heal_s, Kind.JUMP, ("B",), 5.0)
     outcome, world = run(Fault(4.1, 4.2, Kind.CLONE, ("B",)), ahead)
     assert "B2" in world.hosts
@@ -162,7 +163,7 @@ def test_a_copy_of_a_running_host_silences_the_key_not_the_network() -> None:
     assert max(bans) > 0
 
 
-# A simulated host that crashes while it starts can be started again at once.
+# A simulated host that crashes during startup can be restarted immediately.
 
 
 def test_a_crash_during_a_start_does_not_swallow_the_next_start() -> None:
@@ -171,7 +172,7 @@ def test_a_crash_during_a_start_does_not_swallow_the_next_start() -> None:
 
         def begin() -> None:
             host.crash(False, "killed")
-            host._state.states.clear()  # all blocks again: that takes a while
+            host._state.states.clear()  # This forces a slow replay.
             world._revive(host)
 
         def interrupt() -> None:
@@ -191,5 +192,5 @@ def test_a_crash_during_a_start_does_not_swallow_the_next_start() -> None:
 
 
 def between(lines: tuple[str, ...], from_ms: int, to_ms: int) -> list[str]:
-    """Of the log, by the time that each line begins with."""
+    """Return the log lines whose timestamps lie in this interval."""
     return [line for line in lines if from_ms <= int(line.split()[0]) < to_ms]

@@ -1,4 +1,4 @@
-"""Seeds of every size of network are clean; those that once failed stay clean."""
+"""Tests that seeds pass for every network size, including seeds that once failed."""
 
 import gc
 from itertools import count, islice
@@ -14,7 +14,7 @@ CHUNK = 10
 CHUNKS = 200
 QUICK_CHUNKS = 3
 NOTICING = (34, 36, 42, 59, 65, 72, 102, 125, 144)
-"""With the first ones, these seeds notice every error of `planted_errors.txt`."""
+"""Together with the first seeds, these detect every mutant in `planted_errors.txt`."""
 LONG_CHUNK = 250
 LONG_CHUNKS = 40
 LONG_FROM = 100_000
@@ -22,7 +22,7 @@ FAILED_ONCE = Path(__file__).with_name("failing_seeds.txt")
 
 
 def complaint(outcome: Outcome) -> str:
-    """Empty when clean; else everything that is needed to look into it."""
+    """Return a failure report with the details for debugging, or "" for a clean run."""
     if outcome.verdict.is_clean:
         return ""
     command = (
@@ -71,7 +71,9 @@ def test_every_size_of_network_makes_blocks(size: int) -> None:
 
 
 def test_a_world_is_freed_as_soon_as_it_is_over() -> None:
-    """Thousands of seeds run in one process, however seldom it looks for garbage."""
+    """One process runs thousands of seeds, so it cannot rely on the
+    garbage collector.
+    """
     worlds: list[ref[object]] = []
     before = gc.get_threshold()
     gc.set_threshold(10_000_000)
@@ -92,7 +94,7 @@ def test_many_more_seeds_are_clean(chunk: int) -> None:
 
 
 def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
-    """(plan, positions) of every line."""
+    """Return the plan and fault positions of each seed that once failed."""
     found: list[tuple[Plan, tuple[int, ...] | None]] = []
     for line in FAILED_ONCE.read_text().splitlines():
         words = line.split("#")[0].split()

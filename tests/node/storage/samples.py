@@ -1,4 +1,6 @@
-"""Blocks, records and bindings for tests of storage; nothing here is executed."""
+"""Sample blocks, records and bindings for storage tests. The blocks are
+never executed.
+"""
 
 from dataclasses import replace
 
@@ -44,7 +46,7 @@ GENESIS = Header(
 
 
 def child_of(parent: Header, **changes: object) -> Header:
-    """A header that follows the parent, where nothing is said otherwise."""
+    """Return a child header of `parent`, with `changes` applied."""
     number = parent.number + 1
     fields = {
         "parent_hash": parent.digest,
@@ -57,7 +59,7 @@ def child_of(parent: Header, **changes: object) -> Header:
 
 
 def final_after(parent: Header, transactions: tuple[bytes, ...] = ()) -> FinalBlock:
-    """A block with these raw bytes as transactions, certified by nobody."""
+    """Return a block with these raw transactions and a dummy certificate."""
     bloom = keccak256(b"".join(transactions)) * 8
     block = Block(child_of(parent, logs_bloom=bloom), transactions)
     return FinalBlock(
@@ -71,7 +73,7 @@ def final_after(parent: Header, transactions: tuple[bytes, ...] = ()) -> FinalBl
 
 
 def finals(count: int, each: int = 2) -> list[FinalBlock]:
-    """Blocks 1 to `count`, with `each` distinct transactions."""
+    """Return blocks 1 to `count`, with `each` distinct transactions per block."""
     made: list[FinalBlock] = []
     parent = GENESIS
     for height in range(1, count + 1):
@@ -84,12 +86,12 @@ def finals(count: int, each: int = 2) -> list[FinalBlock]:
 def record(
     height: int, round_: int, code: MessageCode, digest: Hash32 | None = None
 ) -> SafetyRecord:
-    """A record without a prepared certificate."""
+    """Return a safety record without a prepared certificate."""
     return SafetyRecord(height, round_, code, digest, None)
 
 
 def prepared_record(height: int, round_: int) -> SafetyRecord:
-    """A COMMIT's record, with its certificate."""
+    """Return the safety record of a COMMIT, with its certificate."""
     digest = keccak256(b"block %d" % height)
     prepares = tuple(
         Signed(Prepare(height, round_, digest), author, Signature(bytes(65)))

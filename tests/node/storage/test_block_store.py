@@ -1,4 +1,4 @@
-"""The block store and its twin in memory keep the same promises."""
+"""Tests that the SQLite and in-memory block stores meet the same contract."""
 
 import shutil
 import sqlite3
@@ -67,8 +67,9 @@ def test_an_empty_store_has_no_head(store: BlockStore) -> None:
 
 
 def test_a_block_is_found_at_once_while_others_search(store: BlockStore) -> None:
-    """SQLite shows all statements of one connection the moment at which the oldest of
-    them began."""
+    """In SQLite, all statements on a connection see the snapshot of the oldest active
+    one.
+    """
     made, is_over = finals(200), threading.Event()
     store.append(made[0])
     store.append(made[1])
@@ -352,13 +353,15 @@ def test_a_full_disk_rolls_back_and_can_be_tried_again(folder: Path) -> None:
         assert store.receipts(2) == large.receipts
 
 
-# An empty block leaves little on the disk, and what releases before wrote is read.
+# Empty blocks use little disk space, and data from earlier releases stays readable.
 
 BYTES_PER_EMPTY_BLOCK = 520
 
 
 def empty_final(parent: Header) -> FinalBlock:
-    """As an idle network of four makes it: another state, three signatures."""
+    """Return an idle four-validator network's block: a new state root and
+    three seals.
+    """
     root = keccak256(b"root" + parent.digest)
     block = Block(child_of(parent, state_root=root, timestamp=parent.timestamp + 5), ())
     seals = [keccak256(block.digest + bytes([n])) for n in range(6)]
@@ -388,7 +391,7 @@ def test_what_is_no_block_of_that_header_is_kept_as_it_is() -> None:
 
 
 def test_a_year_of_an_idle_chain_takes_little(tmp_path: Path) -> None:
-    """Six million blocks in five seconds each: three gigabytes."""
+    """At one block per five seconds, a year is six million blocks, or about 3 GB."""
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     count, parent = 400, GENESIS
     with closing(SqliteBlockStore.open(tmp_path, GENESIS_HASH)) as store:
@@ -411,7 +414,7 @@ def test_a_year_of_an_idle_chain_takes_little(tmp_path: Path) -> None:
 
 
 def used_bytes(folder: Path) -> int:
-    """Pages of both databases, whether in the file or in the log before it."""
+    """Return the size of both databases, including pages in their write-ahead logs."""
     total = 0
     for path in folder.glob("*.db"):
         with closing(sqlite3.connect(path)) as connection:
@@ -422,7 +425,7 @@ def used_bytes(folder: Path) -> int:
 
 
 def write_as_layout_1(folder: Path, written: list[FinalBlock]) -> None:
-    """Rows as the first release wrote them: header and block in full."""
+    """Write rows in the first release's layout, with the full header and block."""
     with closing(sqlite3.connect(folder / BLOCKS_FILE)) as connection, connection:
         for final in written:
             header = final.header

@@ -1,4 +1,4 @@
-"""A node's directory: made once, used by one process, never by an older program."""
+"""Tests of creating, locking and version-checking a node's directory."""
 
 import multiprocessing
 import os
@@ -134,7 +134,9 @@ def test_a_layout_without_a_migration_is_refused(path: Path) -> None:
 def test_a_recovered_log_forbids_all_that_the_lost_one_may_have_held(
     path: Path, above: int | None, signs_above: int
 ) -> None:
-    """At work on block 4 with three stored: without a height, that one too."""
+    """With three blocks stored, the node may have signed for block 4, so that is
+    forbidden by default too.
+    """
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         for final in finals(3):
@@ -160,7 +162,7 @@ def test_a_log_that_is_gone_is_made_anew_by_recover_alone(path: Path) -> None:
 
 
 def opened(path: Path) -> SafetyState:
-    """What the node may sign, by its files."""
+    """Open the directory and return its safety state."""
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         found = safety.load()
@@ -243,7 +245,7 @@ def test_a_lost_version_number_is_found_again(path: Path) -> None:
         assert (path / "VERSION").read_text() == f"{VERSION}\n"
 
 
-# A node that stopped for safety stays down until somebody has looked.
+# A node that halted for safety stays down until an operator intervenes.
 
 
 def test_the_reason_is_told_until_the_mark_is_removed(tmp_path: Path) -> None:
@@ -258,7 +260,7 @@ def test_the_reason_is_told_until_the_mark_is_removed(tmp_path: Path) -> None:
     check_not_halted(tmp_path)
 
 
-# One command as root leaves nothing behind that the node's own user cannot use.
+# A command run as root must leave no files that the node's user cannot use.
 
 USER = 61_234
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
@@ -275,9 +277,9 @@ def as_user() -> Iterator[None]:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
-    """A folder of the user's in which root has written."""
+    """Return a user's directory in which root has written files."""
     for folder in (tmp_path, *tmp_path.parents):
-        if folder.stat().st_mode & 0o005 != 0o005:  # the user must get there
+        if folder.stat().st_mode & 0o005 != 0o005:  # The user must be able to enter it.
             folder.chmod(0o755)
     folder = tmp_path / "node"
     (folder / "blocks").mkdir(parents=True)

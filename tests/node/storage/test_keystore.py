@@ -1,4 +1,4 @@
-"""Key files: those of other tools open, wrong ones are refused, nobody else reads."""
+"""Tests of key files: compatibility with other tools, validation and permissions."""
 
 import json
 from pathlib import Path

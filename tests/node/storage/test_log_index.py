@@ -22,7 +22,7 @@ SHOP, EVENT = b"\x5e" * 20, b"\xee" * 32
 
 
 def receipt(chance: random.Random, height: int) -> bytes:
-    """Random logs of every shape, and one of an order whose number is the height."""
+    """Return a receipt with random logs and an order log numbered by the height."""
     logs = [
         Log(
             chance.choice(ADDRESSES),

@@ -1,4 +1,4 @@
-"""The safety log keeps every promise through crashes, or refuses loudly."""
+"""Tests that the safety log survives crashes, or fails with a clear error."""
 
 import os
 from pathlib import Path
@@ -130,7 +130,9 @@ def test_a_last_record_torn_at_any_byte_is_dropped(tmp_path: Path) -> None:
 
 
 def test_a_last_record_whose_end_was_never_written_is_dropped(tmp_path: Path) -> None:
-    """The file has its new length, but some bytes of the tail never came (zeros)."""
+    """The file has its new length, but the last bytes were never written and read as
+    zeros.
+    """
     log = created(tmp_path)
     append(log, [PREPARE])
     before = log.stat().st_size
@@ -138,7 +140,7 @@ def test_a_last_record_whose_end_was_never_written_is_dropped(tmp_path: Path) ->
     whole = log.read_bytes()
     for size in range(before, len(whole) - 16):
         if before < size < before + 8:
-            continue  # the frame is smaller than what a disk writes at once
+            continue  # A disk writes the small frame header atomically.
         log.write_bytes(whole[:size].ljust(len(whole), b"\0"))
         assert reload(log).load().records == (PREPARE,), size
 
@@ -146,7 +148,7 @@ def test_a_last_record_whose_end_was_never_written_is_dropped(tmp_path: Path) ->
 def test_a_batch_whose_end_was_never_written_is_dropped_from_there(
     tmp_path: Path,
 ) -> None:
-    """Zeros from any sector on, wherever in frames and checksums that falls."""
+    """The zeros may start at any sector, including within a frame or checksum."""
     log = created(tmp_path)
     ends = [log.stat().st_size]
     digest = keccak256(b"block 8")
@@ -265,7 +267,9 @@ def test_a_full_disk_leaves_the_log_as_it_was_and_can_be_tried_again(
 def test_a_failed_fsync_is_no_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What reached the disk is unknown then, whatever the error says."""
+    """After a failed fsync, the disk's contents are unknown, whatever the
+    error code.
+    """
     opened = FileSafetyLog(created(tmp_path), BINDING)
 
     def fail(_: int) -> None:

@@ -1,5 +1,4 @@
-"""The machine's threads and files: work in order under a name that the system shows,
-and what was synced is on the disk."""
+"""Tests of named worker threads that run work in order, and of durable file writes."""
 
 import asyncio
 import sys
@@ -55,7 +54,7 @@ def own_name() -> str:
 
 
 def test_on_macos_the_drive_itself_is_told_to_write(monkeypatch):
-    """fsync(2) there leaves the data in its cache; fcntl(2) has F_FULLFSYNC."""
+    """On macOS, fsync(2) leaves data in the drive's cache, so F_FULLFSYNC is needed."""
     asked = []
     monkeypatch.setattr(files.sys, "platform", "darwin")
     monkeypatch.setattr(files.fcntl, "F_FULLFSYNC", 51, raising=False)

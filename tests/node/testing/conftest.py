@@ -1,4 +1,4 @@
-"""A chain with an empty project, into which a test writes its contracts."""
+"""A fixture for a dev chain with an empty project, to which tests add contracts."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.node.testing.handmade import write_artifact
 
 @pytest.fixture
 def project_chain(request, tmp_path, monkeypatch):
-    """Parametrize it indirectly for other settings."""
+    """Yield the chain. Use indirect parametrization to change its settings."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
     with DevChain(tmp_path, **getattr(request, "param", {})) as chain:
         yield chain

@@ -1,4 +1,4 @@
-"""The browser of the storefront's tests, one for all tests of a run."""
+"""Reuses the storefront tests' browser, which is shared by the whole run."""
 
 from tests.shop_contract.storefront.conftest import chromium, visit
 

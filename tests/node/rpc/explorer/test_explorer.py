@@ -13,7 +13,7 @@ GAS = "0x4c4b40"
 
 @pytest.fixture
 def open_page(visit: Visit) -> Visit:
-    """Opens the explorer; at the end the browser may not have complained."""
+    """Return a function that opens the explorer. Browser errors fail the test."""
 
     def come(url: str, fragment: str = "", size: tuple[int, int] = DESKTOP) -> Shopper:
         return visit(url + "/explorer/", fragment, size)
@@ -22,8 +22,7 @@ def open_page(visit: Visit) -> Visit:
 
 
 class Shop:
-    """The shop's contract on a dev chain, with a call that worked and one that did
-    not."""
+    """The shop contract on a dev chain, with one successful and one failed call."""
 
     def __init__(self, chain: InProcessChain) -> None:
         self.chain = chain
@@ -139,7 +138,7 @@ def test_an_account_has_its_transactions_and_a_forgotten_word_stays(
     page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
     assert page.find(f"a[href='#tx/{shop.refused}']") is not None
     assert page.find(f"a[href='#tx/{shop.added}']") is None
-    for _ in range(2):  # also when the address of the page does not change
+    for _ in range(2):  # The second search leaves the URL unchanged.
         page.type("#wanted", "candles")
         page.click("#search button")
         page.until(lambda: page.heading() == "Not found", "the answer")

@@ -1,1 +1,1 @@
-"""Tests of the methods, by subject."""
+"""Tests of the JSON-RPC methods, grouped by subject."""

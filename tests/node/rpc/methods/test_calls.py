@@ -1,4 +1,4 @@
-"""Many calls in one batch, as pages ask for all that they show."""
+"""Tests of batched eth_call requests, which web pages use to load their data."""
 
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -12,7 +12,7 @@ from chandlery.node.rpc.methods import state
 from tests.node.devchain.asking import Asker, dev_chain
 
 ECHO = "0x" + "04".zfill(40)
-"""The precompile that returns what it is given."""
+"""The identity precompile, which returns its input."""
 FAILING = {"0x" + "71" * 20: {"code": "0xfe"}}
 
 
@@ -24,7 +24,7 @@ async def ask() -> AsyncIterator[Asker]:
 
 @pytest.fixture
 def trips(ask: Asker, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """One entry for each way to the thread."""
+    """Return a list that gains an entry for each dispatch to the worker thread."""
     blocking, made = ask.node.chain.blocking, list[int]()
 
     async def counted(work: Callable[[], Any]) -> Any:
@@ -36,7 +36,7 @@ def trips(ask: Asker, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def outputs(ask: Asker, *calls: list[Any]) -> list[Any]:
-    """What each call of one batch returns, or the message of its error."""
+    """Send the calls in one batch and return each result or error message."""
     methods = state.StateMethods(ask.node.chain, gas_cap=10**6)
     dispatcher = Dispatcher(methods.table(), 9, methods.bulk())
     batch = [
@@ -56,7 +56,7 @@ def echo(data: str) -> list[Any]:
 async def test_calls_of_a_batch_go_to_the_thread_together(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "TURN_S", 60.0)  # however slow the machine is
+    monkeypatch.setattr(state, "TURN_S", 60.0)  # Make the slice outlast any delay.
     failing = [{"to": next(iter(FAILING))}, "latest", FAILING]
     found = await outputs(ask, echo("0x01"), failing, [5], echo("0x02"))
     assert [found[0], found[3]] == ["0x01", "0x02"]

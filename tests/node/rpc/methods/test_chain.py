@@ -1,4 +1,4 @@
-"""What the node says of itself: who signed a block."""
+"""Tests of the methods that report who signed a block."""
 
 from chandlery.node.devchain.chain import VALIDATOR
 from tests.node.devchain.asking import dev_chain

@@ -1,4 +1,4 @@
-"""eth_fillTransaction, eth_config, eth_getStorageValues."""
+"""Tests of eth_fillTransaction, eth_config and eth_getStorageValues."""
 
 import zlib
 from collections.abc import AsyncIterator, Callable
@@ -83,7 +83,7 @@ async def test_many_slots_are_read_at_once(ask: Asker) -> None:
 
 
 async def configured(height: int) -> dict[str, Any]:
-    """What a chain at this height says that has two hard forks after its first one."""
+    """Return eth_config at this height, for a chain with two scheduled hard forks."""
 
     def block(number: int) -> Any:
         header = SimpleNamespace(timestamp=1_000 + number)

@@ -1,4 +1,4 @@
-"""Filters and subscriptions: what they tell, and the memory that they may take."""
+"""Tests of what filters and subscriptions report, and of their memory limits."""
 
 from typing import Any
 
@@ -19,11 +19,13 @@ from tests.node.devchain.asking import Asked, Asker, dev_chain
 BLOCKS = 20
 LOGGER, TOPIC, OTHER = "0x" + "77" * 20, "0x" + "0" * 63 + "5", "0x" + "0" * 63 + "6"
 LOGS_TWICE = "0x5f5fa060055f5fa100"
-"""Once without a topic, once with TOPIC: PUSH0 PUSH0 LOG0 PUSH1 5 PUSH0 PUSH0 LOG1."""
+"""Code that logs without a topic, then with TOPIC: PUSH0 PUSH0 LOG0 PUSH1 5 PUSH0 PUSH0
+LOG1.
+"""
 
 
 async def topics_told(ask: Asker, name: str) -> list[tuple[int, bool]]:
-    """How many topics each log has that a filter tells of, and whether it is gone."""
+    """Poll the filter and return each log's topic count and `removed` flag."""
     told = await ask("eth_getFilterChanges", name)
     return [(len(log["topics"]), log["removed"]) for log in told]
 
@@ -187,7 +189,8 @@ async def test_a_subscription_is_silent_until_its_id_is_told(
         heard.clear()
         monkeypatch.setattr(subscriptions_module, "MAX_HELD_BYTES", 3_000)
         _, (name, *_) = await batch(heads, *[("evm_mine", [])] * 5)
-        assert len(heard_by(heard, name)) == 5  # rather early than without end
+        # They are sent early to bound the queue.
+        assert len(heard_by(heard, name)) == 5
 
 
 async def test_a_filter_that_nobody_polls_makes_room_for_those_in_use(
@@ -250,8 +253,9 @@ async def test_a_search_for_logs_is_bounded_in_blocks_results_and_time(
 
 
 def test_what_ordinary_clients_bring_is_below_the_limits() -> None:
-    """geth takes 5 MB and 1,000 requests in a body, viem sends as many. Indexers ask
-    for the logs of 10,000 blocks at a time, tests for those of all."""
+    """geth accepts 5 MB and 1,000 requests per body, and viem sends that many. Indexers
+    request the logs of 10,000 blocks at a time, and tests those of all blocks.
+    """
     for limits in (RpcConfig(), dev_rpc()):
         assert limits.max_body_bytes > 5 * 2**20
         assert limits.max_batch >= 1_000

@@ -1,4 +1,4 @@
-"""What would be in the next block, and who is told of what waits."""
+"""Tests of pending state and of notifications about pending transactions."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -16,7 +16,9 @@ HOUR_S = 3_600
 
 
 def not_before(timestamp: int) -> str:
-    """Code that reverts until a time: PUSH4 time TIMESTAMP LT PUSH1 11 JUMPI STOP."""
+    """Return code that reverts before the timestamp: PUSH4 time TIMESTAMP LT PUSH1 11
+    JUMPI STOP.
+    """
     return f"0x63{timestamp:08x}4210600b57005b5f5ffd"
 
 
@@ -89,7 +91,7 @@ async def test_raw_transactions_are_found_by_their_place(ask: Asker) -> None:
 
 
 class Listener:
-    """Subscriptions of a connection that keeps what it is sent."""
+    """A fake connection that records the notifications of its subscriptions."""
 
     def __init__(self, ask: Asker) -> None:
         self._heard: list[bytes] = []

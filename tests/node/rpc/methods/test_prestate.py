@@ -1,4 +1,4 @@
-"""prestateTracer: what a transaction needed, and what it changed."""
+"""Tests of prestateTracer, which reports the state a transaction read and changed."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -14,7 +14,7 @@ from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 KEPT, UNTOUCHED = "0x" + "71" * 20, "0x" + "73" * 20
 DELEGATOR = "0x" + "75" * 20
 WORD = [f"0x{at:064x}" for at in range(10)]
-# Reads slot 1, sets slot 0 to 7, clears slot 2, asks for the balance of UNTOUCHED.
+# This code reads slot 1, sets slot 0 to 7, clears slot 2 and reads UNTOUCHED's balance.
 RUNS = "0x6001545060075f555f600255" + "73" + "73" * 20 + "315000"
 
 
@@ -46,7 +46,7 @@ async def test_the_prestate_is_what_a_transaction_needs(ask: Asker) -> None:
     before = await ask.balance(ask.accounts[0])
     prestate = await traced(ask, await ask.send(to=KEPT, value="0x3"))
     sender = ask.accounts[0]
-    # The first block: the coinbase had nothing, so it is left out.
+    # In the first block the coinbase is still empty, so it is omitted.
     assert set(prestate) == {sender, KEPT, UNTOUCHED}
     assert prestate[sender] == {"balance": hex(before)}
     assert prestate[UNTOUCHED] == {"balance": "0x9"}
@@ -67,7 +67,8 @@ async def test_the_difference_names_only_what_changed(ask: Asker) -> None:
     assert found["post"][sender] == {"balance": hex(now), "nonce": 1}
     tip = await ask.balance(coinbase)
     assert found["post"][coinbase] == {"balance": hex(tip)}
-    assert now + tip + 3 < int(found["pre"][sender]["balance"], 16)  # some is burned
+    # The base fee is burned.
+    assert now + tip + 3 < int(found["pre"][sender]["balance"], 16)
 
 
 async def test_a_creation_has_no_before(ask: Asker) -> None:
@@ -122,7 +123,7 @@ async def test_what_is_made_and_destroyed_at_once_was_never_there(ask: Asker) ->
 @pytest.mark.parametrize(
     ("runs", "slots"),
     [
-        ("0x600560015500", {WORD[1]: WORD[5]}),  # written with what it held
+        ("0x600560015500", {WORD[1]: WORD[5]}),  # writes the same value
         ("0x60015450600254505f5ffd", {WORD[1]: WORD[5], WORD[2]: WORD[6]}),
         ("0x", {}),
     ],

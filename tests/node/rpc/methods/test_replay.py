@@ -1,5 +1,6 @@
-"""What explorers index with: trace_replay*, batches of many calls, waiting
-transactions."""
+"""Tests of what explorers use for indexing: trace_replay*, large batches and pending
+transactions.
+"""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -98,7 +99,7 @@ async def test_what_cannot_be_replayed_is_refused_with_a_reason(
 
 
 async def test_an_indexer_gets_all_answers_of_its_largest_batches(ask: Asker) -> None:
-    """Blockscout sends up to 250 calls at once, ethers 100."""
+    """Blockscout sends up to 250 calls per batch, and ethers up to 100."""
     receipt = await ask.send(to=STORE, data=word(7))
     digest, number = receipt["transactionHash"], receipt["blockNumber"]
     calls = [

@@ -1,4 +1,4 @@
-"""debug_trace*: the right transaction, the options, what is refused."""
+"""Tests of debug_trace*: transaction selection, options and errors."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -45,8 +45,8 @@ async def test_the_call_tracer_shows_who_called_whom(ask: Asker) -> None:
 
 
 async def test_rows_of_calls_say_where_each_stands(ask: Asker) -> None:
-    # Calls INNER, the identity precompile, what reverts and what is no code; then
-    # creates nothing and destroys itself.
+    # This code calls INNER, the identity precompile, a reverting contract and invalid
+    # code. It then creates an empty contract and self-destructs.
     outer = "0x" + "".join(
         f"5f5f5f5f5f73{at[2:]}5af150" for at in (INNER, IDENTITY, REFUSES, BROKEN)
     )
@@ -115,7 +115,7 @@ MEGABYTE = "5f620fffff53"  # of memory
 ENDLESS = {
     "a deep stack": ("5f" * 1_000 + "5b6103e856", {}),
     "much memory": (MEGABYTE + "5b600656", {"enableMemory": True}),
-    # Reads slot after slot: each step shows all that were read.
+    # This code reads successive slots, and each step lists all slots read so far.
     "many slots": ("5f5b80545060010160015600", {}),
     "large calls": (MEGABYTE + "5b5f5f620fffff5f60995afa50600656", CALL_TRACER),
 }
@@ -128,7 +128,7 @@ async def test_a_trace_that_would_fill_the_machine_is_refused(
 ) -> None:
     code, options = ENDLESS[name]
     options = {**options, "stateOverrides": {INNER: {"code": "0x" + code}}}
-    # A slow machine may use up the time before.
+    # A slow machine may reach the time limit first.
     with pytest.raises(Asked, match=r"more than 100000000 bytes|ran longer than"):
         await ask("debug_traceCall", {"to": INNER}, "latest", options)
 

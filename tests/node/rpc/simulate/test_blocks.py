@@ -1,4 +1,6 @@
-"""Simulated blocks are blocks: roots, ancestors and the system's contracts."""
+"""Tests that simulated blocks have correct roots, ancestors and system
+contract calls.
+"""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -12,7 +14,7 @@ from tests.node.devchain.asking import Asked, Asker, dev_chain
 
 COUNTER, ASKS = "0x" + "71" * 20, "0x" + "72" * 20
 OTHER = "0x" + "c1" * 20
-# Slot 0 grows by one; the new count is logged and returned.
+# This code increments slot 0, then logs and returns the new value.
 COUNTS = "0x5f546001018060005560005260206000a060206000f3"
 ANCESTOR_OF_INPUT = "0x5f35405f5260205ff3"  # BLOCKHASH(calldata)
 HEADER = (
@@ -114,7 +116,8 @@ async def test_a_block_without_calls_changes_only_what_the_system_keeps(
 async def test_overrides_are_in_the_root_and_gone_accounts_are_not(ask: Asker) -> None:
     gives = {OTHER: {"balance": "0x5", "nonce": "0x1", "stateDiff": {"0x1": word(2)}}}
     takes = {OTHER: {"balance": "0x0", "nonce": "0x0", "state": {}}}
-    # What it keeps tells the blocks apart by their parents' hashes.
+    # Disable the history contract, whose stored parent hashes would make the roots
+    # differ.
     forgets = {"0x" + HISTORY.hex(): {"code": "0x"}}
     kept = await simulate(
         ask, {"stateOverrides": {**gives, **forgets}}, {"stateOverrides": takes}
@@ -171,7 +174,7 @@ async def test_hashes_are_those_of_the_headers_shown(ask: Asker) -> None:
 
 
 def header_of(block: dict[str, Any]) -> Header:
-    """The header that an answer shows, put together again."""
+    """Reconstruct the header from a JSON-RPC block."""
     fields: list[rlp.Item] = [
         rlp.from_int(int(block[name], 16))
         if name in QUANTITIES

@@ -1,7 +1,7 @@
-"""State overrides of precompiles: replaced by code, moved, and back in the next block.
+"""Tests of state overrides that replace or move precompiles for one block.
 
-What is expected is what geth answered in the examples of ethereum/execution-apis
-(tests/eth_simulateV1); the gas, too, where they are of this chain's fork.
+Expected results are geth's responses in ethereum/execution-apis (tests/eth_simulateV1),
+including the gas where the example uses this chain's fork.
 """
 
 from collections.abc import AsyncIterator
@@ -42,7 +42,7 @@ def block(accounts: dict[str, Any], *targets: str, data: str = "0x1234") -> Any:
 
 
 async def outputs(ask: Asker, *blocks: Any) -> list[Any]:
-    """What each call returned, block by block."""
+    """Simulate the blocks and return each call's output, grouped by block."""
     answer = await ask("eth_simulateV1", {"blockStateCalls": list(blocks)}, "latest")
     return [[call["returnData"] for call in each["calls"]] for each in answer]
 

@@ -1,4 +1,4 @@
-"""eth_simulateV1: calls on calls, blocks on blocks, and what is refused."""
+"""Tests of eth_simulateV1: dependent calls, consecutive blocks and errors."""
 
 import itertools
 from collections.abc import AsyncIterator
@@ -12,7 +12,7 @@ from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 POOR, OTHER = "0x" + "c0" * 20, "0x" + "c1" * 20
 COUNTER = "0x" + "71" * 20
-# Slot 0 grows by one; the new count is logged and returned.
+# This code increments slot 0, then logs and returns the new value.
 COUNTS = "0x5f546001018060005560005260206000a060206000f3"
 REVERTS = "0x6001600052600160" + "1ffd"
 # Creates a contract whose initcode is SELFDESTRUCT(CALLER), with the call's value.
@@ -126,7 +126,8 @@ async def test_transfers_are_logged_in_their_order(ask: Asker) -> None:
     logs = block["calls"][0]["logs"]
     assert {entry["topics"][0] for entry in logs} == {TRANSFER}
     assert {entry["address"] for entry in logs} == {"0x" + "ee" * 20}
-    # In, on to the contract made, and back from it when it destroys itself.
+    # The value goes to the contract, to its child, and back when the child
+    # self-destructs.
     assert [int(entry["data"], 16) for entry in logs] == [9, 9, 9]
     assert logs[0]["topics"][1][-40:] == sender[2:]
     assert logs[2]["topics"][2][-40:] == OTHER[2:]
@@ -144,7 +145,7 @@ async def test_an_account_that_destroyed_itself_is_gone(ask: Asker) -> None:
     made = hex_data(contract_address(Address(bytes.fromhex(OTHER[2:])), 1))
     accounts = {
         OTHER: {"code": CREATES_AND_DESTROYS, "nonce": "0x1"},
-        made: {"balance": "0x5"},  # before it is made
+        made: {"balance": "0x5"},  # funded before its creation
         POOR: {"code": "0x73" + made[2:] + "315f5260205ff3"},  # returns its balance
     }
     call = {"from": ask.accounts[0], "to": OTHER, "value": "0x9"}
@@ -157,7 +158,7 @@ async def test_an_account_that_destroyed_itself_is_gone(ask: Asker) -> None:
 
 async def test_fees_are_paid_where_a_price_is_named(ask: Asker) -> None:
     rich = {POOR: {"balance": hex(ETHER)}}
-    # BALANCE(POOR) of whoever asks afterwards.
+    # This code lets a later call read BALANCE(POOR).
     shows_balance = {OTHER: {"code": "0x73" + "c0" * 20 + "315f5260205ff3"}}
     paying = {"from": POOR, "to": POOR, "gasPrice": "0x64"}
     [block] = await simulate(
