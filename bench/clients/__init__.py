@@ -1,1 +1,1 @@
-"""Clients for both worlds behind one interface: the shop's web API, and JSON-RPC."""
+"""Clients for both backends, the web API and JSON-RPC, behind one interface."""

@@ -1,15 +1,16 @@
-"""The adapter for the central shop's web API, used as a browser would use it.
+"""The adapter for the centralized shop's web API, which it uses as a browser would.
 
-An order is placed and paid in one purchase under the session's own reference, which
-is also its idempotency key, so that a retry returns the first order. Acknowledged
-means what the rung's durability says. Accounts are provisioned before the load and
-stay signed in; password hashing is not part of any latency. On rungs with edges,
-customers belong to regions and find the nearest edge by DNS. With two balancers they
-move to the other address when one fails. A request that is shed is sent again after its
-`Retry-After`, as the chain's client does it.
+One request places and pays for an order. The order's reference is also its idempotency
+key, so a retry returns the first order. An acknowledged order is as durable as the
+topology's descriptor states. Accounts are provisioned before the load and stay signed
+in, so no latency includes password hashing.
 
-A remote rung may already hold orders: every trial creates new accounts, and the
-audit leaves out older orders.
+In topologies with edge servers, customers belong to regions and find the nearest edge
+through DNS. With two load balancers, they fail over to the other address. A request
+that is shed is resent after its `Retry-After`, as in the chain's client.
+
+A remote shop may already hold orders, so every trial creates new accounts and the audit
+ignores older orders.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
 from chandlery.common.dns import TIMEOUT_S, resolve
 from chandlery.common.documents import Unreadable, read_json
 
-PROVISION_PAGE = 1_000  # accounts a request
+PROVISION_PAGE = 1_000  # accounts per request
 RENEWED_AFTER_S = 6 * 3600.0
 RETRY_S = 60.0
 
@@ -44,11 +45,11 @@ Ask = Callable[[dict[str, Any]], Awaitable[Any]]
 CATCH_UP_S = 20.0
 PAUSE_S = 0.5
 AUDIT_PAGE = 5_000
-# From `cached` up a catalogue is at most 2 s old.
+# Topologies with a cache serve a catalogue that is at most 2 s old.
 CATALOGUE_AGE_S = 2.5
 SIGNED_OUT = "not_signed_in"
-# Refusals where this request had no effect, whatever an earlier attempt did; it may be
-# sent again.
+# A request that is refused for one of these reasons had no effect and may be resent. An
+# earlier attempt may still have had one.
 NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
 # The gateway got no answer from its backend: the request may have had an effect.
 GATEWAY_STATUSES = {502, 504}
@@ -56,10 +57,10 @@ SHED = "overloaded"
 
 
 class SignedIn:
-    """Customers by number, with the headers that their requests carry.
+    """The signed-in customers, by number, with their authorization headers.
 
-    A shop's sessions last 12 hours and a scenario may last a day. Sessions are renewed
-    in the background after half of that; whoever is signed out earlier signs in again.
+    Login sessions last 12 hours, but a scenario may last a day, so they are renewed in
+    the background every 6 hours. A customer who is signed out earlier signs in again.
     """
 
     def __init__(self, ask: Ask) -> None:
@@ -69,7 +70,7 @@ class SignedIn:
         self._renewing = asyncio.Lock()
         self._keeping: asyncio.Task[None] | None = None
         self.numbers: dict[str, int] = {}
-        """Customers by the shop's number of their account."""
+        """The customer number of each of the shop's account numbers."""
 
     async def create(self, customers: int, progress: Progress) -> None:
         """Make accounts with a delivery address, and keep them signed in."""
@@ -81,18 +82,19 @@ class SignedIn:
         self._keeping = asyncio.create_task(self._keep())
 
     def headers(self, customer: int) -> Mapping[str, str]:
-        """What a request of this customer carries."""
+        """Return the authorization headers for this customer's requests."""
         return self._headers[customer]
 
     async def renew(self, customer: int, refused: Mapping[str, str]) -> None:
-        """Sign in again whom the shop no longer knows by `refused`, with all others of
-        the same page; BenchError if the shop does not."""
+        """Sign in a customer whose headers were `refused`, together with the rest of
+        that provisioning page. Raises BenchError if the shop refuses.
+        """
         async with self._renewing:
-            if self._headers[customer] is refused:  # else somebody else has asked
+            if self._headers[customer] is refused:  # otherwise they are already renewed
                 await self._renew_page(customer - customer % PROVISION_PAGE)
 
     async def close(self) -> None:
-        """Nobody shops any more."""
+        """Stop renewing the login sessions."""
         if self._keeping is not None:
             self._keeping.cancel()
             with suppress(asyncio.CancelledError):
@@ -108,13 +110,13 @@ class SignedIn:
                     for first in range(0, len(self._headers), PROVISION_PAGE):
                         await self._renew_page(first)
             except BenchError:
-                wait_s = RETRY_S  # a part of the shop may be dead just now
+                wait_s = RETRY_S  # a component of the shop may be down
 
     async def _renew_page(self, first: int) -> None:
         await self._sign_in(first, min(PROVISION_PAGE, len(self._headers) - first))
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
-        """New sessions for these customers; accounts that exist stay as they are."""
+        """Create login sessions for these customers, keeping existing accounts."""
         body = {"prefix": f"{self._prefix}{first}-", "count": count, **fields}
         accounts = (await self._ask(body))["accounts"]
         self.numbers.update(
@@ -132,31 +134,31 @@ class _Known:
 
 
 class Names:
-    """The resolver of all regions. `port` is where every edge listens.
+    """A DNS resolver for all regions. Every edge server listens on `port`.
 
-    Every customer belongs to a region, queries from an address of its network, and
-    finds the nearest edge as a browser would. Answers are cached only for their TTL,
-    because the time until customers leave a dead edge is part of the measurement. If no
-    name server answers, the last answer is used, as browsers do.
+    Each customer queries from an address in its region's network and finds the nearest
+    edge as a browser would. Records are cached only for their TTL, because the time
+    until customers leave a failed edge is part of the measurement. If no name server
+    responds, the last record is used, as in browsers.
     """
 
     def __init__(self, dns: dict[str, Any], port: int) -> None:
         self._name = str(dns["name"])
         self._servers = [_host_port(server) for server in dns["name_servers"]]
         networks = sorted(dns["networks"])
-        # The first address of a network that is not the network's own.
+        # Each region queries from the first host address of its network.
         self._sources = [str(ipaddress.ip_network(net)[1]) for net in networks]
         self._known: list[_Known | None] = [None] * len(networks)
         self._locks = [asyncio.Lock() for _ in networks]
         self._port = port
 
     async def base_url(self, customer: int) -> str | None:
-        """Where a customer's browser goes now; None if the name was never resolved."""
+        """Return the URL of a customer's edge, or None if the name never resolved."""
         address = await self.address(customer % len(self._sources))
         return None if address is None else f"http://{address}:{self._port}"
 
     async def address(self, region: int) -> str | None:
-        """The address that the name has now for a region's customers."""
+        """Return the address to which the shop's name resolves in a region."""
         known = self._known[region]
         if known is None or time.monotonic() >= known.until_s:
             async with self._locks[region]:
@@ -185,11 +187,11 @@ AskCopies = Callable[[], Awaitable[Any]]
 async def read_copies(
     ask: AskCopies, names: Sequence[str], catch_up_s: float = CATCH_UP_S
 ) -> tuple[Witness, ...]:
-    """What each copy says. `ask` returns the body of /admin/copies, None from a shop
-    that has none. A copy that stays silent or behind is no witness.
+    """Return the state of each database replica that is reachable and up to date.
 
-    Standbys replay the log a little later, and a node that was killed catches up first:
-    each is given time to reach what the primary had when the first question was asked.
+    `ask` returns the body of /admin/copies, or None if the shop has no replicas.
+    Standbys replay the log with a delay, and a restarted node must catch up, so each
+    gets `catch_up_s` to reach the position that the primary first reported.
     """
     deadline_s = time.monotonic() + catch_up_s
     wanted: int | None = None
@@ -214,12 +216,14 @@ async def read_copies(
 
 
 def _witness(name: str, copy: dict[str, Any]) -> Witness:
-    """Positions differ by what PostgreSQL writes for itself: they are no state."""
+    """Return a replica's state without its log position, which also advances with
+    PostgreSQL's internal writes.
+    """
     return Witness(name, copy["orders"], "the end of the log", str(copy["digest"]))
 
 
 class CentralAdapter:
-    """A client of one rung."""
+    """A client of one centralized topology."""
 
     reads = "server"
 
@@ -269,7 +273,7 @@ class CentralAdapter:
         await self._http.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """The designs on sale; the current stock is kept for the audit."""
+        """Return the designs on sale, and record the current stock for the audit."""
         body = await self._settled_catalogue()
         self._designs = sorted(
             (
@@ -294,7 +298,7 @@ class CentralAdapter:
         return _body(await self._as_admin("POST", "/admin/provision", accounts))
 
     def accounts(self) -> dict[str, int]:
-        """Customers by account number."""
+        """Return the customer number of each account."""
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
@@ -302,7 +306,7 @@ class CentralAdapter:
         self._customers = dict(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
-        """One attempt at one operation."""
+        """Make one attempt at an operation."""
         is_write = operation.step.operation in WRITES
         try:
             for _ in range(RETURNS_MAX):
@@ -324,14 +328,15 @@ class CentralAdapter:
                 urls, partial(self._request_at, operation)
             )
         at = ""
-        if self._entrances:  # the nearest one; after a failure the next
+        # Use the nearest endpoint first, and the next one after a failure.
+        if self._entrances:
             at = self._entrances[(operation.attempt - 1) % len(self._entrances)]
         elif self._names is not None:
             at = await self._names.base_url(operation.session.customer) or ""
         return await self._request_at(operation, at)
 
     async def _balancers_for(self, customer: int) -> list[str]:
-        """The balancers' URLs in a customer's order of preference."""
+        """Return the balancers' URLs in a customer's order of preference."""
         names = list(self._balancers)
         # With sites the nearest is listed first; otherwise customers are spread evenly.
         first = names[0 if self._entrances else customer % len(names)]
@@ -427,9 +432,11 @@ class CentralAdapter:
         return None if reply.status == 404 else _body(reply)
 
     async def _settled_catalogue(self) -> Any:
-        """The current catalogue, not a stale copy of a standby or a cache: it is
-        requested like after a purchase (read-your-writes), once cached copies have
-        expired. Raises BenchError while no primary tells the stock."""
+        """Return the current catalogue, never a stale copy from a standby or a cache.
+
+        The request waits for cached copies to expire and asks for read-your-writes
+        consistency. Raises BenchError if no primary responds.
+        """
         if self._is_cached:
             await asyncio.sleep(CATALOGUE_AGE_S)
         just_now = {"X-Written": str(int(time.time() * 1000))}
@@ -439,7 +446,7 @@ class CentralAdapter:
         return _body(reply)
 
     async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
-        """The orders with a higher number, by number, in pages that are not empty."""
+        """Yield the orders above `number` in ascending order, in non-empty pages."""
         after: int | None = number
         while after is not None:
             path = f"/admin/orders?after={after}&limit={AUDIT_PAGE}"
@@ -449,7 +456,7 @@ class CentralAdapter:
             after = page["next_after"]
 
     def observations(self) -> list[dict[str, Any]]:
-        """Nothing beyond the operations."""
+        """Return no records, because this client observes only its operations."""
         return []
 
     def _fact(self, order: dict[str, Any]) -> OrderFact:
@@ -463,7 +470,7 @@ class CentralAdapter:
         )
 
     async def _as_admin(self, method: str, path: str, body: object = None) -> Reply:
-        """A request to the first private address that answers."""
+        """Send an admin request to the first private address that responds."""
         headers = {"Authorization": f"Bearer {self._admin['token']}"}
         broken: RequestFailed | None = None
         for url in self._admin["urls"]:
@@ -482,15 +489,16 @@ def _ok(operation: Operation, reply: Reply) -> Answer:
 
 
 def _refused(reply: Reply, is_write: bool) -> Answer:
-    """Whether an attempt had an effect, and whether a retry makes sense. The load
-    generator combines the outcomes of all attempts."""
+    """Classify a refusal by whether it may have had an effect and may be retried. The
+    load generator combines the outcomes of all attempts.
+    """
     reason = reply.reason
     if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
         return Answer(outcome, retryable=True, error=reason)
-    # Any other 503 comes from the balancer: it had no server to ask.
+    # Any other 503 means that the load balancer had no healthy server.
     again = reason in NOTHING_DONE or reply.status == 503
-    # A success without a valid body is neither a success nor a failure: unknown.
+    # A success status without a valid body leaves the outcome unknown.
     unclear = (reply.status >= 500 or reply.status < 300) and not again
     outcome = Outcome.UNKNOWN if is_write and unclear else Outcome.FAILED
     return Answer(outcome, retryable=again or unclear, error=reason)
@@ -503,13 +511,13 @@ def _body(reply: Reply) -> Any:
 
 
 def _stock(catalogue: dict[str, Any]) -> tuple[int, int]:
-    """The total stock, and the smallest stock of any design."""
+    """Return the total stock and the smallest stock of any design."""
     stocks = [int(sku["stock"]) for sku in catalogue["skus"]]
     return sum(stocks), min(stocks, default=0)
 
 
 def _names_of(admin: dict[str, Any], descriptor: Descriptor) -> Names | None:
-    """The DNS client of a rung with edges; None for one without."""
+    """Return the topology's DNS resolver, or None if it has no name servers."""
     if not admin["dns"]:
         return None
     port = urlsplit(descriptor.endpoints[0].url).port

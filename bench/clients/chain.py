@@ -1,14 +1,13 @@
-"""The adapter for the shop on a chain: sends signed transactions, waits for final
-blocks.
+"""The adapter for the shop on a chain. It sends transactions and awaits finality.
 
-An order is acknowledged when a final block contains it and its receipt reports
-success, not before. A retry sends the same signed bytes to another node, which
-cannot place a second order. Reads are answered by one node without proof ("node"),
-or verified by the shoppers' own gateway ("proof").
+An order is acknowledged only when a final block contains it and its receipt reports
+success. A retry sends the same signed bytes to another node, so it cannot place a
+second order. Reads are either trusted from one node ("node") or verified by the
+clients' own gateway ("proof").
 
-Before the load, customers get accounts, addresses, signed orders, and money from the
-funded accounts in the network's folder, by plain transfers. None of this is part of any
-latency; its duration is reported separately.
+Before the load, each customer gets an account, a delivery address, pre-signed orders
+and a transfer from the funded accounts in the network's folder. No latency includes
+this provisioning; its duration is reported separately.
 """
 
 import asyncio
@@ -54,7 +53,7 @@ from chandlery.common.keystore import private_keys
 
 GATEWAY = "gateway.json"
 PERIOD_S = 1.0
-# Errors for a transaction that the node or the chain already has.
+# Nodes use these error texts for a transaction that they already have.
 ALREADY_THERE = ("already known", "already imported", "known transaction")
 USED_NONCE = ("nonce too low", "nonce is too low")
 HOPELESS = ("insufficient funds", "intrinsic gas", "invalid signature", "chain id")
@@ -62,11 +61,11 @@ HOPELESS = ("insufficient funds", "intrinsic gas", "invalid signature", "chain i
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """Where it listens, and its process.
+    """The URL and process id of the clients' verifying gateway.
 
-    `chandlery gateway` runs on the shopper's machine, goes on with another node when
-    one is gone, and verifies what nodes say (`validators-4-proven`). What it spends is
-    the shoppers' CPU, not the shop's.
+    `chandlery gateway` runs on the client's machine, verifies the nodes' responses and
+    fails over between nodes (`validators-4-proven`). Its CPU time is attributed to the
+    clients, not to the shop.
     """
 
     url: str
@@ -74,13 +73,13 @@ class Gateway:
 
 
 def read_gateway(folder: Path) -> Gateway | None:
-    """That of a target, by its files for clients."""
+    """Return the gateway that a target's folder names, or None if it has none."""
     path = folder / GATEWAY
     return Gateway(**read_json(path)) if path.exists() else None
 
 
 class GatewayMeter:
-    """Samples what the gateway has spent, every second."""
+    """A sampler that records the gateway's CPU time every second."""
 
     def __init__(self, gateway: Gateway | None) -> None:
         self._gateway = gateway
@@ -99,7 +98,7 @@ class GatewayMeter:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _sample(self, pid: int) -> None:
-        with suppress(psutil.Error):  # it runs on another machine, or has ended
+        with suppress(psutil.Error):  # the gateway is remote or has exited
             process = psutil.Process(pid)
             while True:
                 spent = process.cpu_times()
@@ -109,7 +108,7 @@ class GatewayMeter:
 
 
 class ChainAdapter:
-    """A client of one chain through all its nodes."""
+    """A client of one chain that uses all of its nodes."""
 
     def __init__(
         self,
@@ -123,12 +122,13 @@ class ChainAdapter:
     ) -> None:
         self._asks_first = asks_first
         self._every = Nodes(urls, client)
-        # Whom shoppers ask; audits ask every node.
+        # Customers use the gateway if there is one. Audits always query every node.
         self._nodes = self._every if gateway is None else Nodes([gateway.url], client)
         self.reads = "node" if gateway is None else "proof"
         self._verifying = GatewayMeter(gateway)
         self._components = list(components)
-        # A crowd takes all connections; no shopper's receipt waits for another's.
+        # Following the chain uses separate connections, so that receipts do not queue
+        # behind customers' requests under overload.
         self._followed = self._nodes.apart()
         self._watcher = Watcher(self._followed)
         self._health = Health(self._followed)
@@ -162,8 +162,9 @@ class ChainAdapter:
         await self._every.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """The designs on sale, from the contract; what it holds now is kept for the
-        audit, which begins with the next block."""
+        """Return the designs on sale, and record the contract's orders, money and stock
+        as the baseline of the audit.
+        """
         height = await newest_height(self._every)
         await all_reach(self._every, height)
         self._since = height + 1
@@ -177,7 +178,7 @@ class ChainAdapter:
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
         """Fund accounts, set their addresses, sign every planned order."""
-        # Nodes may lag behind after earlier load, and all must know the customers.
+        # Nodes may lag after an earlier load, and each must know the customers.
         await all_reach(self._every, await newest_height(self._every))
         fees = await read_fees(self._every)
         seed = self._shop.address + plan[0].steps[0].reference
@@ -204,7 +205,7 @@ class ChainAdapter:
         }
 
     def accounts(self) -> dict[str, int]:
-        """Customers by address."""
+        """Return the customer number of each account address."""
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
@@ -213,7 +214,7 @@ class ChainAdapter:
         self._watcher.blocks.clear()
 
     async def perform(self, operation: Operation) -> Answer:
-        """One attempt at one operation."""
+        """Make one attempt at an operation."""
         is_write = operation.step.operation in WRITES
         # A retry goes to the next node, as the last one may have caused the failure.
         own = 0 if self._asks_first else operation.session.customer
@@ -228,7 +229,8 @@ class ChainAdapter:
         except RpcRefusal as refusal:
             answer = Answer(Outcome.FAILED, retryable=True, error=str(refusal)[:120])
         if is_write and answer.outcome is Outcome.FAILED:
-            # No node accepted it, but another visit of this customer may still send it.
+            # No node accepted the transaction, but another session of this customer may
+            # still resend it.
             step = operation.session, operation.position
             if self._accounts().is_waited_for(*step):
                 return replace(answer, outcome=Outcome.UNKNOWN)
@@ -250,7 +252,9 @@ class ChainAdapter:
         return Answer(Outcome.OK)
 
     async def _transact(self, operation: Operation, node: int) -> Answer:
-        """Send, and wait for the final block; cancelled at the attempt's timeout."""
+        """Send a transaction and wait for its final block. The caller cancels this at
+        the attempt's timeout.
+        """
         wallets, session = self._accounts(), operation.session
         signed = wallets.transaction(session, operation.position, self._shop.call_of)
         future = self._watcher.expect(signed.digest)
@@ -272,8 +276,9 @@ class ChainAdapter:
             self._watcher.forget(oldest)
 
     def _missing_at(self, node: int, customer: int, nonce: int) -> list[Signed]:
-        """The customer's transactions that the node needs before this nonce, as many as
-        fit into its request. Some have become final after their own visit gave up."""
+        """Return the customer's earlier transactions that the node still needs, up to
+        one batch. Those that became final after their session gave up are skipped.
+        """
         missing = []
         for earlier in self._accounts().rebroadcast(customer, nonce, node):
             if self._watcher.expect(earlier.digest).done():
@@ -283,9 +288,10 @@ class ChainAdapter:
         return missing[: BATCH_MAX - 1]
 
     async def _send(self, node: int, transactions: list[Signed]) -> Answer | None:
-        """Send a customer's transactions to a node; returns an answer only if the last
-        was refused. They go in one request: one after the other, each order to a slow
-        node would wait once more for every order before it."""
+        """Send a customer's transactions to a node in one request, and return an answer
+        only if the last one was refused. Separate requests would make each order wait
+        once more for every earlier order.
+        """
         wallets = self._accounts()
         try:
             refusals = await self._nodes.send(node, [one.raw for one in transactions])
@@ -308,8 +314,9 @@ class ChainAdapter:
         return Answer(Outcome.FAILED, retryable=not is_hopeless, error=words[:120])
 
     async def audit(self) -> Audit:
-        """The state of every node at one height; orders, money and stock at that height
-        from the nodes that agree."""
+        """Read the state of every node at one height, and then the orders, money and
+        stock from the nodes that agree.
+        """
         height = await audit.read_height(self._every, self._watcher.shown)
         witnesses = await audit.read_witnesses(
             self._every, self._shop, self._components, height
@@ -333,7 +340,9 @@ class ChainAdapter:
         )
 
     def observations(self) -> list[dict[str, Any]]:
-        """Every block of the load, and statistics of transactions signed during it."""
+        """Return the blocks of the load, the number of re-signed transactions and the
+        gateway's CPU samples.
+        """
         anew = 0 if self._wallets is None else self._wallets.signed_anew
         spent = self._verifying.samples
         return [*self._watcher.blocks, {"signed_anew": anew}, *spent]
@@ -362,12 +371,12 @@ def _answer(operation: Operation, final: FinalTransaction) -> Answer:
 FEE_HEADROOM = 50  # times the initial gas price, which rises when blocks fill up
 PURSE_WEI = 5 * 10**18
 FINAL_TIMEOUT_S = 120.0
-STRIDE = 200  # transactions in flight at once
+STRIDE = 200  # maximum number of provisioning transactions in flight
 
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """The context of provisioning."""
+    """The nodes, block watcher and contract that provisioning uses."""
 
     nodes: Nodes
     watcher: Watcher
@@ -375,11 +384,11 @@ class Chain:
 
 
 async def read_fees(nodes: Nodes) -> Fees:
-    """The chain id, and a fee limit with headroom for rising gas prices."""
+    """Return the chain id and a fee limit with headroom for rising gas prices."""
     chain_id = int(await nodes.anywhere("eth_chainId"), 16)
     price = int(await nodes.anywhere("eth_gasPrice"), 16)
     newest = await nodes.anywhere("eth_getBlockByNumber", "latest", False)
-    if "baseFeePerGas" not in newest:  # from before London
+    if "baseFeePerGas" not in newest:  # the chain predates the London fork
         return Fees(chain_id, price, None)
     priority = int(await nodes.anywhere("eth_maxPriorityFeePerGas"), 16)
     # Some nodes suggest a tip even if gas is free; no tip may exceed the fee.
@@ -388,7 +397,7 @@ async def read_fees(nodes: Nodes) -> Fees:
 
 
 def read_funders(path: Path) -> list[Account]:
-    """The funded accounts in a file, in any of the common formats."""
+    """Read the funded accounts from a file in any of the common formats."""
     try:
         return [Account(key) for key in private_keys(read_json(path), str(path))]
     except Unreadable as error:
@@ -396,7 +405,7 @@ def read_funders(path: Path) -> list[Account]:
 
 
 async def nonces_of(nodes: Nodes, accounts: Sequence[Account]) -> list[int]:
-    """The next nonce of each account."""
+    """Return the next nonce of each account."""
     calls: list[tuple[str, tuple[Any, ...]]] = [
         ("eth_getTransactionCount", (account.address, "pending"))
         for account in accounts
@@ -439,7 +448,7 @@ async def set_profiles(chain: Chain, wallets: Wallets, progress: Progress) -> No
 
 
 def first_order(plan: Sequence[Session]) -> tuple[Session, int] | None:
-    """The first order of a plan, as its visit and step; None if there is none."""
+    """Return the session and step index of a plan's first order, or None."""
     for session in plan:
         for position, step in enumerate(session.steps):
             if step.operation == "place_order":
@@ -466,8 +475,9 @@ async def _estimate(chain: Chain, function: str, account: Account, call: Call) -
 async def send_all(
     chain: Chain, transactions: Sequence[Signed], what: str, progress: Progress
 ) -> None:
-    """Send transactions and wait until all are final and successful on every node;
-    BenchError otherwise."""
+    """Send transactions and wait until every node has them in a final block. Raises
+    BenchError if one is refused, reverts or times out.
+    """
     for first in range(0, len(transactions), STRIDE):
         chunk = transactions[first : first + STRIDE]
         waiting = [chain.watcher.expect(signed.digest) for signed in chunk]

@@ -1,22 +1,22 @@
-"""The shop's contract as its customers use it: their wallets, calls, and the audit.
+"""The customers' wallets, their calls to the shop's contract, and the audit.
 
-Transactions of one account must be sent in the order of their nonces. The schedule
-determines the nonces in advance, so that orders are signed before the load. If a
-customer leaves early and skips some, later ones are signed again when needed (counted,
-with the CPU time it took). Before a new transaction the wallet sends those that wait to
-a node that has not accepted them, because another may have died with them. One that no
-node ever accepted is abandoned, and its nonce reused.
+An account's transactions must be sent in nonce order. The schedule determines the
+nonces in advance, so orders are signed before the load. If a customer leaves early and
+skips some, later ones are re-signed on demand, and their count and CPU time are
+recorded. With each new transaction, the wallet resends the pending ones that this node
+has not accepted, because the node that had them may have crashed. A transaction that no
+node ever accepted is abandoned and its nonce is reused.
 
-Transactions are signed by EIP-1559, or EIP-155 on chains before London. Keys are
-derived from a seed and must never hold real money. Signatures are deterministic (RFC
-6979), so equal seeds give equal bytes.
+Transactions follow EIP-1559, or EIP-155 on chains before London. Keys are derived from
+a seed and must never hold real money. Signatures are deterministic (RFC 6979), so equal
+seeds give equal bytes.
 
-The audit takes orders from the log of OrderPlaced events and their status from the
-contract's storage, so that one confirms the other. Everything is read at one height,
-because an overloaded chain still processes pending transactions. It is the highest
-height that any node has shown, since a node that was killed may lag behind. Each node
-is given time to reach it and is queried on its own; block hash and number of orders
-must agree. Orders and money are then read from the nodes that do.
+The audit reads orders from the OrderPlaced events and their status from contract
+storage, so that each confirms the other. It reads everything at one height, because an
+overloaded chain is still processing pending transactions. That is the highest height
+that any node has reported, since a restarted node may lag. Each node is given time to
+reach it and is queried separately. Orders and money are then read from the nodes that
+agree on the block hash.
 """
 
 import asyncio
@@ -53,9 +53,9 @@ from chandlery.shop_contract.artifact import (
 
 DYNAMIC_FEE_TYPE = b"\x02"
 TRANSFER_GAS = 21_000
-SIGNED_AHEAD_MAX = 100_000  # orders, of about a kilobyte each
+SIGNED_AHEAD_MAX = 100_000  # pre-signed orders, about 1 kB each
 FINAL_KEPT_MAX = 10_000
-Items = Sequence[int | bytes | list[bytes]]  # of a transaction
+Items = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,13 +91,14 @@ class Account:
 
     @classmethod
     def derived(cls, seed: str, number: int) -> "Account":
-        """The number-th account of a seed."""
+        """Derive the account with this number from a seed."""
         return cls(keccak256(f"{seed}/{number}".encode()))
 
     def sign(self, fees: Fees, nonce: int, call: "Call") -> Signed:
         """Sign one transaction."""
         what: Items = [fees.max_fee, call.gas, call.to, call.value, call.data]
-        if fees.priority_fee is None:  # EIP-155: the chain id is signed, and within v
+        # EIP-155 signs the chain id and also encodes it in v.
+        if fees.priority_fee is None:
             payload = _encode([nonce, *what, fees.chain_id, 0, 0])
             parity, r, s = self._signature(payload)
             raw = _encode([nonce, *what, 35 + 2 * fees.chain_id + parity, r, s])
@@ -109,7 +110,7 @@ class Account:
         return Signed("0x" + raw.hex(), digest, nonce, self.address)
 
     def _signature(self, payload: bytes) -> list[int]:
-        """Parity of y, r and s."""
+        """Sign a payload and return the y parity, r and s."""
         made = secp256k1.sign(keccak256(payload), self._secret)
         r, s = made[:32], made[32:64]
         return [made[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
@@ -137,7 +138,7 @@ MakeCall = Callable[[Session, int], Call]
 
 
 def _due_s(session: Session) -> Iterator[float]:
-    """When the steps of a visit begin if no answer takes time."""
+    """Return the start times of a session's steps, assuming zero latency."""
     thinking_s = (step.think_ms / 1000 for step in session.steps[1:])
     return accumulate(thinking_s, initial=session.start_s)
 
@@ -174,9 +175,11 @@ class Wallets:
     def sign_plan(
         self, plan: Sequence[Session], writes: Sequence[str], make_call: MakeCall
     ) -> None:
-        """Sign the scheduled transactions with the nonces that they will have if all
-        succeed at once; of a long schedule only the first, the others when they are
-        due. A customer's later visit may come to its order before an earlier one."""
+        """Sign the first SIGNED_AHEAD_MAX scheduled transactions in advance.
+
+        They get the nonces that they will have if all succeed immediately. Nonces
+        follow due times, because a customer's later session may order first.
+        """
         planned = (
             (due_s, session, position)
             for session in plan
@@ -194,7 +197,7 @@ class Wallets:
     def transaction(
         self, session: Session, position: int, make_call: MakeCall
     ) -> Signed:
-        """The step's transaction: the same bytes at every attempt."""
+        """Return a step's signed transaction, which is the same for every attempt."""
         key = (session.number, position)
         if key in self._used:
             return self._used[key]
@@ -213,8 +216,9 @@ class Wallets:
 
     @contextmanager
     def attempt(self, signed: Signed) -> Iterator[None]:
-        """Reserve the nonce during an attempt, even if no node has accepted the
-        transaction yet: another visit of the same customer must not reuse it."""
+        """Reserve a transaction's nonce during an attempt, so that another session of
+        the customer cannot reuse it before a node has accepted the transaction.
+        """
         self._under_way[signed.digest] += 1
         try:
             yield
@@ -224,14 +228,15 @@ class Wallets:
                 del self._under_way[signed.digest]
 
     def sent(self, signed: Signed, node: int | None = None) -> None:
-        """A node has accepted it, or may have (None)."""
+        """Record that `node` accepted a transaction. None means that one may have."""
         accepted = self._sent.setdefault(signed.digest, set())
         if node is not None:
             accepted.add(node)
 
     def resolved(self, customer: int, signed: Signed) -> str | None:
-        """The transaction is final, or never will be. Returns the digest of an earlier
-        one that is forgotten for it: nobody asks again after so long."""
+        """Record that a transaction is final or never will be. Beyond FINAL_KEPT_MAX
+        such records, evict the oldest and return its hash.
+        """
         if self._unresolved[customer].pop(signed.nonce, None) is not None:
             self._final.append(signed.digest)
         if len(self._final) <= FINAL_KEPT_MAX:
@@ -246,15 +251,17 @@ class Wallets:
     def rebroadcast(
         self, customer: int, before_nonce: int, node: int | None = None
     ) -> list[Signed]:
-        """The customer's pending transactions that `node` has not accepted (None:
-        all), by rising nonce."""
+        """Return the customer's pending transactions that `node` has not accepted, in
+        nonce order. Without a node, return all that precede `before_nonce`.
+        """
         waiting = self._unresolved[customer]
         earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
         return [one for one in earlier if node not in self._sent.get(one.digest, ())]
 
     def is_waited_for(self, session: Session, position: int) -> bool:
-        """True if a later transaction of the customer depends on this step's nonce, so
-        that sending that one resends this one."""
+        """Return whether a later transaction of the customer depends on this step's
+        nonce, and will therefore resend this step's transaction.
+        """
         signed = self._used.get((session.number, position))
         waiting = self._unresolved[session.customer]
         return (
@@ -270,7 +277,7 @@ class Wallets:
             if last.digest in self._sent or last.digest in self._under_way:
                 return
             del waiting[last.nonce]
-            # If its own visit tries again, it gets another nonce.
+            # If its session retries, the step gets a new nonce.
             self._used.pop(self._keys.pop(last.digest), None)
             self._next_nonce[customer] = last.nonce
 
@@ -293,10 +300,12 @@ KEYED_VIEWS = {
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
 PLACE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
-"""Orders differ from it in their first six words. Under a crowd most are signed during
-the load, where the ABI encoder would take longer than the signature."""
+"""A template for the call data of orders, which differ only in the first six words.
+Under heavy load most orders are signed on demand, and the ABI encoder would take longer
+than the signature.
+"""
 PLACED = "0x" + event_topic("OrderPlaced").hex()
-TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)  # the fifth word of its data
+TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)  # the fifth word of the event's data
 
 
 class Shop:
@@ -306,19 +315,21 @@ class Shop:
         self.address = address
         self._to = to_canonical_address(address)
         self.designs: list[Design] = []
-        self.names = self.view("catalogue")  # the call that reads what can be chosen
+        self.names = self.view("catalogue")  # the call that reads the product options
         self.shelves: list[View] = []  # the calls that read all prices and stock
-        self.look = Batch([self.names])  # both, as a shopper asks
+        self.look = Batch([self.names])  # all calls of one catalogue read
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
     def view(self, function: str, *arguments: object) -> View:
-        """An eth_call of one view at the latest block, for a batch."""
+        """Return the eth_call of a view function at the latest block, for a batch."""
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def view_of(self, function: str, key: int) -> View:
-        """The same for a view of one number or address, without the ABI encoder."""
+        """Return the eth_call of a view that takes one number or address, bypassing the
+        ABI encoder.
+        """
         data = f"{KEYED_VIEWS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
@@ -347,7 +358,7 @@ class Shop:
         return min(stocks, default=0)
 
     def call_of(self, session: Session, position: int) -> Call:
-        """The transaction for a step that writes."""
+        """Return the contract call for a session's write step."""
         step = session.steps[position]
         if step.operation == "change_address":
             return self.profile_call(sealed_address(session.number, position + 1))
@@ -359,12 +370,12 @@ class Shop:
         return Call(self._to, value, data, self.gas["place"])
 
     def profile_call(self, envelope: bytes) -> Call:
-        """The transaction that sets the caller's delivery address."""
+        """Return the contract call that sets the caller's delivery address."""
         data = encode_call("set_profile", envelope)
         return Call(self._to, 0, data, self.gas["set_profile"])
 
     def placed_filter(self, first: int, last: int) -> dict[str, Any]:
-        """The filter for OrderPlaced events in a range of blocks."""
+        """Return the log filter for OrderPlaced events in a range of blocks."""
         return {
             "address": self.address,
             "topics": [PLACED],
@@ -374,15 +385,17 @@ class Shop:
 
 
 def placed_of(log: dict[str, Any]) -> dict[str, Any] | None:
-    """The fields of an OrderPlaced log; None for any other."""
+    """Return the fields of an OrderPlaced log, or None for any other log."""
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     return event[1] if event is not None and event[0] == "OrderPlaced" else None
 
 
 def order_in(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
-    """Number and total of the order in a receipt's logs. Shoppers read just these two
-    words; the audit decodes by the ABI, and compares."""
+    """Return the number and total of the order in a receipt's logs.
+
+    Only these two words are parsed. The audit decodes the whole event and compares.
+    """
     for log in logs:
         if log["topics"][:1] == [PLACED]:
             return int(log["topics"][1], 16), int(log["data"][TOTAL_DIGITS], 16)
@@ -390,18 +403,18 @@ def order_in(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
 
 
 def status_word(number: int) -> str:
-    """The name of an order's status."""
+    """Return the name of an order status."""
     status = STATUSES[number]
     return "none" if status is None else status.value
 
 
 async def read_height(nodes: Nodes, seen: int = 0) -> int:
-    """The highest block that any node shows, or has shown (`seen`)."""
+    """Return the highest height that any node reports, and at least `seen`."""
     return await newest_height(nodes, seen)
 
 
 def agreeing(nodes: Nodes, witnesses: Sequence[Witness]) -> Nodes:
-    """The nodes to read from: the largest group that reports the same state."""
+    """Return the largest group of nodes that report the same state."""
     told = [witness.digest for witness in witnesses]
     digests = Counter(digest for digest in told if digest != NO_DIGEST)
     if not digests:
@@ -418,8 +431,11 @@ async def read_orders(
     blocks: tuple[int, int],
     before: int = 0,
 ) -> tuple[OrderFact, ...]:
-    """Every order of the contract in a range of heights, oldest first. There were
-    `before` when the range begins; the contract's own count would show others."""
+    """Return the contract's orders in a range of heights, oldest first.
+
+    `before` is the number of orders that precede the range. Raises BenchError if the
+    events disagree with the contract's own count.
+    """
     since, height = blocks
     placed: list[dict[str, Any]] = []
     for first in range(since, height + 1, LOG_SPAN_BLOCKS):
@@ -443,15 +459,16 @@ async def read_orders(
 
 
 async def count_orders(nodes: Nodes, shop: Shop, height: int) -> int:
-    """How many orders the contract has ever taken."""
+    """Return the contract's total number of orders at a height."""
     view = await _view(nodes, shop, "order_count", at=hex(height))
     count: int = shop.read("order_count", view)
     return count
 
 
 async def _placed_logs(nodes: Nodes, shop: Shop, first: int, last: int) -> list[Any]:
-    """Every OrderPlaced event in a range of blocks, oldest first. If a node refuses the
-    range (each has its own limit), it is queried in halves."""
+    """Return the OrderPlaced events in a range of blocks, oldest first. A range that
+    exceeds the node's limit is queried in halves.
+    """
     try:
         logs = await nodes.anywhere("eth_getLogs", shop.placed_filter(first, last))
         return list(logs)
@@ -466,8 +483,9 @@ async def _placed_logs(nodes: Nodes, shop: Shop, first: int, last: int) -> list[
 def _fact(
     event: dict[str, Any], order: dict[str, Any], customers: dict[str, int]
 ) -> OrderFact:
-    """One order; if log and storage disagree, its amount is set to an impossible value,
-    so that the check of amounts fails."""
+    """Combine an order's event and stored record. If they disagree, the amount is set
+    to -1, so that the audit's check of amounts fails.
+    """
     agree = event["total"] == order["total"] and event["buyer"] == order["buyer"]
     return OrderFact(
         order=str(event["order_id"]),
@@ -480,8 +498,7 @@ def _fact(
 
 
 async def read_money(nodes: Nodes, shop: Shop, height: int) -> int:
-    """The money that the contract holds for orders: its balance without pending refunds
-    and payouts."""
+    """Return the contract's balance minus its pending refunds and payouts."""
     at = hex(height)
     balance = int(await nodes.anywhere("eth_getBalance", shop.address, at), 16)
     owed: int = shop.read("owed_total", await _view(nodes, shop, "owed_total", at=at))
@@ -492,7 +509,9 @@ async def read_money(nodes: Nodes, shop: Shop, height: int) -> int:
 
 
 async def read_shelves(nodes: Nodes, shop: Shop, height: int | None = None) -> int:
-    """Refresh designs and stock (None: the current ones); returns the lowest stock."""
+    """Refresh the designs and stock at a height (by default the latest), and return the
+    lowest stock.
+    """
     at = "latest" if height is None else hex(height)
     names = shop.read("catalogue", await _view(nodes, shop, "catalogue", at=at))
     shelves = [
@@ -505,8 +524,9 @@ async def read_shelves(nodes: Nodes, shop: Shop, height: int | None = None) -> i
 async def read_witnesses(
     nodes: Nodes, shop: Shop, components: list[str], height: int
 ) -> tuple[Witness, ...]:
-    """The state of every node at one height; a node that never reaches it is reported
-    as such."""
+    """Return the state of every node at one height. A node that never reaches the
+    height is reported with the reason.
+    """
     return tuple(
         await asyncio.gather(
             *(

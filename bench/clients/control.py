@@ -1,12 +1,12 @@
-"""What a running target says of its parts: their states, who is primary, what they use.
+"""Queries a running target for its components' states, roles and resource use.
 
-The bench controls a target's processes only through the supervisor's control socket. A
-descriptor lists components and roles, but the primary of a database cluster can change
-at any time. Each node's Patroni agent reports it over HTTP (200 on `/primary` only from
-the holder of the lease); their addresses are in the rung's admin.json.
+The benchmark controls a target's processes only through the supervisor's control
+socket. A descriptor lists components and roles, but a database cluster's primary can
+change at any time. Only the Patroni agent that holds the lease responds with 200 on
+`/primary`; the agents' addresses are in the target's admin.json.
 
-Trials store samples of all counters; `analysis.cost.used` tells what was used between
-two of them.
+Trials store samples of all counters, and `analysis.cost.used` computes the use between
+two samples.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -46,12 +46,15 @@ class Control(control.Control):
 ASK_TIMEOUT_S = 2.0
 
 Locate = Callable[[str], Awaitable[str | None]]
-"""Tells which component has a role that moves ("primary") at this moment, if any."""
+"""A function that returns the component that currently holds a role such as "primary",
+or None.
+"""
 
 
 def primary_locator(folder: Path) -> Locate | None:
-    """A function that finds the component with a role that moves; None for a target
-    without such roles."""
+    """Return a function that finds the current primary database, or None if the target
+    has no database cluster.
+    """
     try:
         agents = read_json(folder / "admin.json").get("agents")
     except (Unreadable, AttributeError):
@@ -81,9 +84,9 @@ async def _primary(agents: dict[str, str]) -> str | None:
 async def sample(
     control: Control, **counters: Callable[[], Mapping[str, int]]
 ) -> dict[str, Any]:
-    """Totals of each component since it began, processes that have died included, as
-    its supervisor tells them; `counters` add what else is counted by component.
-    Raises ControlError."""
+    """Return each component's cumulative resource use, including exited processes.
+    `counters` supply further per-component counts. Raises ControlError.
+    """
     components = [asdict(state) for state in await control.components()]
     for counter, read in counters.items():
         counted = read()
@@ -97,8 +100,9 @@ async def sample(
 
 
 def machine_use() -> dict[str, float]:
-    """Total CPU seconds used on the cores available to us, by whatever program, and
-    their number. Time stolen by a hypervisor counts as used."""
+    """Return the number of usable cores and the CPU seconds that all programs have used
+    on them. Time stolen by a hypervisor counts as used.
+    """
     cores, used_s = usable_cores(), 0.0
     times = psutil.cpu_times(percpu=True)
     for number, core in enumerate(times):

@@ -1,8 +1,7 @@
-"""Makes the client of a running target from its descriptor.
+"""Creates the client of a running target from its descriptor.
 
-That of the synthetic target is here itself, as a minimal example. Customers in several
-places are one client, too: those of each place have one of their own within it, which
-reaches the target from there.
+The synthetic target's client is defined here and serves as a minimal example. With
+several sites, one composite client wraps a separate client for each site.
 """
 
 import asyncio
@@ -59,7 +58,7 @@ class SyntheticAdapter:
         await self._http.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """Identical designs."""
+        """Return the synthetic designs, which all have the same price."""
         body = (await self._http.request("GET", "/catalogue")).body
         return [Design(0, 0, n, body["price"]) for n in range(body["designs"])]
 
@@ -71,15 +70,15 @@ class SyntheticAdapter:
         return {}
 
     def accounts(self) -> dict[str, int]:
-        """Customers by name."""
+        """Return the customer number of each account name."""
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers of other clients."""
+        """Use customers that other clients provisioned."""
         self._customers = dict(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
-        """One attempt at one operation."""
+        """Make one attempt at an operation."""
         is_write = operation.step.operation in ("place_order", "change_address")
         try:
             reply = await self._request(operation)
@@ -128,7 +127,7 @@ class SyntheticAdapter:
         return Audit(orders, held=None, stock_taken=None, stock_lowest=None)
 
     def observations(self) -> list[dict[str, Any]]:
-        """Nothing beyond the operations."""
+        """Return no records, because this client observes only its operations."""
         return []
 
 
@@ -138,14 +137,16 @@ def make_adapter(
     client: str = CLIENTS[0],
     asks_first: bool = False,
 ) -> Adapter:
-    """An adapter that is not open yet. `folder` holds the target's files for clients
-    (credentials, funded accounts); `client` names the HTTP transport. With
-    `asks_first`, all customers ask the first endpoint, which is near them."""
+    """Return an unopened adapter for a target.
+
+    `folder` holds the clients' credentials and funded accounts, and `client` names the
+    HTTP transport. With `asks_first`, all customers use the first (nearest) endpoint.
+    """
     if descriptor.rung == "synthetic":
         return SyntheticAdapter(descriptor, client)
     if descriptor.world == "central":
         return CentralAdapter(descriptor, folder, client, asks_first)
-    # With all that signs for customers: it takes a while to load.
+    # These imports are deferred because the signing libraries load slowly.
     from chandlery.bench.clients.chain import (
         ChainAdapter,
         read_funders,
@@ -166,7 +167,7 @@ def make_adapter(
 
 
 def shop_address(folder: Path) -> str:
-    """The shop's address, from the output of `chandlery shop deploy --json`."""
+    """Read the shop's address from the output of `chandlery shop deploy --json`."""
     path = folder / "shop.json"
     try:
         return str(read_json(path)["address"])
@@ -175,10 +176,10 @@ def shop_address(folder: Path) -> str:
 
 
 class CustomersAbroad:
-    """A client for each place, and one that audits.
+    """A composite client with one adapter per site and one for audits.
 
-    Customers belong to places in turn, as the schedule has it. Audits, and what a trial
-    reads for itself, go by a client that is nowhere: no way is long for it.
+    Customers are assigned to sites round-robin, as in the schedule. Audits and the
+    trial's own reads use the auditor, which has no added network delay.
     """
 
     def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
@@ -187,7 +188,7 @@ class CustomersAbroad:
         self.reads = auditor.reads
 
     async def open(self) -> None:
-        """Connect from everywhere."""
+        """Open the auditor and every site's client."""
         await self._auditor.open()
         await asyncio.gather(*(place.open() for place in self._places))
 
@@ -197,14 +198,16 @@ class CustomersAbroad:
         await asyncio.gather(*(one.close() for one in everybody))
 
     async def catalogue(self) -> Sequence[Design]:
-        """The designs on sale, which every client reads for itself."""
+        """Load the catalogue in every client, and return the designs on sale."""
         await asyncio.gather(*(place.catalogue() for place in self._places))
         return await self._auditor.catalogue()
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
-        """One place after the other, since accounts that pay have one order."""
+        """Provision the sites in sequence, because they share the funding accounts and
+        their nonces.
+        """
         figures: dict[str, float] = {}
         count = len(self._places)
         for site, place in enumerate(self._places):
@@ -220,7 +223,7 @@ class CustomersAbroad:
         return figures
 
     def accounts(self) -> dict[str, int]:
-        """The customers of all places, by their numbers in the schedule."""
+        """Return the schedule's customer number for each account of every site."""
         count = len(self._places)
         return {
             name: customer_of(inside, site, count)
@@ -233,7 +236,7 @@ class CustomersAbroad:
         self._auditor.adopt(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
-        """One attempt, from where the customer is."""
+        """Make one attempt at an operation from the customer's site."""
         count = len(self._places)
         site = shard_of(operation.session.customer, count)
         inside = replace(operation, session=counted_inside(operation.session, count))
@@ -247,11 +250,11 @@ class CustomersAbroad:
         return await self._auditor.audit()
 
     def observations(self) -> list[dict[str, Any]]:
-        """The auditor's, and what only the customers' clients can tell."""
+        """Return the auditor's observations and those specific to each site."""
         seen = [
             line
             for place in self._places
             for line in place.observations()
-            if "final_ns" not in line  # blocks are the same for all
+            if "final_ns" not in line  # the auditor already records the blocks
         ]
         return [*self._auditor.observations(), *seen]

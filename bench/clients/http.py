@@ -1,8 +1,7 @@
-"""The adapters' HTTP client, which classifies errors by whether a request had an
-effect.
+"""The adapters' HTTP client, whose errors say whether a request may have been sent.
 
-A refused connection certainly had none; a connection that broke after the request was
-sent may have had one. A read has no effect and can be repeated.
+A request whose connection was refused had no effect. If the connection broke after the
+request was sent, it may have had one. Reads have no effect and can be repeated.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ from chandlery.common.showing import shown_text, shown_url
 CONNECTIONS_MAX = 512
 IN_TURN_S = 0.5
 BODY_BYTES_MAX = 64 << 20
-ERROR_TEXT_MAX = 240  # a refused certificate says at the end why
+ERROR_TEXT_MAX = 240  # long enough for the reason at the end of a TLS error
 HEADER_BYTES_MAX = 64 << 10
 GZIP_OR_ZLIB = 47  # wbits: zlib detects either header
 KEPT_S = 30.0
@@ -49,8 +48,7 @@ class Reply:
 
     @property
     def retry_after_s(self) -> float | None:
-        """When a server that refused for lack of time may be asked again; None if it
-        did not say so."""
+        """The `Retry-After` seconds of a 429 or 503 response, or None."""
         if self.status not in (429, 503):
             return None
         told = {name.lower(): value for name, value in self.headers.items()}
@@ -68,8 +66,9 @@ class Reply:
 
 
 class RequestFailed(BenchError):
-    """No complete response arrived. `sent` is False if the target certainly received
-    nothing."""
+    """A request that got no complete response. `sent` is False if the target certainly
+    received nothing.
+    """
 
     def __init__(self, error: BaseException, sent: bool) -> None:
         told = shown_text(f"{type(error).__name__}: {error}")
@@ -77,7 +76,7 @@ class RequestFailed(BenchError):
         self.sent = sent
 
     def answer(self, is_write: bool) -> Answer:
-        """The outcome of an attempt that failed this way."""
+        """Return the outcome of an attempt that failed with this error."""
         unknown = self.sent and is_write
         outcome = Outcome.UNKNOWN if unknown else Outcome.FAILED
         return Answer(outcome, retryable=True, error=str(self))
@@ -98,7 +97,7 @@ class Transport(Protocol):
     async def exchange(
         self, method: str, url: str, headers: dict[str, str], data: bytes | None
     ) -> Response:
-        """One request; raises RequestFailed without a complete response."""
+        """Send one request. Raises RequestFailed if no complete response arrives."""
 
     async def close(self) -> None:
         """Close all connections."""
@@ -117,7 +116,7 @@ class Aiohttp:
     async def exchange(
         self, method: str, url: str, headers: dict[str, str], data: bytes | None
     ) -> Response:
-        """One request."""
+        """Send one request and return its response."""
         try:
             async with self._session.request(
                 method, url, data=data, headers=headers
@@ -135,8 +134,7 @@ class Aiohttp:
 
 
 async def _whole_body(response: aiohttp.ClientResponse) -> bytes | None:
-    """The response body; None if it exceeds the size limit, and then no more of it is
-    read."""
+    """Read a response body. Stop and return None if it exceeds the size limit."""
     length = response.content_length
     if length is not None and length <= BODY_BYTES_MAX and not _is_packed(response):
         return await response.read()
@@ -155,8 +153,9 @@ def _is_packed(response: aiohttp.ClientResponse) -> bool:
 
 
 class ConnectionLost(ConnectionError):
-    """The connection ended before the response did; `begun` if part of it had
-    arrived."""
+    """A connection closed before the response was complete. `begun` is True if part of
+    the response had arrived.
+    """
 
     def __init__(self, message: str, begun: bool) -> None:
         super().__init__(message)
@@ -194,7 +193,7 @@ class Connection(asyncio.Protocol):
         self._transport.write(request)
         try:
             return await waiter
-        except BaseException:  # also with a whole response that nobody will take
+        except BaseException:  # even if the response has already arrived
             self.may_be_kept = False
             raise
         finally:
@@ -226,7 +225,7 @@ class Connection(asyncio.Protocol):
             self._fail(f"not HTTP: {error}")
 
     def eof_received(self) -> bool:
-        return False  # and close
+        return False  # False makes the event loop close the transport
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.may_be_kept = False
@@ -324,7 +323,7 @@ class Httptools:
     async def exchange(
         self, method: str, url: str, headers: dict[str, str], data: bytes | None
     ) -> Response:
-        """One request."""
+        """Send one request and return its response."""
         try:
             origin, target = split(url)
             request = encode(method, target, origin, headers, data)
@@ -369,7 +368,7 @@ class Httptools:
         return whole
 
     def _take(self, origin: Origin) -> Connection | None:
-        """The most recently used connection that is still open."""
+        """Take the most recently used open connection from the pool, if any."""
         connections = self._kept.get(origin, [])
         while connections:
             connection = connections.pop()
@@ -398,7 +397,7 @@ class Httptools:
 
 @lru_cache(maxsize=64)
 def split(url: str) -> tuple[Origin, str]:
-    """The server and the request target of a URL; NotConnected if it is invalid."""
+    """Split a URL into origin and request target, or raise NotConnected."""
     slash = url.find("/", len("https://"))
     base, target = (url, "/") if slash < 0 else (url[:slash], url[slash:])
     if NOT_IN_A_TARGET.search(target):
@@ -430,7 +429,7 @@ def encode(
     headers: dict[str, str],
     data: bytes | None,
 ) -> bytes:
-    """The bytes of one request."""
+    """Serialize one HTTP request."""
     lines = [f"{method} {target} HTTP/1.1\r\n{origin.head}"]
     for name, value in headers.items():
         if "\r" in value or "\n" in value:
@@ -449,22 +448,23 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 
 
 class ConnectionLimit:
-    """Lets CONNECTIONS_MAX requests be under way; others wait, in the order of arrival.
+    """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
-    Once the first has waited for IN_TURN_S, the last goes first (adaptive LIFO). In a
-    line that is as long as shoppers' timeouts, each request would be sent just before
-    it is given up, and a target that answers thousands a second would serve nobody.
-    Unlike in asyncio's Semaphore, to leave costs the same however many wait.
+    Waiters are served in FIFO order until the oldest has waited IN_TURN_S, and then
+    newest first (adaptive LIFO). In a long FIFO queue, every request would be sent just
+    before its timeout, and even a fast target would serve nobody. Unlike in asyncio's
+    Semaphore, cancelling a wait takes constant time.
 
-    Writes go before reads: a real buyer waits for no other shopper's connection, and
-    a target that is slow with readers on purpose would be slow with buyers for it.
+    Writes go before reads, because a real buyer never waits for another customer's
+    connection. Otherwise a target that throttles reads would also appear slow to
+    buyers.
     """
 
     def __init__(self) -> None:
         self._free = CONNECTIONS_MAX
         self._writes: OrderedDict[asyncio.Future[None], float] = OrderedDict()
         self._reads: OrderedDict[asyncio.Future[None], float] = OrderedDict()
-        """Who waits, and since when."""
+        """The waiting requests, each with the time at which it was queued."""
 
     async def acquire(self, is_write: bool = False) -> None:
         """Wait until a request may be sent; `release` must follow."""
@@ -478,12 +478,13 @@ class ConnectionLimit:
             await turn
         except asyncio.CancelledError:
             line.pop(turn, None)
-            if not turn.cancelled():  # its turn had just come
+            # the slot was granted just before the cancellation
+            if not turn.cancelled():
                 self.release()
             raise
 
     def release(self) -> None:
-        """A request has ended."""
+        """Hand a finished request's slot to the next waiter, or free it."""
         while line := self._writes or self._reads:
             waited_s = time.monotonic() - next(iter(line.values()))
             turn, _ = line.popitem(last=waited_s > IN_TURN_S)
@@ -494,8 +495,9 @@ class ConnectionLimit:
 
 
 class HttpClient:
-    """Requests to the endpoints of one target; after a refused connection the next
-    attempt uses the next endpoint. `client` names the transport."""
+    """An HTTP client that rotates over the endpoints of one target. `client` names the
+    transport.
+    """
 
     def __init__(self, urls: list[str], client: str = "aiohttp") -> None:
         self._urls = cycle(urls)
@@ -521,7 +523,7 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
         is_write: bool = False,
     ) -> Reply:
-        """One request; raises RequestFailed without a complete response."""
+        """Send one request. Raises RequestFailed if no complete response arrives."""
         transport = self._transport
         assert transport is not None, "open() comes first"
         url = path if path.startswith("http") else next(self._urls) + path

@@ -1,10 +1,10 @@
-"""The interface to a target, the same for both worlds.
+"""The interface to a target, which is the same for both backends.
 
-An adapter turns one attempt at an operation into the requests that a client of its
-world would send. Patience, timeouts and retries belong to the load generator, so that
-they are the same for every target. There are three outcomes: `ok` is acknowledged with
-the target's durability, `failed` certainly had no effect, and `unknown` may have had
-one. An unknown outcome must never be reported as a failure.
+An adapter turns one attempt at an operation into the requests that a real client would
+send. Timeouts and retries belong to the load generator, so they are the same for every
+target. There are three outcomes: `ok` is acknowledged with the target's durability,
+`failed` certainly had no effect, and `unknown` may have had one. An unknown outcome
+must never be reported as a failure.
 
 Source of the three outcomes: Jepsen's ok, fail and info.
 """
@@ -64,35 +64,37 @@ class Design:
 class Adapter(Protocol):
     """A client of one target. Opened before provisioning and closed after the audit."""
 
-    reads: str  # who vouches for a read: "server", "node", "quorum" or "proof"
+    reads: str  # How reads are trusted: "server", "node", "quorum" or "proof".
 
     async def open(self) -> None:
         """Connect; BenchError says what is wrong with the target."""
 
     async def catalogue(self) -> Sequence[Design]:
-        """The designs on sale, in the order of (shape, size, scent)."""
+        """Return the designs on sale, sorted by shape, size and scent."""
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
-        """Create what customers need before the load: accounts, sessions, keys, money,
-        signatures. Returns its duration and other figures by name."""
+        """Create the accounts, logins, keys, funds and signatures that customers need
+        before the load. Return statistics about this work, by name.
+        """
 
     def accounts(self) -> dict[str, int]:
-        """The provisioned customers, by the target's own identifiers."""
+        """Return the customer number of each of the target's account identifiers."""
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Instead of provision(): use customers that other clients provisioned, so that
-        this one's audit recognises their orders."""
+        """Use customers that other clients provisioned, instead of calling provision(),
+        so that this client's audit recognises their orders.
+        """
 
     async def perform(self, operation: Operation) -> Answer:
-        """One attempt at one operation. Raises nothing except cancellation."""
+        """Make one attempt at an operation. Raises nothing except cancellation."""
 
     async def audit(self) -> Audit:
         """Read back every order, the money and the stock."""
 
     def observations(self) -> list[dict[str, Any]]:
-        """Other observations during the load (blocks of a chain), as plain records."""
+        """Return other records of the load, such as a chain's blocks."""
 
     async def close(self) -> None:
         """Close connections; the target keeps running."""

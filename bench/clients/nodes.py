@@ -1,19 +1,17 @@
-"""Several nodes of one chain: JSON-RPC with failover, and news of final transactions.
+"""A JSON-RPC client with failover over a chain's nodes, and a watcher for finality.
 
-A node that refuses connections is skipped until a health check succeeds again
-(`health`), and the next one is used instead. Callers choose the preferred node
-(`home`), so that customers are spread over all nodes; where some stand far away, over
-the near ones.
+Callers name a preferred node (`home`), which spreads customers over the nearby nodes. A
+node that refuses connections is skipped until a health check succeeds.
 
-New blocks come by WebSocket from every node; the first node to announce a block counts,
-and its receipts tell how the transactions ended. A block is final by the chain's own
-rule (no reorganisations); a chain that can reorganise needs another adapter. A watched
-transaction is a future that any number of attempts may await.
+Every node announces new blocks over WebSocket. The first announcement counts, and the
+block's receipts give the transactions' outcomes. Blocks are taken as final, so a chain
+that can reorganise needs another adapter. Each watched transaction has a future that
+any number of attempts may await.
 
-A node without WebSocket at the same address (geth uses another port), or without
-subscriptions, is polled for its height instead, which adds at most HEIGHT_POLL_S to the
-latency. Receipts are requested by block or, from nodes that do not support this (geth
-before 1.13, GoQuorum), one by one.
+A node without subscriptions or without WebSocket at the same address (geth uses another
+port) is polled instead, which adds at most HEIGHT_POLL_S to the latency. Receipts are
+requested per block, or one by one from nodes that lack that method (geth before 1.13,
+GoQuorum).
 """
 
 import asyncio
@@ -41,13 +39,13 @@ AGAIN_S = 0.2
 ANSWER_TIMEOUT_S = 0.5
 MISSES = 2
 FARTHER_S = 0.02
-"""Nodes whose quickest answers took so much longer than the nearest one's are far."""
+"""A node is far if its round-trip time exceeds the nearest node's by this much."""
 TRIPS = 3
-"""Answers of a node before anything is said of its distance: one may be late."""
+"""Number of round trips needed to judge a node's distance, since one may be slow."""
 ANSWER_S = 10.0
 POLL_S = 0.2
 STILL_S = 30.0  # how long to wait for a lagging node that makes no progress
-CATCH_UP_S_MAX = 120.0  # how long to wait in all
+CATCH_UP_S_MAX = 120.0  # the total time limit for a lagging node
 
 
 class RpcRefusal(BenchError):
@@ -60,13 +58,14 @@ class RpcRefusal(BenchError):
 
 
 class Batch(list[tuple[str, tuple[Any, ...]]]):
-    """Calls with their requests, which are made once however many ask; not to be
-    changed."""
+    """A list of JSON-RPC calls with request bodies that are built once and reused. It
+    must not be modified.
+    """
 
     def __init__(
         self, calls: Sequence[tuple[str, tuple[Any, ...]]], most: int = BATCH_MAX
     ) -> None:
-        """`most` in one request."""
+        """Split the calls into requests of at most `most` calls each."""
         super().__init__(calls)
         self.bodies = [
             [_request(n, *call) for n, call in enumerate(self[at : at + most])]
@@ -83,19 +82,20 @@ class Nodes:
         self._http = HttpClient(list(urls), client)
         self._out = [False] * len(self.urls)
         self._trips_s: list[list[float]] = [[] for _ in self.urls]
-        """The quickest answers of each."""
+        """The shortest round-trip times of each node."""
         self._heard_s = [float("-inf")] * len(self.urls)
         self._asked: Sequence[int] = range(len(self.urls))
 
     def only(self, numbers: Sequence[int]) -> "Nodes":
-        """The same nodes and connections, with `anywhere` limited to these nodes."""
+        """Return a view that shares connections, but limits `anywhere` to `numbers`."""
         found = copy(self)
         found._asked = numbers
         return found
 
     def apart(self) -> "Nodes":
-        """The same nodes and what is known of them, with connections of their own, to
-        be opened: whoever asks there waits in no line of this client."""
+        """Return a view that shares the nodes' health but has its own, unopened
+        connection pool, so that its requests do not queue behind this client's.
+        """
         found = copy(self)
         found._http = HttpClient(self.urls, self._client)
         return found
@@ -109,7 +109,7 @@ class Nodes:
         await self._http.close()
 
     def choose(self, home: int) -> int:
-        """The node to use: `home` or, if it is down or far away, another one."""
+        """Return the node `home`, or another one if that is down or far away."""
         count = len(self.urls)
         for offset in range(count):
             node = (home + offset) % count
@@ -118,8 +118,9 @@ class Nodes:
         return home % count
 
     def farther_s(self, node: int) -> float:
-        """How much longer its answers take than those of the nearest one that is up; 0
-        for all that are near."""
+        """Return the node's extra round-trip time over the nearest healthy node, or 0
+        if it is near.
+        """
         if not self._trips_s[node] or self._trips_s[node][-1] <= FARTHER_S:
             return 0.0
         known_s = [t[-1] if len(t) == TRIPS else 0.0 for t in self._trips_s]
@@ -128,7 +129,7 @@ class Nodes:
         return more_s if more_s > FARTHER_S else 0.0
 
     def note_trip(self, node: int, took_s: float) -> None:
-        """An answer of a node took so long."""
+        """Record a round-trip time of a node."""
         self._trips_s[node] = sorted([*self._trips_s[node], took_s])[:TRIPS]
 
     def leave_out(self, node: int) -> None:
@@ -141,18 +142,19 @@ class Nodes:
         self._out[node] = False
 
     def heard(self, node: int) -> None:
-        """The node has said something, so it is there."""
+        """Record a message from a node as a sign of life."""
         self._heard_s[node] = time.monotonic()
 
     def asked_in_s(self, node: int) -> float:
-        """When a node need be asked whether it is there; how far it is, must be known
-        first."""
+        """Return the seconds until a node's next health check. Checks are always due
+        until its round-trip time is known.
+        """
         if len(self._trips_s[node]) < TRIPS:
             return 0.0
         return self._heard_s[node] + CHECKED_EVERY_S - time.monotonic()
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
-        """One call to one node. Raises RequestFailed or RpcRefusal."""
+        """Call a method on one node. Raises RequestFailed or RpcRefusal."""
         request = _request(0, method, params)
         answer = await self._post(node, request)
         if not isinstance(answer, dict):
@@ -162,8 +164,9 @@ class Nodes:
     async def batch(
         self, node: int, calls: Sequence[tuple[str, tuple[Any, ...]]]
     ) -> list[Any]:
-        """Several calls in as few requests as the batch limit allows. Refused calls
-        appear as RpcRefusal in the list, not as exceptions."""
+        """Make several calls in as few requests as the batch limit allows. A refused
+        call appears as an RpcRefusal in the result instead of raising.
+        """
         results: list[Any] = []
         for body in (calls if isinstance(calls, Batch) else Batch(calls)).bodies:
             answers = await self._post(node, body)
@@ -178,8 +181,9 @@ class Nodes:
         return results
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
-        """Hand in signed transactions: for each None, or why it was refused, in lower
-        case. One alone goes without a batch, as from any wallet."""
+        """Submit signed transactions, and return None or the lower-case refusal for
+        each. A single transaction is sent without a batch, as a wallet would send it.
+        """
         try:
             if len(raws) == 1:
                 answers = [await self.call(node, SEND, *raws)]
@@ -190,7 +194,7 @@ class Nodes:
         return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
 
     async def anywhere(self, method: str, *params: Any) -> Any:
-        """One call to the first node that answers."""
+        """Call a method on the first node that responds."""
         broken: RequestFailed | None = None
         for node in self._asked:
             try:
@@ -200,7 +204,7 @@ class Nodes:
         raise BenchError(f"no node answers {method}: {broken}")
 
     async def _post(self, node: int, body: Any) -> Any:
-        """The answer; a busy node is asked again when it says."""
+        """Post a request and return the response body, honouring `Retry-After`."""
         request = self._http.request
         if (body[0] if isinstance(body, list) else body)["method"] == SEND:
             request = partial(request, is_write=True)
@@ -214,7 +218,7 @@ class Nodes:
             self.heard(node)
             if reply.retry_after_s is None:
                 break
-            # Not all at the same moment.
+            # The jitter keeps clients from retrying at the same moment.
             await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
         return reply.body
 
@@ -230,14 +234,14 @@ def _result(answer: dict[str, Any]) -> Any:
 
 
 class Health:
-    """Checks all nodes until closed, and reports dead ones to `Nodes`.
+    """A background health checker that marks nodes as up or down in `Nodes`.
 
-    Central rungs with several servers have a balancer with health checks; on a chain
-    this is the client's job. Nodes are checked with the same timing: once nothing was
-    heard of them for CHECKED_EVERY_S, sooner after a failure, and removed after MISSES
-    failures or at once when a customer's connection is refused. One successful check
-    restores a node. Who answers customers, or tells of blocks, need not be asked.
-    Without this, customers would keep running into dead nodes, and the measured
+    It does for a chain's client what the load balancer does in centralized topologies,
+    with the same timing. A node is checked after CHECKED_EVERY_S of silence, and sooner
+    after a failure. It is marked down after MISSES failures, or immediately when it
+    refuses a customer's connection. One successful check restores it.
+
+    Without these checks, customers would keep trying failed nodes, and the measured
     recovery time would be the client's instead of the chain's.
     """
 
@@ -271,7 +275,7 @@ class Health:
             await asyncio.sleep(AGAIN_S if misses else CHECKED_EVERY_S)
 
     async def _answers(self, node: int) -> bool:
-        """True if the node reports its height in time."""
+        """Return whether the node reports its height within the timeout."""
         began_s = time.monotonic()
         with suppress(RequestFailed, RpcRefusal, TimeoutError):
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
@@ -282,11 +286,11 @@ class Health:
 
 
 async def newest_height(nodes: Nodes, seen: int = 0) -> int:
-    """The highest block that any node shows now, or `seen` if that is higher.
+    """Return the highest height that any node reports, and at least `seen`.
 
-    A block that one node has shown is final, but a slow or restarted node may not have
-    it yet. Audits and reads of recent state therefore use this height, and only nodes
-    that have it.
+    A block that one node has reported is final, but a slow or restarted node may not
+    have it yet. Audits and reads of recent state therefore use this height, and only
+    nodes that have reached it.
     """
     found = await asyncio.gather(
         *(_height(nodes, node) for node in range(len(nodes.urls)))
@@ -298,8 +302,9 @@ async def newest_height(nodes: Nodes, seen: int = 0) -> int:
 
 
 async def behind(nodes: Nodes, node: int, height: int) -> str | None:
-    """Wait until a node has a block: None once it does, else what it reports instead,
-    as words after its name."""
+    """Wait for a node to reach a height. Return None on success, or else a phrase that
+    describes the problem and follows the node's name in messages.
+    """
     best, problem = -1, ""
     began_s = moved_s = time.monotonic()
     while True:
@@ -320,8 +325,9 @@ async def behind(nodes: Nodes, node: int, height: int) -> str | None:
 
 
 async def all_reach(nodes: Nodes, height: int) -> None:
-    """Wait until every responding node has a block, or no longer makes progress:
-    customers are spread over all of them."""
+    """Wait until every responding node has reached a height or stalled, because
+    customers are spread over all nodes.
+    """
 
     async def one(node: int) -> None:
         if isinstance(await _height(nodes, node), int):
@@ -331,7 +337,7 @@ async def all_reach(nodes: Nodes, height: int) -> None:
 
 
 async def _height(nodes: Nodes, node: int) -> int | str:
-    """The newest block of one node, or why it is not known."""
+    """Return a node's height, or the error text if it does not report one."""
     try:
         async with asyncio.timeout(ANSWER_S):
             return int(await nodes.call(node, "eth_blockNumber"), 16)
@@ -346,8 +352,10 @@ HEIGHT_POLL_S = 0.02
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
-WOKEN_TOGETHER = 3  # each costs the load generator some tenths of a millisecond
-WAKING_NS = 100_000_000  # for all of a block: by then a busy chain has made the next
+# Sessions woken per loop iteration. Each costs some tenths of a millisecond.
+WOKEN_TOGETHER = 3
+# The time limit for waking a block's sessions; by then a busy chain has a new block.
+WAKING_NS = 100_000_000
 METHOD_NOT_FOUND = -32601
 # Timeout for reading a block from one node while others are available: doubled after
 # every timeout, until a block was read.
@@ -366,7 +374,7 @@ class FinalTransaction:
 
 
 class Watcher:
-    """Follows the chain on all its nodes at once."""
+    """A follower of all nodes that resolves a future for each final transaction."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
@@ -411,7 +419,7 @@ class Watcher:
             future.cancel()
 
     def expect(self, digest: str) -> asyncio.Future[FinalTransaction]:
-        """The future of a transaction, created at the first call for it."""
+        """Return the future for a transaction's receipt, creating it on first use."""
         future = self._expected.get(digest)
         if future is None:
             future = asyncio.get_running_loop().create_future()
@@ -419,7 +427,7 @@ class Watcher:
         return future
 
     def forget(self, digest: str) -> None:
-        """Nobody asks for this transaction again: its receipt need not be kept."""
+        """Drop a transaction's future and receipt once they are no longer needed."""
         self._expected.pop(digest, None)
 
     async def look_up(self, node: int, digest: str) -> bool:
@@ -445,7 +453,7 @@ class Watcher:
             await asyncio.sleep(RECONNECT_S)
 
     async def _dial(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
-        """A WebSocket connection; None from a node that refuses WebSockets."""
+        """Open a WebSocket, or return None if the node does not support it."""
         assert self._session is not None
         try:
             return await self._session.ws_connect(
@@ -492,7 +500,8 @@ class Watcher:
         if number <= self.height:
             return
         if farther_s := self._nodes.farther_s(node):
-            # The receipts come sooner from a near node, which has the block by then.
+            # Give a nearer node time to announce the block, as its receipts arrive
+            # sooner.
             await asyncio.sleep(farther_s)
         while self.height < number:
             async with self._lock:
@@ -502,13 +511,15 @@ class Watcher:
                 block, receipts = await self._read(node, head, height)
                 self.height, final_ns = height, time.monotonic_ns()
                 self._note(node, block, len(receipts), final_ns, seen_ns)
-            # The next block's shoppers must not be charged for this time.
+            # This runs outside the lock, so that it does not delay the next block.
             await self._tell(receipts, final_ns)
 
     async def _read(
         self, node: int, head: dict[str, Any], height: int
     ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-        """A block and its receipts; TimeoutError where another node may do better."""
+        """Return a block and its receipts. Raises TimeoutError if this node is slow and
+        there are others.
+        """
         is_head = height == int(head["number"], 16)
         alone = len(self._nodes.urls) == 1
         try:
@@ -522,10 +533,12 @@ class Watcher:
         return block, receipts
 
     async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
-        """Wake a block's shoppers, a few at a time and all with the same `final_ns`.
-        All at once they would keep whoever is due meanwhile from coming on time. After
-        WAKING_NS the rest is woken: a loop that turns a hundred times a second would
-        else let no chain sell more than 300 orders."""
+        """Wake the sessions that await a block, in small groups with one `final_ns`.
+
+        Waking all together would delay other sessions that are due. After WAKING_NS the
+        rest are woken without pauses; otherwise a loop with 100 iterations per second
+        would cap any chain at 300 orders/s.
+        """
         for count, receipt in enumerate(receipts):
             is_pause = count and not count % WOKEN_TOGETHER
             if is_pause and time.monotonic_ns() < final_ns + WAKING_NS:
@@ -533,7 +546,7 @@ class Watcher:
             self._resolve(receipt, final_ns)
 
     async def _receipts(self, node: int, number: str) -> list[dict[str, Any]]:
-        """All receipts of a block, in one call if the node supports it."""
+        """Return all receipts of a block, in one call if the node supports it."""
         if node not in self._one_by_one:
             try:
                 found = await self._nodes.call(node, "eth_getBlockReceipts", number)
