@@ -1,23 +1,21 @@
-"""What the kernel can do to one component, and tell of it: its packets and its fsyncs.
+"""Drops and counts a component's packets, and counts its fsyncs, in the kernel.
 
     with Cgroups.claim() as cgroups:      # around the target's start and stop
         cgroups.isolate("node1")
         cgroups.heal()
 
-Supervisors place each component in its own cgroup if CHANDLERY_CGROUP names a cgroup2
-folder. All components of a local target communicate over loopback, so isolating one
-means recognising its packets: an eBPF program of a few instructions, assembled here
-and verified by the kernel, drops or counts those of one cgroup only, from all its
-processes and sockets, including new ones. A partition is like a pulled cable: nothing
-is answered or refused. Not supported: delay (see `injector.Relays`), and IPv6.
+Supervisors put each component in its own cgroup if CHANDLERY_CGROUP names a cgroup2
+folder. All components of a local target communicate over loopback, so a small eBPF
+program, assembled here, drops or counts the packets of all sockets in one cgroup. A
+partition acts like a pulled cable: nothing is answered or refused. Delay (see
+`injector.Relays`) and IPv6 are not supported.
 
-Fsyncs are counted by tracepoints. Durability is only real if a server waits for the
-disk, which this makes visible: fsync(2) and fdatasync(2) of every process in a cgroup
-are counted exactly, without stopping it. Not counted: files opened with O_SYNC or
-O_DSYNC, sync_file_range(2), msync(2).
+Tracepoints count every fsync(2) and fdatasync(2) in a cgroup without stopping the
+process, which shows whether a server really waits for the disk. Writes with O_SYNC or
+O_DSYNC, sync_file_range(2) and msync(2) are not counted.
 
-All of it needs root and cgroup2, but no tool or kernel module; `no_cgroups` and
-`no_fsyncs` say what is missing.
+Both features need root and cgroup2, but no tool or kernel module. `no_cgroups` and
+`no_fsyncs` report what is missing.
 
 Source: bpf(2); Linux Documentation/bpf/standardization/instruction-set.rst and
 include/uapi/linux/bpf.h (numbers of commands, helpers, program and attach types);
@@ -111,12 +109,13 @@ def _call(helper: int) -> bytes:
 
 EXIT = _instruction(0x95)
 DROP, PASS = _move(R0, 0) + EXIT, _move(R0, 1) + EXIT
-STEP = 8  # bytes of an instruction
+STEP = 8  # bytes per eBPF instruction
 
 
 def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> bytes:
-    """Drop this share of the packets; with `ports`, only of those that have one of
-    them at the offset `at`."""
+    """Return an eBPF program that drops a fraction of the packets. With `ports`, it
+    affects only packets that have one of those ports at byte offset `at`.
+    """
     if len(ports) > PORTS_MAX:
         raise ValueError(f"at most {PORTS_MAX} ports in one filter")
     chance = DROP
@@ -132,7 +131,7 @@ def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> 
 
 
 def _port_match(ports: Sequence[int], at: int) -> bytes:
-    """Fall through unless the packet has one of the ports; then jump over two."""
+    """Return eBPF code that skips the next two instructions if a port matches."""
     load = (
         _move(R2, at)
         + _copy(R3, FRAME)
@@ -151,7 +150,7 @@ def _port_match(ports: Sequence[int], at: int) -> bytes:
 
 
 def count_program(counter: int) -> bytes:
-    """Add each packet's length to the map's counter, and let it pass."""
+    """Return an eBPF program that adds each packet's length to a counter map."""
     return (
         _instruction(0x61, R6, R1)  # the length is the first field of the context
         + _instruction(0x62, FRAME, offset=-4)
@@ -189,12 +188,12 @@ def load(program: bytes) -> int:
 
 
 def make_counter() -> int:
-    """A map with one 64-bit counter; returns its descriptor."""
+    """Create an eBPF map with one 64-bit counter, and return its descriptor."""
     return _bpf(MAP_CREATE, struct.pack("<IIII", MAP_TYPE_ARRAY, 4, 8, 1))
 
 
 def read_counter(counter: int) -> int:
-    """The counter in a map made by `make_counter`."""
+    """Return the value of a counter that `make_counter` created."""
     key = ctypes.create_string_buffer(4)
     value = ctypes.create_string_buffer(8)
     where = (ctypes.addressof(key), ctypes.addressof(value))
@@ -229,7 +228,7 @@ def _bpf(
 
 
 def _syscall(number: int | None, *arguments: Any) -> tuple[int, int]:
-    """Its result, and the error's number."""
+    """Make a system call and return its result and errno."""
     libc = ctypes.CDLL(None, use_errno=True)
     return int(libc.syscall(number, *arguments)), ctypes.get_errno()
 
@@ -253,8 +252,8 @@ class _Attached:
 class Cgroups:
     """A cgroup2 folder with one cgroup per component of a target.
 
-    Use `with Cgroups.claim() as cgroups:` around the target's start and stop; meanwhile
-    the environment variable tells the target's supervisor the folder.
+    Use `with Cgroups.claim() as cgroups:` around the target's start and stop. Inside
+    the block, CHANDLERY_CGROUP passes the folder to the target's supervisor.
     """
 
     method = "kernel"
@@ -302,7 +301,7 @@ class Cgroups:
         self._open.clear()
 
     def path(self, component: str) -> Path:
-        """The component's cgroup; BenchError if its supervisor created none."""
+        """Return a component's cgroup, or raise BenchError if it has none."""
         path = self.folder / component
         if not path.is_dir():
             raise BenchError(
@@ -346,7 +345,7 @@ class Cgroups:
                 self._counters[component] = (counter, attached)
 
     def sent_bytes(self) -> dict[str, int]:
-        """Bytes sent since `count`, by component, including packet headers."""
+        """Return the bytes that each component sent since `count`, with headers."""
         return {
             name: read_counter(counter) for name, (counter, _) in self._counters.items()
         }
@@ -366,7 +365,7 @@ class Cgroups:
 
 
 def no_cgroups() -> str | None:
-    """Why cgroup filters are not available here; None if they are."""
+    """Return why cgroup filters are unavailable, or None if they are available."""
     if os.geteuid() != 0:
         return "cutting links in the kernel needs root"
     root = _mount()
@@ -382,7 +381,7 @@ def no_cgroups() -> str | None:
 
 
 def _mount() -> Path | None:
-    """Where cgroup2 is mounted."""
+    """Return the mount point of cgroup2, or None."""
     try:
         lines = Path("/proc/self/mounts").read_text().splitlines()
     except OSError:
@@ -410,7 +409,7 @@ def _remove(folder: Path) -> None:
 
 
 class FsyncCounter:
-    """Counts from its creation until `close`, per component."""
+    """A counter of each component's fsync calls, active until `close`."""
 
     def __init__(self, cgroups: Mapping[str, Path]) -> None:
         """`cgroups` maps components to their cgroup2 folders. Check `no_fsyncs`
@@ -425,7 +424,7 @@ class FsyncCounter:
             raise
 
     def read(self) -> dict[str, int]:
-        """Calls so far, by component."""
+        """Return the number of fsync calls so far, by component."""
         return {
             name: sum(
                 struct.unpack("<Q", os.read(counter, 8))[0] for counter in counters
@@ -452,7 +451,7 @@ class FsyncCounter:
 
 
 def no_fsyncs() -> str | None:
-    """Why fsyncs cannot be counted here; None if they can be."""
+    """Return why fsyncs cannot be counted on this machine, or None if they can."""
     why = no_cgroups()
     if why is not None:
         return f"counting fsyncs takes cgroups: {why}"
@@ -467,7 +466,7 @@ def no_fsyncs() -> str | None:
 
 @cache
 def _tracepoints() -> tuple[int, ...]:
-    """The kernel's ids of the tracepoints at the entry of both calls."""
+    """Return the kernel's tracepoint ids for entering fsync and fdatasync."""
     files = [f"sys_enter_{call}/id" for call in CALLS]
     events = MOUNTED / "events" / "syscalls"
     if events.is_dir():

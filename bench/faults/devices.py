@@ -1,23 +1,20 @@
-"""Disks that fail or fill up, and wrong clocks, for the processes of one component.
+"""Injects fsync errors, full disks and clock offsets into one component.
 
-While strace is attached (`FsyncErrors`), every fsync of a component's processes returns
-EIO, as after a failed write. Data written before stays in the page cache, so a program
-that trusts a later successful fsync loses data, as on a real disk (PostgreSQL's
-"fsyncgate", 2018).
+`FsyncErrors` attaches strace, which makes every fsync return EIO. Earlier writes stay
+in the page cache, so a program that trusts a later successful fsync loses data, as on a
+real disk (PostgreSQL's "fsyncgate", 2018).
 
-A node's folder can be moved onto an in-memory file system of fixed size before the node
-starts (`SmallDisk`); a ballast file then takes the remaining space, and the node gets
-ENOSPC. Needs root (mount). The data survive kill -9 of the node but not a reboot.
+`SmallDisk` moves a node's folder onto a small tmpfs before the node starts. A ballast
+file can then take the remaining space, so that the node gets ENOSPC. Mounting needs
+root. The data survives kill -9 of the node, but not a reboot.
 
-All Linux processes share the machine's wall clock: time namespaces shift only the other
-clocks, and the C library reads it without a system call that could be intercepted. So a
-small library (`preload.c`, compiled here) is preloaded into the target's processes
-(`Clocks`) and overrides the C library's functions. Monotonic clocks are unaffected,
-and with them timers and sleeps. Programs that do not use the C library (etcd) keep the
-right time.
+`Clocks` preloads a small library (`preload.c`, compiled here) that overrides the C
+library's wall clock. Time namespaces cannot shift that clock, and reading it makes no
+system call that could be intercepted. Monotonic clocks, timers and sleeps are
+unaffected, as are programs that do not use the C library (etcd).
 
-A traced process runs slower, and fsync on a disk in memory costs nothing: no figures of
-performance may be taken from either.
+Do not measure performance under strace, which slows processes, or on tmpfs, where fsync
+is free.
 
 Source: strace(1), "Tampering"; ld.so(8), LD_PRELOAD.
 """
@@ -54,7 +51,7 @@ COMPILE_TIMEOUT_S = 60
 
 
 class FsyncErrors:
-    """fsync errors for the process tree of one component, until undone."""
+    """An strace process that fails every fsync of one component until detached."""
 
     def __init__(self, strace: asyncio.subprocess.Process) -> None:
         self._strace = strace
@@ -124,8 +121,9 @@ class FsyncErrors:
 
 
 def family_of(roots: Sequence[int]) -> list[int]:
-    """The living processes among these, and all their descendants; BenchError if there
-    are none."""
+    """Return the ids of the running processes in `roots` and their descendants. Raises
+    BenchError if there are none.
+    """
     found: dict[int, None] = {}
     for pid in roots:
         with suppress(psutil.NoSuchProcess):
@@ -137,7 +135,7 @@ def family_of(roots: Sequence[int]) -> list[int]:
 
 
 def no_strace() -> str | None:
-    """Why fsync errors are not possible here; None if they are."""
+    """Return why fsync errors cannot be injected here, or None if they can."""
     if not sys.platform.startswith("linux") or shutil.which("strace") is None:
         return "there is no `strace` here"
     with suppress(OSError, ValueError):
@@ -147,7 +145,7 @@ def no_strace() -> str | None:
 
 
 class SmallDisk:
-    """One mounted folder."""
+    """A folder on a small tmpfs that can be filled on demand."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -180,7 +178,7 @@ class SmallDisk:
             return ballast.tell()
 
     def free(self) -> None:
-        """Release the space."""
+        """Delete the ballast file to free the disk's space."""
         (self.folder / BALLAST).unlink(missing_ok=True)
 
     def remove(self) -> None:
@@ -189,7 +187,7 @@ class SmallDisk:
 
 
 def no_disks() -> str | None:
-    """Why small disks are not available here; None if they are."""
+    """Return why small disks are unavailable, or None if they are available."""
     if os.geteuid() != 0:
         return "a small disk needs root (mount)"
     if shutil.which("mount") is None:
@@ -198,8 +196,7 @@ def no_disks() -> str | None:
 
 
 def compiled(source: Path, folder: Path) -> Path:
-    """A library to preload, compiled into a folder that the processes can read;
-    BenchError on failure."""
+    """Compile a preload library into `folder`, or raise BenchError."""
     library = folder / f"{source.stem}.so"
     words = ["cc", "-shared", "-fPIC", "-O2", "-o", str(library), str(source), "-ldl"]
     made = subprocess.run(
@@ -212,10 +209,10 @@ def compiled(source: Path, folder: Path) -> Path:
 
 
 class Clocks:
-    """The clocks of processes that are started with `environment`."""
+    """Adjustable wall clocks for the processes started with `environment`."""
 
     def __init__(self, folder: Path) -> None:
-        """Compile into a folder that the processes can read; BenchError on failure."""
+        """Compile the clock library into a folder that the processes can read."""
         library = compiled(PRELOAD, folder)
         self._table = folder / "clocks"
         self.set_right()
@@ -245,8 +242,9 @@ class Clocks:
 
 
 def no_clocks() -> str | None:
-    """Why no library can be preloaded here, to change clocks or to put sites apart;
-    None if one can."""
+    """Return why no library can be preloaded, or None if one can. Clock offsets and
+    emulated sites both need preloading.
+    """
     if not sys.platform.startswith("linux"):
         return "it takes Linux"
     if shutil.which("cc") is None:

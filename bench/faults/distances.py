@@ -1,20 +1,21 @@
-"""Puts the components of a target, and its customers, into places that are apart.
+"""Emulates the network delay between the sites of a target and its customers.
 
     distances = await Distances.open(folder, sites, placement.site_of)
     ...                                   # start the target with distances.environment
     away = await distances.entrances(descriptor, site)
-    distances.spread()                    # from now on every byte takes its way
+    distances.spread()                    # turn the delays on
 
-All run on this machine, and no privileges are needed: a library that is preloaded into
-the target's processes (`distances.c`) leads each connection between two sites through
-their relay, whichever program makes it. Customers dial relays of their own. Connections
-within a site are left alone. Until `spread` nobody is far, so that a target starts and
-is provisioned as quickly as ever.
+Everything runs on this machine without privileges. A preloaded library (`distances.c`)
+redirects each connection between two sites through a relay, and customers dial their
+own relays. Connections within a site are untouched. There is no delay until `spread`,
+so startup and provisioning run at full speed.
 
-Where a network namespace can be made, relays lead on through links of real packets
-(`Wires`); elsewhere they hold bytes back, which shows less (`TcpRelay`).
-Only TCP has a length, so names are resolved at once. Edges are told their relays by
-name, since an nginx without the C library's `connect` may be installed.
+If a network namespace can be created, relays forward over links that delay real
+packets (`Wires`). Otherwise they delay the byte stream (`TcpRelay`), which is less
+realistic.
+
+Only TCP is delayed, not DNS. Edge servers are configured with their relays explicitly,
+because the installed nginx may not use the C library's `connect`.
 """
 
 import mmap
@@ -49,7 +50,7 @@ class _Address(Structure):
 
 
 class _Table(Structure):
-    """As in `distances.c`."""
+    """The shared-memory table, with the same layout as in `distances.c`."""
 
     _fields_ = (
         ("components", _Component * 128),
@@ -61,7 +62,7 @@ class _Table(Structure):
 
 
 class Distances:
-    """The ways between all sites of one target."""
+    """The emulated network links between all sites of one target."""
 
     def __init__(
         self,
@@ -75,7 +76,7 @@ class Distances:
         self.relays = Relays(wires)
         self.method = self.relays.method
         self.origin: tuple[str, int] | None = None
-        """Where edges of a shop find its balancer."""
+        """The address of the load balancer to which the edge servers forward."""
         self._entrances: dict[int, Descriptor] = {}
         self._table: _Table
 
@@ -88,12 +89,13 @@ class Distances:
         *,
         tries_wires: bool = True,
     ) -> "Distances":
-        """Relays for every pair of sites, and what a target needs to find them, in a
-        folder that its processes can read; BenchError where that is not possible."""
+        """Start a relay for every pair of sites, and write the routing table into a
+        folder that the target can read. Raises BenchError if that is not possible.
+        """
         if (why := no_clocks()) is not None:
             raise BenchError(f"sites cannot be put apart here: {why}")
         wires = None
-        with suppress(OSError):  # the report says that bytes were held back instead
+        with suppress(OSError):  # fall back to byte relays, which the report states
             wires = await Wires.open() if tries_wires else None
         found = cls(sites, site_of, wires)
         try:
@@ -127,14 +129,14 @@ class Distances:
         }
 
     def _origins(self) -> Iterator[str]:
-        """The relay of each edge that is not where the balancer is."""
+        """Yield the relay address of each edge that is not at the balancer's site."""
         for name, site in self.site_of.items():
             centre = self.site_of.get(BALANCER, site)
             if name.startswith(EDGE) and site != centre:
                 yield f"{name}={LOOPBACK}:{self._table.relays[site][centre]}"
 
     def _wanted_from(self, port: int) -> tuple[str, int] | None:
-        """Where a connection from this port was to go; each is noted anew."""
+        """Return and clear the original destination of the connection from `port`."""
         wanted = self._table.wanted[port]
         if not wanted.port:
             return self.origin
@@ -144,7 +146,7 @@ class Distances:
         return place
 
     async def entrances(self, descriptor: Descriptor, site: int) -> Descriptor:
-        """The same target as customers of a site reach it, nearest endpoints first."""
+        """Return the descriptor for one site's customers, nearest endpoints first."""
         if site in self._entrances:
             return self._entrances[site]
         order = by_distance(self.sites, site)
@@ -167,11 +169,11 @@ class Distances:
         return self._entrances[site]
 
     def gather(self) -> None:
-        """Nobody is far."""
+        """Remove the delay from every link."""
         self.relays.lengthen(lambda _source, _target: 0.0)
 
     def spread(self) -> None:
-        """From now on all links have their length."""
+        """Give every link the one-way delay between its two sites."""
         ways = {
             (here, there.name): ms / 2000
             for one in self.sites
@@ -184,7 +186,7 @@ class Distances:
 
     @property
     def places(self) -> Places:
-        """What faults need to know of them."""
+        """The sites, with their relays and components, for the fault injector."""
         stands = {site.name: list[str]() for site in self.sites}
         for name, site in self.site_of.items():
             stands[self.sites[site].name].append(name)

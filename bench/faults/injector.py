@@ -1,15 +1,15 @@
-"""Injects faults: one on one component, begun and ended when the caller says.
+"""Injects one fault at a time into a component, and undoes it on request.
 
     injector = FaultInjector(control, descriptor, running.equipment)
     method = await injector.begin("partition", "node1")
     await injector.end()
 
-Used for a scenario's faults, the matrix of single points of failure and the lab's
-lessons. Processes are controlled through the target's supervisor, links by the kernel
-if components have cgroups, else by relays; these, small disks and clocks were prepared
-before the target's start (`Launcher`). A `split` separates the named components, joined
-by "+", from all others. Faults that are not possible here raise NotRun with the reason;
-`chandlery bench faults` lists all of them beforehand.
+Scenarios, the matrix of single points of failure and the lab all use this module.
+Process faults go through the target's supervisor. Network faults use the kernel if
+components have cgroups, and relays otherwise. `Launcher` prepares these, the small
+disks and the clocks before the target starts. A `split` separates the named components,
+joined by "+", from all others. An unsupported fault raises NotRun with the reason;
+`chandlery bench faults` lists what this machine supports.
 """
 
 import argparse
@@ -53,14 +53,16 @@ CLOCK_OFFSET = "clock-offset"
 KINDS = (*PROCESS_FAULTS, *LINK_FAULTS, DISK_FULL, FSYNC_ERROR, CLOCK_OFFSET)
 """The kinds of faults that `chandlery bench spof` may inject."""
 DELAY_S = 0.1
-CLOCK_OFFSET_S = 60.0  # ahead: more than any validator tolerates
+CLOCK_OFFSET_S = 60.0  # further ahead than any validator tolerates
 LOSS_SHARE = 0.2
 POLL_S = 0.1
 RUNNING_TIMEOUT_S = 90.0
-CRASH_RESTART_S = 1.0  # as a service manager starts again what crashed
+CRASH_RESTART_S = 1.0  # the restart delay, as under a service manager
 CUT = LinkConditions(cut=True)
 LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
-"""What it does to a link, forth and back; None if it does not concern that one."""
+"""A function that returns a link's conditions in each direction under a fault, or None
+if the fault does not affect the link.
+"""
 
 
 class NotRun(BenchError):
@@ -90,8 +92,10 @@ class Relays:
         *,
         is_far: bool = True,
     ) -> int:
-        """Create a relay for one link; returns the port that `source` must dial
-        instead. `find` as in `TcpRelay`. What is not far needs no wire."""
+        """Create a relay for one link, and return the port that `source` must dial.
+
+        `find` is passed to `TcpRelay`. Only far links use packet-level emulation.
+        """
         make = self._wires.relay if self._wires is not None and is_far else TcpRelay
         relay = make(f"{source}>{target}", host, port, find)
         await relay.start()
@@ -99,7 +103,7 @@ class Relays:
         return relay.port
 
     def dialled(self, links: Sequence[Link]) -> tuple[Link, ...]:
-        """These links by what is dialled now: their relays."""
+        """Return the links with their relays' addresses in place of the real ones."""
         relays = (self._by_link[link.source, link.target] for link in links)
         return tuple(
             replace(link, address=f"{LOOPBACK}:{relay.port}")
@@ -107,19 +111,20 @@ class Relays:
         )
 
     def between(self, one: str, other: str) -> list[TcpRelay]:
-        """The relays of a pair, whichever side dials."""
+        """Return the relays between two components, in both directions."""
         pairs = ((one, other), (other, one))
         return [self._by_link[pair] for pair in pairs if pair in self._by_link]
 
     def split(self, side: set[str], by: object = None) -> int:
-        """Cut every link between these components and all others; returns their
-        number. `by` is whoever may `heal` this alone."""
+        """Cut every link between `side` and the other components, and return how many
+        were cut. `by` identifies the fault's owner for `heal`.
+        """
         return self._apply(
             by, lambda *ends: (CUT, CUT) if len(side.intersection(ends)) == 1 else None
         )
 
     def silence(self, component: str, by: object = None) -> int:
-        """One-way cut: nothing that the component sends arrives."""
+        """Drop everything that a component sends, but nothing that it receives."""
         ways = {True: (CUT, FAIR), False: (FAIR, CUT)}
         return self._apply(
             by, lambda *ends: ways[ends[0] == component] if component in ends else None
@@ -134,18 +139,17 @@ class Relays:
         )
 
     def lengthen(self, way_s: Callable[[str, str], float]) -> None:
-        """Give every link its length, whatever its conditions."""
+        """Set each link's base one-way delay, which is independent of faults."""
         for link, relay in self._by_link.items():
             relay.forth.way_s = relay.back.way_s = way_s(*link)
 
     def heal(self, by: object = None) -> None:
-        """Restore normal conditions on all links, or end only what was done `by`
-        one."""
+        """Undo the faults whose owner is `by`, or by default all faults."""
         self._faults = [one for one in self._faults if by not in (None, one[0])]
         self._settle()
 
     async def stop(self) -> None:
-        """Close all."""
+        """Close all relays and packet links."""
         await asyncio.gather(*(relay.stop() for relay in self._by_link.values()))
         if (wires := self._wires) is not None:
             self._wires = None
@@ -166,19 +170,21 @@ class Relays:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """A target in several places: the relays between them, and the components of each.
-    A place can be broken like a component."""
+    """The sites of a target, with their components and the relays between them. A fault
+    can hit a whole site.
+    """
 
     relays: Relays
     components: Mapping[str, Sequence[str]]
     faults: list[tuple[str, str]] = field(default_factory=list)
-    """What is broken at this moment: the kind of fault, and the place."""
+    """The active site faults, as pairs of fault kind and site name."""
 
 
 @dataclass(slots=True)
 class Equipment:
-    """What was prepared before the target's start. Link faults need cgroups or relays;
-    `places` are there where the target stands in several."""
+    """The fault-injection tools that were set up before the target started. Network
+    faults need cgroups or relays; `places` is set if the target has several sites.
+    """
 
     relays: Relays | None = None
     disks: dict[str, SmallDisk] = field(default_factory=dict)
@@ -209,8 +215,7 @@ class FaultInjector:
         self._broken: FsyncErrors | None = None
 
     def method(self, kind: str) -> str:
-        """The method for this kind of fault; NotRun with the reason if there is
-        none."""
+        """Return the injection method for a kind of fault, or raise NotRun."""
         equipment = self._equipment
         if kind in PROCESS_FAULTS:
             return "supervisor"
@@ -253,7 +258,7 @@ class FaultInjector:
         return method
 
     async def end(self) -> None:
-        """Undo it, and wait until the supervisor reports every component as running."""
+        """Undo the fault and wait until every component is running."""
         if self._under_way is not None:
             await self.undo()
             await self.running()
@@ -273,17 +278,17 @@ class FaultInjector:
                 await self._undo(kind, name)
 
     def _places_with(self, name: str) -> Places | None:
-        """Where it is the name of a place; None for that of a component."""
+        """Return the target's sites if `name` is a site, or None for a component."""
         places = self._equipment.places
         return places if places is not None and name in places.components else None
 
     async def _undo(self, kind: str, component: str) -> None:
         if kind == "crash":
-            return  # whatever watches the process has started it again
+            return  # the process has already been restarted automatically
         if kind == "pause":
             await self._control.resume(component)
         elif kind == "kill":
-            # It may exceed the request timeout; the component's state shows the result.
+            # A restart may outlast the request timeout; `running` checks the result.
             with suppress(ControlError):
                 await self._control.restart(component)
         elif kind == DISK_FULL:
@@ -301,7 +306,7 @@ class FaultInjector:
     async def _begin(self, kind: str, component: str, method: str) -> None:
         control, equipment = self._control, self._equipment
         if kind == "kill":
-            # It stays down until `end`: an immediate restart would hide the effect.
+            # The component stays down until `end`, as a restart would hide the effect.
             await control.kill(component, -1)
         elif kind == "crash":
             await crash(control, component)
@@ -331,8 +336,7 @@ class FaultInjector:
         raise NotRun(f"'{component}' has no process now")
 
     async def _mend(self, component: str) -> None:
-        """Let fsync succeed again, and restart processes that the errors ended for
-        good."""
+        """Stop the fsync errors, and restart the component if they killed it."""
         broken, self._broken = self._broken, None
         assert broken is not None, "it was broken before"
         await broken.mend()
@@ -380,7 +384,7 @@ class FaultInjector:
 
 
 def _method_of(places: Places, kind: str) -> str:
-    """How a whole place is broken."""
+    """Return the method for injecting a fault into a whole site."""
     if kind in PROCESS_FAULTS:
         return "supervisor"
     if kind in LINK_FAULTS:
@@ -389,7 +393,7 @@ def _method_of(places: Places, kind: str) -> str:
 
 
 def _parts(places: Places | None, name: str) -> Sequence[str]:
-    """What stands in a place; else the component of this name."""
+    """Return the components of the site `name`, or else the component itself."""
     return [name] if places is None else places.components[name] or [name]
 
 
@@ -408,8 +412,9 @@ def _worsen(relays: Relays, kind: str, component: str, by: object) -> None:
 
 
 async def crash(control: Control, component: str) -> str:
-    """kill -9 of a component's server program while its machine lives on: a database's
-    own agent, or the supervisor, starts it again. Returns who does."""
+    """Kill a component's server process but not its machine, so that the database agent
+    or the supervisor restarts it. Return a description of the restart.
+    """
     states = await control.components()
     if any(s.name == component and s.role == "database" for s in states):
         await control.request("kill", component=component, process="postgres")
@@ -423,8 +428,9 @@ SIMULATED = "not on a real process; `chandlery simulate` makes it on whole nodes
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """One kind of fault (or measurement): its targets and method; `why_not` if it is
-    not available here."""
+    """One kind of fault or measurement, with its targets and method. `why_not` is set
+    if this machine does not support it.
+    """
 
     name: str
     on: str
@@ -432,7 +438,7 @@ class Capability:
     why_not: str | None = None
 
     def as_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the fields as a dictionary."""
         return asdict(self)
 
 
@@ -484,7 +490,7 @@ def capabilities() -> list[Capability]:
 
 
 def lines() -> list[str]:
-    """The capabilities as a table for a terminal."""
+    """Return the capabilities as the lines of a terminal table."""
     rows = [["fault", "on", "here", "by, or why not"]]
     for item in capabilities():
         here = "no" if item.why_not is not None else "yes"

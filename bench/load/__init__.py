@@ -1,1 +1,1 @@
-"""The load generator: scheduled visits, patience and retries, lag measurement."""
+"""The load generator: scheduled sessions, timeouts, retries and lag measurement."""

@@ -1,32 +1,27 @@
-"""Runs a schedule of visits against an adapter, and records every operation.
+"""Runs a schedule of sessions against an adapter, and records every operation.
 
-Sessions arrive on schedule whatever the target does (open model); steps within a
-session wait for the previous answer (closed). Latency counts from the intended start,
-so a stalled target is charged for every customer who arrived meanwhile. A customer
-whose patience ends leaves, and the operation is `unknown` if any of its requests may
-have had an effect. Retries use the same key and happen only as the scenario allows.
+Sessions arrive on schedule whatever the target does (open loop), and each step of a
+session waits for the previous response (closed loop). Latency counts from the intended
+start, so a stall affects every customer who arrived during it. A customer gives up
+after `patience_ms`; the operation is then `unknown` if any request may have had an
+effect. Retries reuse the idempotency key and follow the scenario's rule.
 
 The generator never slows its arrivals for a slow target. It drops sessions only beyond
-SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many. It also watches itself:
-a task that wakes every few milliseconds shows stalls of the event loop (a slow
-callback, garbage collection, a machine without a free core) even if no operation was
-due.
+SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many. A task that wakes every
+few milliseconds measures stalls of its own event loop.
 
-Event loops count timers in whole milliseconds and may fire early, and both would
-distort latencies. Here one kernel timer (timerfd, Linux), armed for the earliest
-waiter, wakes the loop through a file descriptor. On other systems asyncio's sleep is
-used, and the generator's lag shows its inaccuracy.
+Event loops round timers to milliseconds and may fire early, which would distort
+latencies. On Linux, one timerfd armed for the earliest waiter wakes the loop instead.
+Other systems use asyncio's sleep, whose error shows in the generator's lag.
 
-A generator that waits for a core would measure its own wait. During the load it uses
-the best available policy: real-time round robin (needs privileges), else a short
-scheduling slice (any user, Linux 6.12 and later), else the default. It needs a few per
-cent of a core, which a validity gate checks.
+Waiting for a core would also distort latencies, so the generator uses the best
+available scheduling policy: real-time round robin (needs privileges), a short time
+slice (Linux 6.12 and later), or the default. A validity gate checks its CPU use.
 
-Before all that, `calibrate` measures the client itself against a server that answers at
-once: requests per CPU second, and the lowest latency. Target latencies near it are the
-client's own, and a load near the highest rate would measure the client. Both are
-printed with every run. The server is this module as a program: it listens on a free
-loopback port, prints it, and answers until its standard input ends.
+`calibrate` measures the client's requests per CPU second and its minimum latency
+against a server that responds immediately. Results near either figure reflect the
+client, not the target, so every run prints both. Run as a program, this module is that
+server: it prints a free loopback port and serves until standard input closes.
 """
 
 import asyncio
@@ -66,11 +61,13 @@ CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
-ITIMERSPEC = struct.Struct("@4l")  # seconds and nanoseconds of its interval and value
-TIMER_STEP_S = 0.001  # uvloop takes less for no time at all
+ITIMERSPEC = struct.Struct("@4l")  # struct itimerspec: interval and expiry
+TIMER_STEP_S = 0.001  # uvloop rounds shorter delays down to zero
 
 COLLECTIONS = 500, 1, 2_000
-"""Young objects in small portions; all others after minutes."""
+"""Garbage collector thresholds that collect young objects in small batches and run a
+full collection only after minutes.
+"""
 
 SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
@@ -82,7 +79,7 @@ USUAL = "as any process"
 
 
 class PreciseTimer:
-    """Sleeps until times of the monotonic clock, for one running loop."""
+    """A high-resolution timer on the monotonic clock, for one event loop."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -130,16 +127,18 @@ class PreciseTimer:
         self._arm(self._waiting[0][0] if self._waiting else 0)
 
     def _arm(self, moment_ns: int) -> None:
-        """0 disarms. Either way the timer is no longer readable: it counts expirations
-        since its last setting (timerfd_create(2))."""
+        """Set the timer to expire at `moment_ns`, or disarm it with 0. Either clears
+        its pending expirations (timerfd_create(2)).
+        """
         assert self._libc is not None
         spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
         self._libc.timerfd_settime(self._file, TFD_TIMER_ABSTIME, spec, None)
 
 
 class Deadlines:
-    """`asyncio.timeout` for thousands of tasks, with one timer of the loop: one each
-    would be a tenth of the generator's work.
+    """A replacement for `asyncio.timeout` that serves all tasks with one loop timer.
+
+    A timer per task would take a tenth of the generator's CPU time.
 
         with deadlines.within(4.0):  # raises TimeoutError
             await answer
@@ -152,9 +151,10 @@ class Deadlines:
         self._armed_s = math.inf
 
     def within(self, timeout_s: float) -> "_Deadline":
-        """For the running task."""
+        """Return a context manager that times out the current task."""
         deadline, due_s = _Deadline(), time.monotonic() + timeout_s
-        for _ in range(2):  # more than are added, and never thousands at once
+        # Remove up to two finished deadlines per new one, so cleanup is incremental.
+        for _ in range(2):
             if self._due and self._due[0][2].task is None:
                 heapq.heappop(self._due)
         heapq.heappush(self._due, (due_s, next(self._order), deadline))
@@ -184,7 +184,7 @@ class Deadlines:
 
 
 class _Deadline:
-    """`task` is None once that has left it."""
+    """One task's deadline. `task` becomes None when the task leaves the block."""
 
     __slots__ = ("_has_expired", "task")
 
@@ -200,7 +200,7 @@ class _Deadline:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         task, self.task = self.task, None
-        # If the run was stopped as well, that counts.
+        # A cancellation of the whole run takes precedence over the timeout.
         is_late = self._has_expired and task is not None and not task.uncancel()
         if is_late and kind is asyncio.CancelledError:
             raise TimeoutError
@@ -216,17 +216,17 @@ class Clock:
 
     @classmethod
     def starting_in(cls, delay_s: float, timer: PreciseTimer) -> "Clock":
-        """A clock whose start is `delay_s` ahead."""
+        """Return a clock that starts `delay_s` seconds from now."""
         gc.collect()  # now, so that no collection delays the start
         ahead_ns = int(delay_s * NS_PER_S)
         return cls(time.monotonic_ns() + ahead_ns, time.time() + delay_s, timer)
 
     def now_ns(self) -> int:
-        """Nanoseconds since the start of the load; negative before it."""
+        """Return the nanoseconds since the start of the load, negative before it."""
         return time.monotonic_ns() - self.start_ns
 
     async def sleep_until(self, moment_ns: int) -> None:
-        """Return at this time, or at once if it has passed."""
+        """Sleep until a time that is given in nanoseconds since the load's start."""
         await self.timer.sleep_until(self.start_ns + moment_ns)
 
 
@@ -258,11 +258,11 @@ def scheduling_policy() -> Iterator[str]:
 
 @contextmanager
 def short_collections() -> Iterator[None]:
-    """Let the garbage collector hold up nobody who is due for long.
+    """Keep garbage collection pauses short during the load.
 
-    Objects from before the load are not looked at (the clock's start collected what was
-    garbage). With Python's thresholds, the visits under way at 700 a second were looked
-    at twice a second for 8 ms, and now and then for 40: more than a valid trial allows.
+    Objects from before the load are frozen. With Python's default thresholds, 700
+    sessions/s caused pauses of 8 ms twice a second and occasionally 40 ms, which is
+    more than a valid trial allows.
     """
     usual = gc.get_threshold()
     gc.freeze()
@@ -275,7 +275,7 @@ def short_collections() -> Iterator[None]:
 
 
 def set_slice(slice_ns: int) -> bool:
-    """Request a time slice within the default policy; 0 is the system's own."""
+    """Request a scheduler time slice; 0 restores the system's default."""
     number = SYSCALL_SCHED_SETATTR.get(platform.machine())
     if number is None:
         return False
@@ -288,7 +288,7 @@ def set_slice(slice_ns: int) -> bool:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """A loop that does not run yet: uvloop's where it is installed, else asyncio's."""
+    """Return a new event loop, from uvloop if it is installed."""
     try:
         import uvloop
     except ImportError:
@@ -299,11 +299,13 @@ def new_loop() -> asyncio.AbstractEventLoop:
 SESSIONS_UNDER_WAY_MAX = 20_000
 CORE_SHARE_MAX = 0.85
 CORE_BURST_S = 0.05
-"""A generator that needs more, by so many seconds, lets nobody in. With a full core it
-would read answers only after their timeouts, and any target would seem to collapse.
-Not after a fault: shoppers who try a dead server again and again fill any core, and all
-who come belong to what its death costs."""
-TICK_MS = 10.0  # between two looks at its own lag
+"""CPU seconds beyond CORE_SHARE_MAX at which the generator drops new sessions.
+
+On a saturated core it would read responses only after their timeouts, and any target
+would seem to collapse. The limit is lifted after a fault: retries against a failed
+server can fill any core, and every arrival counts towards the fault's impact.
+"""
+TICK_MS = 10.0  # the interval between samples of the event loop's lag
 CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
 
 
@@ -320,8 +322,9 @@ class LoadFacts:
 
 @dataclass(slots=True)
 class Counts:
-    """Operations completed so far, those not served among them, and orders that missed
-    the objective."""
+    """Running counts of completed operations, unsuccessful operations, and orders that
+    missed the SLO.
+    """
 
     done: int = 0
     unserved: int = 0
@@ -330,8 +333,9 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class LoadReport:
-    """What a load tells when it is over: its statistics, facts to store with the trial,
-    and observations that only its own clients could make."""
+    """The result of a load: its statistics, facts to store with the trial, and its
+    clients' observations.
+    """
 
     load: LoadFacts
     facts: dict[str, Any]
@@ -339,7 +343,7 @@ class LoadReport:
 
 
 class Generator:
-    """One load against one adapter, from this process."""
+    """A load generator that drives one adapter from this process."""
 
     start_delay_s = 0.5
 
@@ -350,7 +354,7 @@ class Generator:
         visits: Sequence[Session],
         comes: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`comes` is asked for each planned visit, when its time has come."""
+        """`comes` is called when each session is due; False skips the session."""
         self._comes = comes
         self._scenario = scenario
         self._adapter = adapter
@@ -366,7 +370,7 @@ class Generator:
         self._least_excess_s = math.inf
         self.counts = Counts()
         self.waiting: dict[int, tuple[Operation, int]] = {}
-        """By visit: what has no answer yet, and when it was first sent."""
+        """Each session's unanswered operation, with the time when it was first sent."""
 
     async def provision(self, progress: Progress) -> dict[str, float]:
         """Create what customers need before the load; returns figures about it."""
@@ -374,7 +378,7 @@ class Generator:
         return await self._adapter.provision(self._visits, customers, progress)
 
     def stop_arrivals(self) -> None:
-        """Stop new arrivals; visits in progress are completed."""
+        """Stop new arrivals, and let the sessions in progress finish."""
         self._closed = True
         if self._scenario.ends_with_load:
             self._end_at(min(self._last_step_ns, self._clock.now_ns()))
@@ -388,7 +392,7 @@ class Generator:
     async def run(
         self, clock: Clock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
-        """Run all visits to their end, from the clock's start on."""
+        """Run every session to its end, beginning at the clock's start."""
         self._clock, self._history = clock, history
         watch = asyncio.create_task(watch_lag(clock, lag))
         try:
@@ -402,7 +406,7 @@ class Generator:
         return LoadReport(facts, {"generator_scheduling": scheduling})
 
     async def finish(self) -> None:
-        """Nothing to release: the client is the session's."""
+        """Do nothing, because the caller owns the adapter."""
 
     async def _run(self) -> LoadFacts:
         begun = dropped = 0
@@ -433,7 +437,7 @@ class Generator:
         )
 
     def _has_room(self, at_s: float) -> bool:
-        """Whether this process can look after one more shopper."""
+        """Return whether this process has the capacity for one more session."""
         excess_s = time.thread_time() - CORE_SHARE_MAX * time.monotonic()
         self._least_excess_s = min(self._least_excess_s, excess_s)
         is_overdrawn = excess_s > self._least_excess_s + CORE_BURST_S
@@ -442,7 +446,7 @@ class Generator:
         return not is_overdrawn and len(self._under_way) < SESSIONS_UNDER_WAY_MAX
 
     async def _visit(self, session: Session) -> None:
-        """One customer's visit: each step begins a think time after the last answer."""
+        """Run one session. Each step starts a think time after the last response."""
         intended_ns = int(session.start_s * NS_PER_S)
         order: str | None = None
         for position, step in enumerate(session.steps):
@@ -464,7 +468,7 @@ class Generator:
                 return
 
     def _is_late(self, record: Record) -> bool:
-        """True for an order after the warm-up that misses the objective."""
+        """Return whether a record is an order after the warm-up that missed the SLO."""
         scenario = self._scenario
         if record.operation != "place_order":
             return False
@@ -474,7 +478,7 @@ class Generator:
         return not scenario.objective.is_met(is_served, record.latency_ns)
 
     async def _operate(self, operation: Operation, intended_ns: int) -> Record:
-        """All attempts at one operation, within the customer's patience."""
+        """Attempt an operation until it succeeds or the customer gives up."""
         patience_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
         patience_ns = min(patience_ns, self._last_answer_ns)
         attempts: list[Attempt] = []
@@ -497,7 +501,7 @@ class Generator:
         return self._record(operation, answer, attempts, intended_ns)
 
     async def _attempt(self, operation: Operation, left_ns: int) -> Answer:
-        """One attempt, cancelled at its own timeout or at the end of patience."""
+        """Make one attempt, limited by its timeout and the operation's deadline."""
         operation.attempt += 1
         timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
         try:
@@ -509,7 +513,7 @@ class Generator:
     async def _may_retry(
         self, operation: Operation, answer: Answer, patience_ns: int
     ) -> bool:
-        """Wait for the backoff and return True, or False: answered, or no time left."""
+        """Return whether to retry an operation, after waiting for the backoff."""
         if answer.outcome is Outcome.OK or not answer.retryable:
             return False
         rule = self._scenario.retry
@@ -517,7 +521,7 @@ class Generator:
             return False
         again_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
         if again_ns >= patience_ns:
-            # Wait until patience has run out, so that a timeout counts in full.
+            # Wait for the operation's deadline, so that a timeout counts in full.
             await self._clock.sleep_until(patience_ns)
             return False
         await self._clock.sleep_until(again_ns)
@@ -570,7 +574,7 @@ def _attempt(sent_ns: int, ended_ns: int, answer: Answer) -> Attempt:
 
 
 def _backoff_ms(rule: RetryRule, operation: Operation) -> float:
-    """How long this customer waits before the next attempt: the same in every world."""
+    """Return the delay before the next attempt, which is equal for all targets."""
     if not rule.jitter:
         return rule.backoff_ms
     random = Random(f"{operation.step.reference}/{operation.attempt}")
@@ -637,7 +641,7 @@ async def calibrate(client: str) -> Calibration:
         *(*PYTHON_MODULE, "chandlery.bench.load.generator"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C is for us, who end it
+        start_new_session=True,  # this process handles Ctrl-C and then stops the server
     )
     assert server.stdin is not None, "asked for above"
     assert server.stdout is not None, "asked for above"

@@ -1,29 +1,27 @@
-"""Load from several processes or machines: a pool of generators, driven as one.
+"""A pool of load generators on several processes or machines, driven as one.
 
     WorkerSettings(4)                        four processes on this machine
     WorkerSettings(None, "tcp://host:8786")  one generator on each worker of a scheduler
 
     async with open_pool(settings) as pool:
-        load = pool.load(assignment, adapter)    # of one trial, as a `Generator`
+        load = PoolLoad(pool, assignment, adapter)    # used like a `Generator`
 
-For every trial each generator provisions its shard's customers (one after another, as
-they may be paid from the same account), clocks are compared, all start at the same
-time, and at the end the samples are fetched and merged, without averaging. If a
-generator is lost, the trial fails; it never continues with fewer.
+In each trial, the generators provision their shards' customers in sequence, because
+they may share a funding account. Their clock offsets are measured, they all start at
+the same time, and their raw samples are merged at the end. If a generator is lost, the
+trial fails; it never continues with fewer.
 
-Each generator is a dask actor: an object that lives in one worker process for the whole
-run. Each worker gets only one, however many threads it has, because several would share
-an interpreter. dask.distributed is an optional dependency, imported only here.
+Each generator is a dask actor that lives in one worker process for the whole run. A
+worker gets only one, because several would share an interpreter. dask.distributed is
+an optional dependency that only this module imports.
 
-A `LoadWorker` runs the usual load generator on its shard of the schedule, in an event
-loop on a separate thread, so that the transport of calls (heartbeats, transfers) does
-not block the load; any remaining interference shows in the generator's lag. Methods are
-coroutines and can be called from any loop at any time. Samples are kept until they are
-fetched, in pieces of at most PIECE_BYTES.
+A `LoadWorker` runs its shard in an event loop on a separate thread, so that dask's
+heartbeats and transfers do not block the load. Any remaining interference shows in the
+generator's lag. Its methods are coroutines that any loop may call. Samples are kept
+until they are fetched, in pieces of at most PIECE_BYTES.
 
-What pool and workers tell each other are plain values, since a worker may run on
-another machine. The target's files for clients (credentials, funded accounts) are sent
-by content.
+A worker may run on another machine, so only plain values are exchanged, and the
+clients' credentials and funded accounts are sent by content.
 """
 
 import asyncio
@@ -106,9 +104,12 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """One trial's share: the schedule follows from scenario, seed and designs, and the
-    generator selects shard `shard` of `shards` itself. With `entrances`, the target as
-    each place sees it, all customers of a shard are in one place."""
+    """One generator's part of a trial.
+
+    The generator derives the schedule from `scenario`, `seed` and `designs`, and runs
+    shard `shard` of `shards`. `entrances` holds one descriptor per site, if there are
+    sites; all customers of a shard are then at the same site.
+    """
 
     scenario: Scenario
     seed: int
@@ -122,8 +123,9 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """Statistics of provisioning a shard's customers, and the target's identifiers for
-    them, by their numbers in the whole schedule."""
+    """A shard's provisioning statistics, and the global customer number of each of its
+    accounts.
+    """
 
     figures: dict[str, float]
     accounts: dict[str, int] = field(repr=False)
@@ -131,14 +133,14 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a share, and the sizes in bytes of its sample files."""
+    """The result of a shard, and the sizes of its sample files in bytes."""
 
     report: LoadReport
     files: dict[str, int]
 
 
 def client_files(folder: Path) -> dict[str, bytes]:
-    """The contents of the target's files for clients, as far as they exist."""
+    """Return the contents of the files that a target provides for its clients."""
     return {
         name: (folder / name).read_bytes()
         for name in CLIENT_FILES
@@ -147,7 +149,7 @@ def client_files(folder: Path) -> dict[str, bytes]:
 
 
 class LoadWorker:
-    """Serves one trial after another: prepare, run, read, finish."""
+    """One generator. Each trial calls prepare, run, read and finish in order."""
 
     def __init__(self) -> None:
         self._loop = new_loop()
@@ -159,14 +161,14 @@ class LoadWorker:
         self._load_task: asyncio.Task[Any] | None = None
 
     async def hello(self) -> Hello:
-        """This worker's identity."""
+        """Return this worker's versions and hardware."""
         cores = len(usable_cores())
         return Hello(
             version("chandlery"), platform.python_version(), cpu_model(), cores
         )
 
     async def now(self) -> tuple[int, int]:
-        """The monotonic and the wall clock of this machine, in ns."""
+        """Return this machine's monotonic and wall clock times in nanoseconds."""
         return time.monotonic_ns(), time.time_ns()
 
     async def prepare(self, assignment: Assignment) -> Prepared:
@@ -179,8 +181,7 @@ class LoadWorker:
         return await self._here(self._run(start_ns))
 
     async def progress(self, has_closed: bool = False) -> Counts:
-        """The progress of the load. Once it `has_closed`, no more visits start; those
-        in progress end as usual."""
+        """Return the load's counts. If `has_closed` is set, stop new arrivals first."""
         if self._generator is None:
             return Counts()
         if has_closed:
@@ -188,12 +189,12 @@ class LoadWorker:
         return self._generator.counts
 
     async def interrupt(self) -> dict[str, int]:
-        """End the load at once; the sizes in bytes of the files of samples so far."""
+        """Cancel the load, and return the sizes of the sample files in bytes."""
         await self._here(self._end_load())
         return self._sizes()
 
     async def read(self, name: str, offset: int) -> bytes:
-        """The next piece of a file listed in `Done.files`."""
+        """Return the piece at `offset` of a file that is listed in `Done.files`."""
         if Path(name).name != name:
             raise BenchError(f"'{name}' is no file of samples")
         with (self._folder / name).open("rb") as file:
@@ -216,8 +217,9 @@ class LoadWorker:
         shutil.rmtree(self._folder, ignore_errors=True)
 
     async def _here(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run it in this generator's own loop. Errors are converted to plain messages,
-        because not every exception can be sent to another process."""
+        """Run a coroutine in this generator's event loop. Errors become BenchError,
+        because not every exception can be sent to another process.
+        """
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
             return await asyncio.wrap_future(future)
@@ -303,7 +305,8 @@ ANSWER_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
 START_DELAY_S = 2.0  # time to notify every generator
 FOLLOW_PERIOD_S = 0.25
-SPARE_S = 60.0  # beyond the longest visit: for a late start, writing, a slow machine
+# The margin after the longest session, for a late start or a slow machine.
+SPARE_S = 60.0
 SAME_FOR_ALL = ("gas_limit_of_an_order",)
 PINGS = 25
 OUT_OF_ORDER_MAX = 10_000
@@ -319,14 +322,16 @@ class WorkerSettings:
     address: str = ""
 
     def recorded(self, count: int) -> dict[str, Any]:
-        """The part stored in the manifest: number and kind. The address is left out, as
-        it may no longer be valid."""
+        """Return the number and kind of generators for the manifest. The address is
+        omitted because it may become invalid.
+        """
         return {"count": count, "where": ELSEWHERE if self.address else HERE}
 
 
 def worker_settings(count: int | None, address: str) -> WorkerSettings | None:
-    """The settings from the command line; None to generate the load in the bench's own
-    process."""
+    """Return the worker settings for the command-line options, or None to generate the
+    load in this process.
+    """
     if count is None and not address:
         return None
     if count is not None and not 1 <= count <= GENERATORS_MAX:
@@ -337,8 +342,9 @@ def worker_settings(count: int | None, address: str) -> WorkerSettings | None:
 def restored_settings(
     recorded: dict[str, Any] | None, settings: WorkerSettings | None
 ) -> WorkerSettings | None:
-    """The settings of a resumed or repeated run, with the same number of generators.
-    BenchError if they were remote and no address is given."""
+    """Return the settings for a resumed or repeated run, which keeps its number of
+    generators. Raises BenchError if they were remote and no address is given.
+    """
     if recorded is None:
         if settings is not None:
             raise BenchError(
@@ -383,13 +389,14 @@ class WorkerPool:
                 )
 
     async def close(self) -> None:
-        """End the run."""
+        """Close every generator."""
         await _release([member.close() for member in self.members])
 
 
 class PoolLoad:
-    """The load of one trial by all generators together. Its `counts` are updated every
-    FOLLOW_PERIOD_S. `adapter` is the trial's own client, which audits."""
+    """The combined load of all generators in one trial. `counts` is updated every
+    FOLLOW_PERIOD_S, and `adapter` is the trial's own client, which does the audit.
+    """
 
     start_delay_s = START_DELAY_S
 
@@ -404,12 +411,13 @@ class PoolLoad:
         self.counts = Counts()
 
     def stop_arrivals(self) -> None:
-        """Start no more visits; workers are notified at the next poll."""
+        """Stop new arrivals. The workers are notified at the next poll."""
         self._has_closed = True
 
     async def provision(self, progress: Progress) -> dict[str, float]:
-        """Each generator provisions its own customers; the trial's own client adopts
-        all."""
+        """Let each generator provision its customers, and register them all with the
+        auditing client.
+        """
         prepared, count = list[Prepared](), len(self._pool)
         for shard, member in enumerate(self._pool.members):
             progress(f"generator {shard + 1} of {count} provisions its customers")
@@ -425,8 +433,7 @@ class PoolLoad:
     async def run(
         self, clock: Clock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
-        """Run the load to its end and write the merged samples; those of an interrupted
-        load, too."""
+        """Run the load and write the merged samples, even if it is interrupted."""
         members = self._pool.members
         starts_ns = [clock.start_ns + offset.monotonic_ns for offset in self._offsets]
         follower = asyncio.create_task(self._follow())
@@ -480,7 +487,7 @@ class PoolLoad:
             shutil.rmtree(root, ignore_errors=True)
 
     def _report(self, reports: Sequence[LoadReport]) -> LoadReport:
-        """The sum, with each generator's own facts and its clock offset."""
+        """Combine the generators' reports, adding each one's facts and clock offset."""
         loads = [report.load for report in reports]
         names = [str(report.facts["generator_scheduling"]) for report in reports]
         generators = [
@@ -513,7 +520,7 @@ class PoolLoad:
 
 
 def added_up(prepared: Sequence[Prepared]) -> dict[str, float]:
-    """The sum of all generators' provisioning figures; limits are not summed."""
+    """Sum the generators' provisioning figures, taking the maximum of limits."""
     figures: dict[str, float] = {}
     for one in prepared:
         for name, value in one.figures.items():
@@ -524,7 +531,7 @@ def added_up(prepared: Sequence[Prepared]) -> dict[str, float]:
 
 
 def longest_s(scenario: Scenario) -> float:
-    """The maximum duration of the load in seconds, until the last visit ends."""
+    """Return the maximum duration of the load, including its last session."""
     steps = max(len(kind.steps) for kind in scenario.sessions)
     visit_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
     return START_DELAY_S + scenario.phases.load_s + visit_s + SPARE_S
@@ -536,7 +543,9 @@ def longest_s(scenario: Scenario) -> float:
 async def _all(
     calls: Sequence[Awaitable[T]], timeout_s: float = ANSWER_TIMEOUT_S
 ) -> list[T]:
-    """All answers, in order, or the first error with the number of its generator."""
+    """Await one call per generator and return the results in order. The first error is
+    raised with its generator's number.
+    """
     tasks = [
         asyncio.create_task(_soon(call, number, timeout_s))
         for number, call in enumerate(calls, 1)
@@ -550,7 +559,7 @@ async def _all(
 
 
 async def _release(calls: Sequence[Awaitable[None]]) -> None:
-    """The same where lost generators do not matter."""
+    """Await one call per generator, ignoring any that fail."""
     waits = [_soon(call, number) for number, call in enumerate(calls, 1)]
     await asyncio.gather(*waits, return_exceptions=True)
 
@@ -558,7 +567,7 @@ async def _release(calls: Sequence[Awaitable[None]]) -> None:
 async def _soon(
     call: Awaitable[T], number: int, timeout_s: float = ANSWER_TIMEOUT_S
 ) -> T:
-    """One generator's answer; BenchError if it is lost or silent."""
+    """Await a generator's call, or raise BenchError if it fails or times out."""
     try:
         async with asyncio.timeout(timeout_s):
             return await call
@@ -588,8 +597,9 @@ async def _copy(member: LoadWorker, number: int, path: Path, size: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """One request: sent and answered on our monotonic clock, our wall clock at the
-    answer, and both clocks of the generator; all in ns."""
+    """One clock probe: our monotonic times of request and response, our wall time of
+    the response, and both clocks of the generator, all in nanoseconds.
+    """
 
     asked_ns: int
     answered_ns: int
@@ -614,8 +624,8 @@ class Offset:
 
 
 def offset_of(pings: Sequence[Ping]) -> Offset:
-    """The offset from the quickest answer: the clock was read between request and
-    answer, which bounds it to half of the round-trip time.
+    """Estimate a clock offset from the fastest ping. The remote clock was read between
+    request and response, so the error is at most half the round-trip time.
 
     Source: Cristian, "Probabilistic clock synchronization", 1989.
     """
@@ -629,12 +639,12 @@ def offset_of(pings: Sequence[Ping]) -> Offset:
 
 
 async def _offset(member: LoadWorker, number: int) -> Offset:
-    """The clock offset of one generator."""
+    """Measure the clock offset of one generator."""
     pings = []
     for _ in range(PINGS):
         asked_ns = time.monotonic_ns()
         theirs = await _soon(member.now(), number)
-        wall_ns = time.time_ns()  # first, so that a stall here widens the bound
+        wall_ns = time.time_ns()  # read first, so that a stall widens the error bound
         pings.append(Ping(asked_ns, time.monotonic_ns(), wall_ns, *theirs))
     return offset_of(pings)
 
@@ -657,15 +667,16 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
 
 
 def _counted_back(folder: Path, shard: int, shards: int) -> Iterator[Record]:
-    """A shard's records with the customers' original numbers."""
+    """Yield a shard's records with the customers' global numbers."""
     for record in iterate_records(folder / HISTORY):
         customer = customer_of(record.customer, shard, shards)
         yield replace(record, customer=customer)
 
 
 def _in_order(records: Iterable[Record]) -> Iterator[tuple[Moment, Record]]:
-    """The records by when their outcome was known. Almost are: each was written then,
-    but a chain's block may tell of an earlier one."""
+    """Yield records sorted by the time their outcome was known. The input is nearly
+    sorted, except that a chain's receipts can be recorded slightly late.
+    """
     waiting: list[tuple[Moment, Record]] = []
     for record in records:
         moment = (record.final_ns, record.session, record.step)
@@ -688,12 +699,12 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
         out.line(line)
 
 
-# Dask
+# The dask cluster
 
 
 @asynccontextmanager
 async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
-    """The pool described by the settings; closed afterwards."""
+    """Open the pool that the settings describe, and close it afterwards."""
     distributed, count = _distributed(), settings.count
     if settings.address:
         async with (
@@ -709,7 +720,7 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
             processes=True,
             host="127.0.0.1",
             dashboard_address=None,
-            # It listens all the same: here, not where another run's does.
+            # The scheduler listens even without a dashboard, so give it a free port.
             scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
             memory_limit=0,
             local_directory=scratch,
@@ -727,7 +738,7 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
 
 @asynccontextmanager
 async def _client(distributed: Any, address: str, direct: bool) -> AsyncIterator[Any]:
-    """A connection to a scheduler; `direct` contacts its workers without it."""
+    """Connect to a scheduler. With `direct`, calls go straight to its workers."""
     client = distributed.Client(
         address,
         asynchronous=True,
@@ -777,7 +788,7 @@ async def _pool(client: Any, count: int | None) -> AsyncIterator[WorkerPool]:
 
 
 async def _workers(client: Any, count: int | None) -> list[str]:
-    """The addresses of this many workers, in a fixed order."""
+    """Wait for `count` workers and return their addresses in a fixed order."""
     wanted = count or 1
     try:
         await client.wait_for_workers(wanted, timeout=CONNECT_TIMEOUT_S)
@@ -810,15 +821,15 @@ class RemoteWorker:
 
 @contextmanager
 def _ctrl_c_is_ours() -> Iterator[None]:
-    """Ctrl-C reaches every process of a terminal. Those started in this block never
-    notice it, so that this process can stop them in order; here it counts at the end of
-    the block."""
+    """Shield processes started in this block from the terminal's Ctrl-C, so that this
+    process can stop them in order. Here the signal is deferred until the block ends.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     told: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, _: told.append(number))
-    # Started with the first of them, it would take the mask from their thread.
+    # Starting the resource tracker later would unblock SIGINT in this thread.
     resource_tracker.ensure_running()
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
