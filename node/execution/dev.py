@@ -2,13 +2,15 @@
 
 A dev chain edits accounts, reverts blocks and sends transactions without signatures.
 Executors with these features implement `DevExecutor`; consensus nodes never use it.
+
 Edits change the state after the newest committed block in place: its view and the next
 block see them, but its header keeps its old root, so proofs of an edited state match no
 header until the next block.
 
-A fork's state holds what was changed since; everything else is as the origin had it at
-the block that was forked. An executor does not fetch: what it does not know reads as
-nothing and is noted as missing. The caller learns it and runs again, until nothing is.
+A fork's state holds only what changed after the fork; all other values come from the
+upstream chain at the forked block. An executor does not fetch them: an unknown value
+reads as empty and is recorded as missing. The caller fetches the missing values and
+retries until none are left.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,13 +26,13 @@ from chandlery.node.primitives.types import Address, Hash32
 
 
 class RemoteFailed(Exception):
-    """The origin did not give what is needed; the text says why and what to do."""
+    """A request to the upstream chain failed; the message gives cause and remedy."""
 
     exit_code = 4
 
 
 class RemoteAccount(NamedTuple):
-    """An account of the origin; one that is not there has nothing."""
+    """An upstream account. The defaults describe an account that does not exist."""
 
     nonce: int = 0
     balance: int = 0
@@ -39,12 +41,12 @@ class RemoteAccount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """What was wanted of the origin and is not known; false if nothing is missing."""
+    """Upstream values that were read but not yet fetched. It is falsy when empty."""
 
     accounts: tuple[Address, ...] = ()
     slots: tuple[tuple[Address, int], ...] = ()
     digests: tuple[int, ...] = ()
-    """Numbers of blocks whose hash is wanted."""
+    """The numbers of the blocks whose hashes are needed."""
 
     def __bool__(self) -> bool:
         return bool(self.accounts or self.slots or self.digests)
@@ -52,7 +54,7 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What the caller found there. It never changes, so nothing is learned twice."""
+    """Values fetched from upstream. They never change, so each is fetched only once."""
 
     accounts: Mapping[Address, RemoteAccount] = field(default_factory=dict)
     slots: Mapping[tuple[Address, int], int] = field(default_factory=dict)
@@ -60,7 +62,7 @@ class Known:
 
 
 class UncappedRules(Rules):
-    """A fork's rules without the gas cap of a transaction (EIP-7825)."""
+    """A hard fork's rules without the per-transaction gas cap (EIP-7825)."""
 
     @property
     def max_gas(self) -> int:
@@ -72,11 +74,11 @@ class DevExecutor(Executor, Protocol):
 
     @property
     def held(self) -> tuple[int, ...]:
-        """Sizes of the stored history, layers first; rolling back releases it."""
+        """The sizes of the stored history, layer count first. A rollback frees it."""
         ...
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """Change accounts in the newest state; pending blocks are dropped."""
+        """Apply account overrides to the latest state and discard pending blocks."""
         ...
 
     @property
@@ -90,15 +92,15 @@ class DevExecutor(Executor, Protocol):
         ...
 
     def mark(self) -> int:
-        """A reference to the newest state, including edits, for `rewind`; O(1)."""
+        """Return a snapshot id of the latest state for `rewind`, in constant time."""
         ...
 
     def rewind(self, mark: int) -> None:
-        """Return to the marked state; later marks become invalid."""
+        """Roll back to a snapshot id and invalidate all later ids."""
         ...
 
     def dump(self) -> dict[Address, GenesisAccount]:
-        """Every account of the newest state."""
+        """Return every account in the latest state."""
         ...
 
     def set_chain_id(self, chain_id: int) -> None:
@@ -107,23 +109,24 @@ class DevExecutor(Executor, Protocol):
 
 
 class ForkedExecutor(DevExecutor, Protocol):
-    """An executor whose state lies over another chain's (`node.execution.fork`).
+    """A dev executor whose state is layered over an upstream chain's state.
 
-    A result counts once nothing is missing and nothing was learned meanwhile. Headers
-    have a state root of zero: most of the state is not here. `proof` proves nothing.
+    A result is only valid if no value was missing and none was added during the run.
+    Headers have a zero state root, because most of the state is not local, and for the
+    same reason `proof` results cannot be verified.
     """
 
     @property
     def number_ahead(self) -> int:
-        """What the opcode NUMBER says beyond the height of a block."""
+        """The offset that the NUMBER opcode adds to the block height."""
         ...
 
     def missing(self) -> Missing:
-        """What was missing since something was learned."""
+        """Return the values that were found missing since the last call to `learn`."""
         ...
 
     def learn(self, known: Known) -> None:
-        """Add what was found at the origin."""
+        """Add values that were fetched from the upstream chain."""
         ...
 
 
@@ -132,18 +135,18 @@ class ForkedExecutor(DevExecutor, Protocol):
 # its own methods.
 
 MARK_S = int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
-"""Below half of the curve's order, so that the form of a signature is kept."""
+"""The marker is below half the curve order, so it is a well-formed s value."""
 MARK = MARK_S.to_bytes(32, "big")
 
 
 def is_marked(raw: bytes) -> bool:
-    """Whether raw bytes of a transaction bear the mark."""
+    """Return whether a raw transaction has the impersonation marker."""
     return raw.endswith(MARK)
 
 
 def decode_marked(raw: bytes) -> tuple[Transaction, Address]:
-    """The transaction and who sends it. Raises ValueError."""
+    """Return an impersonated transaction and its sender. Raises ValueError."""
     tx = decode_transaction(raw)
     if tx.s != MARK_S or tx.r >= 1 << 160:
-        raise ValueError("the mark is not at its place")
+        raise ValueError("the impersonation marker is malformed")
     return tx, Address(tx.r.to_bytes(20, "big"))

@@ -1,10 +1,10 @@
-"""Executes one block: system calls, transactions, receipts, roots.
+"""Executes one block: system calls, transactions, receipts and roots.
 
-`BlockExecution` is used by proposers, to find out which transactions fit, and by
-validators, for whom one that does not fit makes the block invalid.
+`BlockExecution` serves both proposers, which skip a transaction that does not fit, and
+validators, which reject the block in that case.
 
 Transactions follow execution-specs (London to Prague): fees by EIP-1559, authorizations
-by EIP-7702, refunds by EIP-3529, the floor by EIP-7623, empty accounts by EIP-161.
+by EIP-7702, refunds by EIP-3529, the gas floor by EIP-7623, empty accounts by EIP-161.
 Sources of system calls: EIP-4788, 2935, 7002, 7251; execution-specs for their order.
 """
 
@@ -93,20 +93,20 @@ REASONS: dict[type[Exception], str] = {
 
 
 class TransactionOutcome(NamedTuple):
-    """What one transaction did."""
+    """The result of executing one transaction."""
 
     gas_used: int
     logs: tuple[Log, ...]
     created: bytes
-    """Address of the contract that a creation made, else empty."""
+    """The address of the created contract, or empty bytes."""
     output: bytes
     error: str
-    """Empty on success, "revert", or the machine's reason."""
+    """Empty on success, and otherwise "revert" or the EVM's error message."""
     frame: Any
 
 
 def run_transaction(state: ReferenceState, admitted: Admitted) -> TransactionOutcome:
-    """Execute a valid transaction and make its changes final in the world."""
+    """Execute a valid transaction and finalize its state changes."""
     with DEEP_RECURSION:
         return _run(state, admitted)
 
@@ -134,7 +134,7 @@ def _credit(world: WorldState, at: Address, amount: int) -> None:
 
 
 def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
-    """Run what a transaction asks for, its gas bought and its nonce counted."""
+    """Run a transaction's call or creation, after gas purchase and nonce increment."""
     tx, sender = admitted.tx, admitted.sender
     context = CancunTransactionContext(price, sender, tx.blob_hashes)
     _warm_up(state, tx, sender)
@@ -154,7 +154,7 @@ def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
 
 
 def outcome_of(frame: Any, gas_used: int) -> TransactionOutcome:
-    """Read a finished frame."""
+    """Convert a finished call frame to a transaction outcome."""
     error = ""
     if frame._error is not None:
         error = reason_of(frame._error)
@@ -169,7 +169,7 @@ def outcome_of(frame: Any, gas_used: int) -> TransactionOutcome:
 
 
 def gas_used_by(tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE) -> int:
-    """Gas after refunds, at least the floor."""
+    """Return the gas used after refunds, but at least the EIP-7623 floor."""
     used = tx.gas_limit - frame._gas_meter.gas_remaining
     refund = min(frame.get_gas_refund(), used // REFUND_QUOTIENT)
     return int(max(used - refund, floor_gas(tx.data, fork)))
@@ -209,7 +209,7 @@ def _message_of(
 
 
 def _authorize(state: ReferenceState, authorization: Authorization) -> int:
-    """Apply one authorization; what is wrong with it is passed over. The refund."""
+    """Apply one authorization and return its gas refund. An invalid one is skipped."""
     chain_id = state.execution_context.chain_id
     if authorization.chain_id not in (0, chain_id) or authorization.nonce >= MAX_NONCE:
         return 0
@@ -233,7 +233,7 @@ def _authorize(state: ReferenceState, authorization: Authorization) -> int:
 
 
 def authority_of(authorization: Authorization) -> Address:
-    """Who signed. Raises SignatureError."""
+    """Recover the signer of an authorization. Raises SignatureError."""
     if authorization.y_parity > 1 or authorization.s > HALF_ORDER:
         raise SignatureError("y parity or s is out of range")
     fields = [
@@ -247,7 +247,7 @@ def authority_of(authorization: Authorization) -> Address:
 
 
 def reason_of(error: Exception) -> str:
-    """Why a frame failed, in geth's words; "revert" for REVERT."""
+    """Return geth's error message for a failed frame, or "revert" for REVERT."""
     return REASONS.get(type(error), "execution failed")
 
 
@@ -255,7 +255,7 @@ SYSTEM_GAS = 30_000_000
 
 
 class Roots(NamedTuple):
-    """What the header of an executed block says about its execution."""
+    """The header fields that result from executing a block."""
 
     state_root: Hash32
     transactions_root: Hash32
@@ -267,7 +267,7 @@ class Roots(NamedTuple):
 
 @dataclass
 class BlockExecution:
-    """A block in the making on the world of its parent."""
+    """A block execution in progress on its parent's state."""
 
     world: WorldState
     context: BlockContext
@@ -287,15 +287,14 @@ class BlockExecution:
         self._system_call(HISTORY, self.parent_hash)
 
     def validate_for_block(self, admitted: Admitted) -> None:
-        """The rules that need this block but not its state. Raises TransactionError."""
+        """Check the rules that need the block but no state. Raises TransactionError."""
         context, blob_base_fee = self.context, self.state.blob_base_fee
         validate_for_block(
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
 
     def validate(self, admitted: Admitted) -> None:
-        """`validate_for_block`, and the rules that need this state. Raises
-        TransactionError."""
+        """Check the rules that need the block or its state. Raises TransactionError."""
         account = self.world.get(admitted.sender)
         code = b"" if admitted.is_impersonated else self.world.code(admitted.sender)
         validate_stateful(
@@ -307,14 +306,14 @@ class BlockExecution:
         )
 
     def has_room(self, admitted: Admitted) -> bool:
-        """Whether its gas limit and its blobs fit into what the block has left."""
+        """Return whether the block has enough gas and blob space for a transaction."""
         tx, most = admitted.tx, BlobRules.of(self.context.rules.fork).most
         if self.blob_gas + tx.blob_gas > most * GAS_PER_BLOB:
             return False
         return self.total_gas + tx.gas_limit <= self.context.gas_limit
 
     def run(self, raw: bytes, admitted: Admitted) -> TransactionOutcome:
-        """Execute a transaction that `validate` and `has_room` let pass."""
+        """Execute a transaction that has passed `validate` and `has_room`."""
         outcome = run_transaction(self.state, admitted)
         self.total_gas += outcome.gas_used
         self.blob_gas += admitted.tx.blob_gas
@@ -336,22 +335,21 @@ class BlockExecution:
 
     @contextmanager
     def until(self, end: float) -> Iterator[None]:
-        """Gives up what runs longer, with ExecutionTimeout."""
+        """Raise ExecutionTimeout if execution in this context passes the deadline."""
         self.state.deadline = end
         try:
             yield
         except TimeLimit:
             raise ExecutionTimeout(
-                f"block {self.context.block_number} runs longer than a proposal may"
+                f"block {self.context.block_number} runs longer than its time limit"
             ) from None
         finally:
             self.state.deadline = inf
 
     def try_run(self, raw: bytes, admitted: Admitted, time_s: float) -> None:
-        """`run` for a proposer: whatever goes wrong, the block goes on without it.
+        """Run a transaction for a proposer, undoing it if anything goes wrong.
 
-        Raises TransactionError (UNBUILDABLE) when it takes longer than it may or the
-        machine breaks on it.
+        Raises TransactionError (UNBUILDABLE) if it times out or crashes the EVM.
         """
         self.state.deadline = time.monotonic() + time_s
         try:
@@ -361,7 +359,7 @@ class BlockExecution:
             raise TransactionError(
                 ErrorKind.UNBUILDABLE, f"ran longer than {time_s:.1f} s"
             ) from None
-        except Exception as error:  # one transaction must never stop a height
+        except Exception as error:  # One transaction must never stop block production.
             self.world.abandon_transaction()
             raise TransactionError(
                 ErrorKind.UNBUILDABLE, f"{type(error).__name__}: {error}"
@@ -370,7 +368,7 @@ class BlockExecution:
             self.state.deadline = inf
 
     def finish(self, parent_extra: bytes) -> tuple[Roots, StoreAdditions, "Finished"]:
-        """The closing system calls, and the roots."""
+        """Run the closing system calls and compute the roots."""
         self._system_call(WITHDRAWALS, b"")
         self._system_call(CONSOLIDATIONS, b"")
         sealed = self.world.seal()
@@ -387,7 +385,7 @@ class BlockExecution:
         return roots, sealed, Finished(validators, self._touched())
 
     def _validators(self) -> tuple[Address, ...] | None:
-        if self.world.is_forked:  # those of the origin sign nothing here
+        if self.world.is_forked:  # Upstream validators do not sign a fork's blocks.
             return None
         return read_validators(lambda slot: self.world.slot(VALIDATOR_CONTRACT, slot))
 
@@ -399,13 +397,15 @@ class BlockExecution:
         if error := call_system(self.state, at, data):
             raise ExecutorFailed(
                 f"the system contract 0x{at.hex()} failed: {error!r}; "
-                "its code in the genesis is not the one of its EIP"
+                "its code in the genesis is not the code that its EIP specifies"
             )
 
 
 def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | None:
-    """Call a system contract; the error of one that fails. Before its fork it is a
-    contract as any other: a dump may bring it."""
+    """Call a system contract and return its error, if any.
+
+    A state dump may contain the contract before its hard fork; it is not called then.
+    """
     since = Hardfork.CANCUN if at == BEACON_ROOTS else Hardfork.PRAGUE
     code = state.world.code(at)
     if not code or state.execution_context.rules.fork < since:
@@ -419,20 +419,19 @@ def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | 
 
 
 def state_root_of(world: WorldState, sealed: StoreAdditions) -> Hash32:
-    """What a header says of a sealed state: a fork's root is not known, so it is
-    zero."""
+    """Return the state root for a header, or zero on a fork, whose root is unknown."""
     return ZERO_HASH if world.is_forked else sealed.root
 
 
 class Finished(NamedTuple):
-    """What the resulting state says."""
+    """The validator set and the senders' accounts after a block."""
 
     validators: tuple[Address, ...] | None
     touched: tuple[tuple[Address, int, int], ...]
 
 
 class Uncommitted(NamedTuple):
-    """An executed block, and what its state adds to that of its parent."""
+    """An executed block, with the trie nodes and bytecode that it adds to the store."""
 
     block: Block
     sealed: StoreAdditions
@@ -441,7 +440,7 @@ class Uncommitted(NamedTuple):
 
     @property
     def head(self) -> StoredHead:
-        """The block as the store lists it once it is committed."""
+        """The record that the store will keep for this block once it is committed."""
         header = self.block.header
         return StoredHead(
             header.number, header.digest, self.sealed.root, header.extra_data
@@ -451,7 +450,7 @@ class Uncommitted(NamedTuple):
 def context_of(
     env: BlockEnv, chain_id: int, store: StateStore, root: Hash32
 ) -> BlockContext:
-    """What opcodes see of a block after the committed ones, on the state of a root."""
+    """Return the EVM's block context for a block that runs on the state `root`."""
 
     def ancestor(height: int) -> bytes:
         try:
@@ -476,7 +475,7 @@ def context_of(
 def executed_of(
     digest: Hash32, root: Hash32, execution: BlockExecution, finished: Finished
 ) -> Executed:
-    """The result in the protocol's form."""
+    """Convert a finished execution to the executor interface's result type."""
     return Executed(
         digest=digest,
         state_root=root,
@@ -489,7 +488,7 @@ def executed_of(
 
 
 def differences(roots: Roots, claimed: Sequence[object]) -> str:
-    """Which of a header's claims do not hold; empty when all do."""
+    """Describe the header fields that differ from the execution, or return ""."""
     return ", ".join(
         f"{name.replace('_', ' ')} is {_show(actual)}, not {_show(claim)}"
         for name, actual, claim in zip(Roots._fields, roots, claimed, strict=True)

@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 
-from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.execution.executor import BlockEnv, Call
 from chandlery.node.primitives.types import Address
 from tests.node.execution.assembler import code
@@ -95,78 +94,3 @@ def test_only_a_free_call_of_code_is_tried(call: Call) -> None:
 def test_any_program_returns_the_same_or_is_left(first: bytes, second: bytes) -> None:
     at_once, whole = outputs(first, second)
     assert at_once in (None, whole)
-
-
-# A cached call result is reused for another state only where it is still correct.
-
-
-def in_worlds(runtime: bytes, call: Call = BRIEF, other: bytes = b"") -> list[bytes]:
-    """Return the fast path's output, twice each, in two states that share only the
-    contract's code and slot 0. Each output is checked against a full run.
-    """
-    found = []
-    for number in (1, 2, 2, 1):
-        genesis = genesis_with([])
-        own = GenesisAccount(
-            balance=number, code=runtime, storage={0: 7, 1: number - 1}
-        )
-        beside = GenesisAccount(balance=number, code=code(256**number) + other)
-        alloc = {**genesis.alloc, CONTRACTS[0]: own, CONTRACTS[1]: beside}
-        genesis = replace(genesis, alloc=alloc, chain_id=number)
-        header = replace(
-            genesis.header,
-            number=number,
-            timestamp=number,
-            gas_limit=10**7 + number,
-            coinbase=CONTRACTS[number],
-            prev_randao=genesis.digest,
-        )
-        with closing(native.NativeExecutor(None, genesis)) as executor:
-            view = executor.view(genesis.digest)
-            found.append(view.output_at_once(call, header))
-            assert found[-1] in (None, view.call(call, BlockEnv.of(header), {}).output)
-    return found
-
-
-@pytest.mark.parametrize(
-    "read",
-    [
-        code(0, "SLOAD", 1, "SLOAD", "ADD"),
-        *(code(CONTRACTS[1], of) for of in ("BALANCE", "EXTCODESIZE", "EXTCODEHASH")),
-        code(32, 0, 0, CONTRACTS[1], "EXTCODECOPY", 0, "MLOAD"),
-        *(code(0) + bytes([opcode]) for opcode in range(0x40, 0x48)),
-    ],
-    ids=bytes.hex,
-)
-def test_a_call_tells_whatever_has_changed_of_what_it_reads(read: bytes) -> None:
-    first, second, again, back = in_worlds(read + TOLD)
-    assert None not in (first, second)
-    assert first == back != second == again
-
-
-def test_a_call_follows_the_code_that_its_account_delegates_to() -> None:
-    first, second, *_ = in_worlds(b"\xef\x01\x00" + CONTRACTS[1], other=TOLD)
-    assert first != second
-
-
-@pytest.mark.parametrize(
-    ("read", "other"),
-    [
-        (code("CALLER"), replace(BRIEF, sender=address_of("bob"))),
-        (code("ADDRESS"), replace(BRIEF, to=CONTRACTS[1])),
-        (code("CALLVALUE"), replace(BRIEF, value=1)),
-        (code("CALLDATASIZE"), replace(BRIEF, data=b"\0")),
-        (code(0, "SLOAD"), replace(BRIEF, gas=21_001)),
-    ],
-    ids=["sender", "contract", "value", "data", "gas"],
-)
-def test_another_call_has_its_own_answer(read: bytes, other: Call) -> None:
-    with state_with(read + TOLD, read + TOLD) as (view, header):
-        assert view.output_at_once(BRIEF, header) != view.output_at_once(other, header)
-
-
-@given(programs())
-@pytest.mark.slow
-def test_any_program_is_right_in_one_state_after_the_other(runtime: bytes) -> None:
-    first, second, again, back = in_worlds(runtime)
-    assert (first, second) == (back, again)

@@ -19,7 +19,7 @@ use crate::version::Version;
 /// Maximum size of the undo records that one view caches.
 const CACHED_BYTES: usize = 8 << 20;
 
-/// What the blocks after `number`, up to a newer version, replaced.
+/// The old values that were overwritten between block `number` and a newer version.
 pub struct Archived {
     store: Arc<Store>,
     number: u64,
@@ -39,7 +39,7 @@ impl Archived {
         Self { store, number, newer, unsaved, cached: Mutex::default() }
     }
 
-    /// The first later block for whose change of `owner` `find` has a result, and that result.
+    /// Finds the first later block whose change to `owner` makes `find` return a value.
     /// Index keys are truncated, so every candidate is checked against its undo record.
     fn first<T>(
         &self,

@@ -1,9 +1,9 @@
-//! Executing one block on the state of its parent: system calls, transactions, roots.
+//! Executes one block on its parent's state: system calls, transactions and roots.
 //!
-//! The same `Execution` serves a proposer, who learns which transactions fit, and a
-//! validator, for whom one that does not makes the block invalid. The requests that the
-//! contracts of EIP-7002 and 7251 return are dropped, since no beacon chain reads them;
-//! deposits (EIP-6110) are not looked for.
+//! `Execution` serves both proposers, which skip a transaction that does not fit, and
+//! validators, which reject the block in that case. Requests returned by the EIP-7002
+//! and EIP-7251 contracts are dropped, since no beacon chain reads them. Deposits
+//! (EIP-6110) are not collected.
 //! Sources: EIP-4788, 2935, 7002, 7251; execution-specs (Prague) for their order.
 
 use std::collections::HashSet;
@@ -41,7 +41,7 @@ use crate::trie::list::list_root;
 use crate::tx::{BLOB, Tx, blob_gas};
 use crate::watch::Watch;
 
-/// Where a block's execution stands.
+/// A block execution in progress.
 pub struct Execution<'a> {
     machine: Machine<'a>,
     env: Env,
@@ -50,26 +50,27 @@ pub struct Execution<'a> {
     pub results: Results,
     senders: Vec<Address>,
     known_senders: HashSet<Address>,
-    /// Touched and left empty before the last authorizations.
+    /// Accounts that were touched and left empty before a transaction with
+    /// authorizations.
     emptied: Vec<Address>,
     _span: Span,
 }
 
-/// What the transactions of a block gave, in order.
+/// The results of a block's transactions, in block order.
 #[derive(Clone, Default)]
 pub struct Results {
     pub hashes: Vec<B256>,
-    /// RLP consensus encodings.
+    /// The receipts in their consensus RLP encoding.
     pub receipts: Vec<Vec<u8>>,
     pub gas_used: Vec<u64>,
-    /// The contract that a transaction created.
+    /// The address of the contract that each transaction created, if any.
     pub created: Vec<Option<Address>>,
     pub total_gas: u64,
     pub blob_gas: u64,
     pub bloom: Bloom,
 }
 
-/// An execution whose roots are still to be made.
+/// A completed execution whose roots have not been computed yet.
 pub struct Closed<'a> {
     number: u64,
     state: &'a State,
@@ -80,7 +81,7 @@ pub struct Closed<'a> {
 }
 
 impl Closed<'_> {
-    /// The new state and the roots.
+    /// Computes the new state and the state, transaction and receipt roots.
     pub fn finish(self) -> Result<Finished, Fault> {
         let _span = Span::begin(Phase::Roots);
         let (state, replaced) =
@@ -109,14 +110,14 @@ pub struct Finished {
     pub state_root: B256,
     pub transactions_root: B256,
     pub receipts_root: B256,
-    /// Nonce and balance after the block of every sender in it.
+    /// The nonce and balance of each sender after the block.
     pub touched: Vec<(Address, u64, U256)>,
 }
 
 /// Why a transaction did not run.
 pub enum Failed {
     Refused(Refusal),
-    /// It ran until the end of its time.
+    /// The transaction was stopped at its deadline.
     TimedOut,
     Fault(Fault),
 }
@@ -128,7 +129,8 @@ impl From<Fault> for Failed {
 }
 
 impl<'a> Execution<'a> {
-    /// Begins with what a continuation changes, and the system calls that open a block.
+    /// Starts a block by applying any continuation and running the opening system
+    /// calls.
     pub fn begin(
         state: &'a State,
         store: &'a Store,
@@ -156,12 +158,12 @@ impl<'a> Execution<'a> {
         Ok(execution)
     }
 
-    /// What has changed before the first transaction.
+    /// Returns the state changes made before the first transaction.
     pub fn opened(mut self) -> EvmState {
         self.machine.finalize()
     }
 
-    /// Whether a transaction's gas limit and its blobs fit into what the block has left.
+    /// Returns whether the block has enough gas and blob space left for a transaction.
     pub fn has_room(&self, tx: &Tx) -> bool {
         let blobs = (self.results.blob_gas + blob_gas(&tx.env)) / GAS_PER_BLOB;
         if self.machine.ctx.cfg.max_blobs_per_tx.is_some_and(|most| blobs > most) {
@@ -171,7 +173,7 @@ impl<'a> Execution<'a> {
         after.is_some_and(|gas| gas <= self.env.gas_limit)
     }
 
-    /// The rules that need the block but not the state.
+    /// Checks the transaction rules that depend on the block but not on the state.
     pub fn check(&self, tx: &Tx) -> Result<(), Refusal> {
         let (limit, fee) = (tx.env.gas_limit, tx.env.gas_price);
         if limit > self.env.gas_limit {
@@ -200,8 +202,8 @@ impl<'a> Execution<'a> {
         Ok(())
     }
 
-    /// Runs a transaction that has room; a refused one leaves no trace. One that may use
-    /// much gas is watched, and stopped at `end`.
+    /// Runs a transaction that fits the block; a rejected one changes nothing. A
+    /// transaction with a high gas limit is stopped at the deadline `end`.
     pub fn run(&mut self, tx: &Arc<Tx>, end: Option<Instant>) -> Result<(), Failed> {
         self.check(tx).map_err(Failed::Refused)?;
         self.machine.ctx.cfg.disable_eip3607 = tx.is_impersonated;
@@ -232,7 +234,7 @@ impl<'a> Execution<'a> {
         results.gas_used.push(gas);
         results.created.push(result.created_address());
         let succeeded = result.is_success();
-        // What a failed transaction logged is undone with it.
+        // A failed transaction's logs are discarded.
         let logs = if succeeded { result.into_logs() } else { Vec::new() };
         let bloom = bloom(self.machine.source().state(), &logs)?;
         let receipt = Receipt { succeeded, total_gas: results.total_gas, bloom, logs };
@@ -246,7 +248,8 @@ impl<'a> Execution<'a> {
         Ok(())
     }
 
-    /// The closing system calls; what remains is hashing, which any thread may do.
+    /// Runs the closing system calls. The remaining work is hashing, which any thread
+    /// may do.
     pub fn close(mut self) -> Result<Closed<'a>, Fault> {
         self.system_call(WITHDRAWAL_REQUESTS, Bytes::new())?;
         self.system_call(CONSOLIDATION_REQUESTS, Bytes::new())?;
@@ -257,7 +260,8 @@ impl<'a> Execution<'a> {
         let ended = self.machine.finalize();
         let senders = self.senders.iter().map(|sender| {
             let account = ended.get(sender);
-            // Before cancun an impersonated contract can end itself, too.
+            // Before Cancun, an impersonated contract can self-destruct in its own
+            // transaction.
             let left = account.filter(|account| !account.is_selfdestructed_locally());
             let info = left.map(|account| account.info.clone()).unwrap_or_default();
             (*sender, info.nonce, info.balance)
@@ -274,7 +278,8 @@ impl<'a> Execution<'a> {
             .source()
             .basic(contract)?
             .map_or(KECCAK256_EMPTY, |info| info.code_hash);
-        // Before its fork it is a contract as any other: a dump may bring it.
+        // A state dump may contain a system contract before its fork; it is not called
+        // then.
         let spec = self.machine.ctx.cfg.spec;
         if code == KECCAK256_EMPTY || !spec.is_enabled_in(system_since(&contract)) {
             return Ok(());
@@ -284,7 +289,7 @@ impl<'a> Execution<'a> {
             Err(EVMError::Database(fault)) => Err(fault),
             other => Err(Fault::new(format!(
                 "the system contract {contract} failed ({other:?}); its code in the genesis is \
-                 not the one of its EIP"
+                 not the code that its EIP specifies"
             ))),
         }
     }
@@ -315,7 +320,8 @@ fn failure(error: EVMError<Fault>, tx: &Tx) -> Failed {
             Kind::NonceTooHigh,
             format!("nonce {tx}, the account is at {state}"),
         ),
-        // The machine counts fees in 128 bits; nobody owns what is beyond.
+        // revm computes fees in 128 bits, so an overflow is reported as insufficient
+        // funds.
         InvalidTransaction::LackOfFundForMaxFee { .. }
         | InvalidTransaction::OverflowPaymentInTransaction => Refusal::new(
             Kind::InsufficientFunds,
@@ -329,7 +335,7 @@ fn failure(error: EVMError<Fault>, tx: &Tx) -> Failed {
     Failed::Refused(refusal)
 }
 
-/// The bloom filter of logs; the hashes of their addresses are at hand.
+/// Computes the bloom filter of the logs, reusing the cached address hashes.
 fn bloom(db: &mut StateDb<'_>, logs: &[Log]) -> Result<Bloom, Fault> {
     let mut bloom = Bloom::ZERO;
     for log in logs {
@@ -341,7 +347,7 @@ fn bloom(db: &mut StateDb<'_>, logs: &[Log]) -> Result<Bloom, Fault> {
     Ok(bloom)
 }
 
-/// A receipt as its root covers it (`node/chain/block.py`).
+/// The receipt fields that the receipts root commits to (`node/chain/block.py`).
 #[derive(RlpEncodable)]
 struct Receipt {
     succeeded: bool,

@@ -1,4 +1,5 @@
-//! The hard fork of a block, by what its chain's validators decided (`node/chain/changes.py`).
+//! Determines a block's hard fork from the settings changes that the validators
+//! approved (`node/chain/changes.py`).
 
 use alloy_primitives::{Address, B256, U256, address, b256, keccak256};
 
@@ -11,13 +12,13 @@ const CHANGES_CONTRACT: Address =
 const CODE_HASH: B256 =
     b256!("0x8a2fd5b3ff5dfc307b19539b515b124f76df4738ae106c3e884d85fb62f2fac8");
 const MAX_CHANGES: u64 = 1_024;
-/// The width of each field in a packed settings change; two fields are read here.
+/// The width in bits of each field in a packed settings change.
 const BITS: usize = 40;
 const FORK: usize = 4;
 const HEIGHT: usize = 5;
 
-/// The rules of a block on the state of its parent; `first` are those of the genesis. Only
-/// the newest change can wait, so few slots are read.
+/// Returns the fork of block `number`, given its parent's state and the genesis fork
+/// `first`. Only the newest change can be pending, so few slots are read.
 pub fn fork_at(state: &State, number: u64, first: Fork) -> Result<Fork, Fault> {
     let owner = keccak256(CHANGES_CONTRACT);
     let contract = state.account_at(&owner)?;
@@ -34,8 +35,8 @@ pub fn fork_at(state: &State, number: u64, first: Fork) -> Result<Fork, Fault> {
             let fork = field(change, FORK);
             let known = FORKS.get(fork as usize).ok_or_else(|| {
                 Fault::new(format!(
-                    "block {number} runs by fork {fork}, which this executor does not \
-                     know: install a newer one"
+                    "block {number} uses fork {fork}, which this executor does not \
+                     support: install a newer version and restart"
                 ))
             })?;
             return Ok(Fork { spec: known.1, ..first });

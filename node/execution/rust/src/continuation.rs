@@ -1,5 +1,5 @@
-//! What remaining validators changed without a quorum, since there is none any more: words
-//! of the validator contract, after one certain block (`node/chain/validators.py`).
+//! Recovery from a lost quorum. The remaining validators agree to overwrite storage
+//! slots of the validator contract after a given block (`node/chain/validators.py`).
 
 use alloy_primitives::{Address, B256, U256, address};
 use revm::context_interface::JournalTr;
@@ -10,22 +10,21 @@ use crate::evm::Machine;
 
 const VALIDATORS: Address = address!("0x0000000000000000000000000000000000007101");
 
-/// Applies to the block after `parent`, before anything runs in it.
+/// Storage writes that are applied at the start of the block after `parent`.
 #[derive(Clone, Debug)]
 pub struct Continuation {
     parent: B256,
     slots: Vec<(U256, U256)>,
 }
 
-/// Those of a genesis file, in `config.continued`.
+/// Reads the continuations from `config.continued` in a genesis file.
 pub fn of_genesis(genesis: &Value) -> Result<Vec<Continuation>, Trouble> {
     let listed = genesis["config"]["continued"].as_array();
     listed.into_iter().flatten().map(continuation).collect()
 }
 
 fn continuation(told: &Value) -> Result<Continuation, Trouble> {
-    let wrong =
-        || Trouble::Usage("genesis: a continuation is not what it should be".into());
+    let wrong = || Trouble::Usage("genesis: a continuation is invalid".into());
     let parent = told["hash"].as_str().and_then(|text| text.parse().ok());
     let mut slots = Vec::new();
     for (slot, word) in told["storage"].as_object().ok_or_else(wrong)? {
@@ -35,7 +34,7 @@ fn continuation(told: &Value) -> Result<Continuation, Trouble> {
     Ok(Continuation { parent: parent.ok_or_else(wrong)?, slots })
 }
 
-/// Changes the state of a block that begins.
+/// Applies the continuations for `parent` at the start of its child block.
 pub fn apply(
     continuations: &[Continuation],
     parent: &B256,

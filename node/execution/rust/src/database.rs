@@ -1,4 +1,4 @@
-//! What the EVM reads of a state, and what a run of it changed.
+//! The EVM's database over a state, and the changes that an execution produces.
 
 use std::collections::HashMap;
 
@@ -18,45 +18,45 @@ use crate::trie::row::get_row;
 
 pub type Fast<K, V> = HashMap<K, V, RandomState>;
 
-/// What a run reads: a state, with or without something laid over it.
+/// The state that an execution reads, with or without an overlay.
 pub trait StateSource<'a>: Database<Error = Fault> {
-    /// The state at the bottom.
+    /// Returns the underlying state, without the overlay.
     fn state(&mut self) -> &mut StateDb<'a>;
 
-    /// The address whose precompile runs at this one, where there is one.
+    /// Returns the original address of the precompile that runs at `address`.
     fn precompile_at(&self, address: Address) -> Address {
         address
     }
 }
 
-/// What a machine runs in, over any such state.
+/// The EVM context over any `StateSource`.
 pub type Context<'a> = MainnetContext<Box<dyn StateSource<'a> + 'a>>;
 
-/// A state as a database of the EVM. It remembers what it read: the values before the
-/// block, and the hashes of addresses and slots, which the trie needs again.
+/// An EVM database over a state. It caches the values that it read before the block
+/// changed them, and the address and slot hashes, which the trie update needs again.
 pub struct StateDb<'a> {
     pub state: &'a State,
     pub store: &'a Store,
     pub parent: &'a Position,
-    /// Code that the store does not have yet.
+    /// Bytecode that is not in the store yet.
     pub codes: Option<&'a HashMap<B256, Bytecode>>,
     accounts: Fast<Address, Known>,
-    /// Slots read before they were asked for.
+    /// Prefetched storage slots.
     ahead: Vec<Ahead>,
     last_slot: Option<U256>,
-    /// Those among the accounts read so far that have storage but neither nonce nor code.
+    /// The accounts read so far that have storage but neither a nonce nor code.
     pub storage_only_accounts: Vec<Address>,
 }
 
-/// An account as the state has it, the hash of its address, and what was read of its
-/// storage: by number, its hash and the word.
+/// A cached account with its address hash. `slots` maps each slot that was read to its
+/// hash and value.
 struct Known {
     key: B256,
     account: Option<Account>,
     slots: Fast<U256, (B256, U256)>,
 }
 
-/// A slot of an account, the hash of its number, and the word in it.
+/// A prefetched storage slot with its hash and value.
 struct Ahead {
     address: Address,
     slot: U256,
@@ -64,20 +64,20 @@ struct Ahead {
     word: U256,
 }
 
-/// What a block did to the state.
+/// The state changes of one block.
 #[derive(Default)]
 pub struct Changes {
-    /// By the hash of the address, ascending.
+    /// The new values, sorted by address hash.
     pub after: Vec<(B256, AccountChange)>,
-    /// What undoes it.
+    /// The old values, which undo the block.
     pub before: Vec<(B256, AccountChange)>,
     pub codes: Vec<(B256, Bytecode)>,
-    /// What hashes in `after` are of, where the store keeps names.
+    /// The preimages of the hashes in `after`, if the store records preimages.
     pub names: Vec<(B256, Name)>,
 }
 
 impl Changes {
-    /// Changed accounts and slots.
+    /// Returns the number of changed accounts and slots.
     pub fn count(&self) -> usize {
         let slots: usize =
             self.after.iter().map(|(_, change)| change.slots.len()).sum();
@@ -85,7 +85,7 @@ impl Changes {
     }
 }
 
-/// What the trie knows only by its hash.
+/// The preimage of a trie key: an address or a slot number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name {
     Account(Address),
@@ -106,19 +106,13 @@ impl<'a> StateDb<'a> {
         }
     }
 
-    /// The hash of an address.
+    /// Returns the hash of an address.
     pub fn key(&mut self, address: Address) -> Result<B256, Fault> {
         Ok(self.load(address)?.key)
     }
 
-    /// What was read of an account's storage so far, by the hashes of the slots.
-    pub fn words_read(&self, address: &Address) -> Vec<(B256, U256)> {
-        let known = self.accounts.get(address).into_iter();
-        known.flat_map(|known| known.slots.values().copied()).collect()
-    }
-
-    /// The hash of a slot's number, and its word. Contracts lay records out in a row: after
-    /// the second slot of one, those that come next are looked up along with it.
+    /// Returns a slot's hash and value. Contracts store structs in consecutive slots,
+    /// so two consecutive reads trigger a prefetch of the following slots.
     fn read(&mut self, address: Address, slot: U256) -> Result<(B256, U256), Fault> {
         let last = self.last_slot.replace(slot);
         let remote = self.store.remote.as_ref();
@@ -193,9 +187,9 @@ impl<'a> StateDb<'a> {
         }
     }
 
-    /// The differences between the state and what a run of the EVM ended with.
+    /// Returns the differences between the state and the result of an EVM run.
     ///
-    /// A slot counts as changed against its value before the block: the EVM re-bases its
+    /// Slots are compared with their values before the block, because revm resets its
     /// own original values with every transaction.
     pub fn changes(&mut self, ended: EvmState) -> Result<Changes, Fault> {
         let mut changes = Changes::default();

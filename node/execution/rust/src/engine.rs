@@ -1,14 +1,15 @@
-//! The executor: committed states, executed blocks that wait, checkpoints.
+//! A node's execution engine: committed states, pending blocks and checkpoints.
 //!
-//! `build` and `execute` run on a committed state without touching it and leave a pending
-//! block; `commit` makes one of them the head and drops its siblings. Calls that change
-//! anything come one at a time; views may be read by any thread meanwhile.
+//! `build` and `execute` run on a committed state without changing it and produce a
+//! pending block. `commit` makes a pending block the head and drops its siblings.
+//! Callers must serialize the calls that change the engine; any thread may read views
+//! meanwhile.
 //!
-//! What bounds its memory: pages of the state may take half of the setting, and half as much
-//! again while a checkpoint is written, with what older versions of them leave behind; then
-//! commits wait for the disk. The file's cache takes a sixteenth. The newest versions kept
-//! whole have a fixed size (`window`), undo records go with each checkpoint. The allocator
-//! adds what lies unused between its blocks, and keeps what was freed for a minute.
+//! Trie pages may use half of the memory setting. While a checkpoint is being written
+//! they may use 50 % more, counting superseded pages; beyond that, commits wait for the
+//! disk. The file cache uses a sixteenth of the setting. The recent full versions have
+//! a fixed size (`window`), and undo records leave memory with each checkpoint. The
+//! allocator adds fragmentation and keeps freed memory for a minute.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,27 +34,27 @@ use crate::version::{
 };
 use crate::window::{Window, resident};
 
-/// Changed accounts and slots from which on a checkpoint is due.
+/// Number of changed accounts and slots that triggers a checkpoint.
 const CHECKPOINT_CHANGES: usize = 1_000_000;
-/// Bytes that a changed account or slot takes besides while a checkpoint is being written:
-/// parts of pages that are no longer read, but not written yet either. About.
+/// Approximate extra bytes per changed account or slot while a checkpoint is being
+/// written. They belong to superseded pages that have not been written yet.
 const KEPT_BYTES: usize = 1_000;
 
-/// The part of the memory that the file's cache may take.
+/// The file cache may use the memory setting divided by this number.
 const FILE_CACHE_SHARE: usize = 16;
 
-/// What an operator may set.
+/// The operator's settings for the engine.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// States of committed blocks that stay readable.
+    /// The number of recent block states that stay readable.
     pub window: u64,
-    /// Keep what is needed to read every state.
+    /// Whether every historical state stays readable.
     pub is_archive: bool,
-    /// Blocks between two checkpoints.
+    /// The number of blocks between checkpoints.
     pub checkpoint_blocks: usize,
-    /// Memory of this executor, about.
+    /// The approximate memory budget of this executor.
     pub memory_bytes: usize,
-    /// Threads for signatures and large tries.
+    /// The number of threads for signature recovery and large trie updates.
     pub threads: usize,
 }
 
@@ -69,7 +70,7 @@ impl Default for Settings {
     }
 }
 
-/// The executor of a node, over its store.
+/// A node's executor and its state store.
 pub struct Engine {
     pub store: Arc<Store>,
     pub checker: Arc<Checker>,
@@ -81,10 +82,11 @@ pub struct Engine {
 struct Inner {
     window: Window,
     pending: Vec<Pending>,
-    /// The state that the last checkpoint, made or under way, holds.
+    /// The state of the latest checkpoint, whether finished or still being written.
     saved: State,
     unsaved: Unsaved,
-    /// Pages are only given up once per checkpoint.
+    /// The checkpoint height at the last eviction. Pages are evicted once per
+    /// checkpoint.
     evicted_at: u64,
 }
 
@@ -96,8 +98,8 @@ struct Unsaved {
 }
 
 impl Engine {
-    /// Opens the state in a folder, or begins it with the genesis; without a folder it
-    /// lives in memory. `header` is the genesis block's, in RLP.
+    /// Opens the state in a folder, or creates it from the genesis and its RLP-encoded
+    /// header. Without a folder the state is kept in memory.
     pub fn open(
         folder: Option<&Path>,
         genesis: &Value,
@@ -153,7 +155,8 @@ impl Engine {
         Ok(Self { store, checker: Arc::new(checker), settings, inner, saver })
     }
 
-    /// (bytes of pages in memory, pages read from the store so far).
+    /// Returns the bytes of trie pages in memory and the number of pages loaded from
+    /// disk.
     pub fn memory(&self) -> (usize, usize) {
         let meter = self.store.meter();
         (resident(&self.store), meter.loads.load(Ordering::Relaxed))
@@ -167,12 +170,12 @@ impl Engine {
         self.saver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest block whose state would survive a crash.
+    /// Returns the latest block whose state would survive a crash.
     pub fn durable(&self) -> Position {
         self.saver().durable()
     }
 
-    /// The newest committed block.
+    /// Returns the latest committed block.
     pub fn head(&self) -> Arc<Version> {
         self.lock().window.head()
     }
@@ -231,7 +234,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Forgets an executed block; an unknown one is nothing to forget.
+    /// Discards an executed block. An unknown hash is ignored.
     pub fn discard(&self, digest: &B256) {
         let mut inner = self.lock();
         let is_other = |pending: &Pending| pending.executed.digest != *digest;
@@ -242,7 +245,7 @@ impl Engine {
         drop::<Vec<Pending>>(dropped);
     }
 
-    /// Makes everything committed durable.
+    /// Writes all committed state to disk.
     pub fn flush(&self) -> Result<(), Fault> {
         let checkpoint = {
             let mut inner = self.lock();
@@ -255,8 +258,8 @@ impl Engine {
         saver.flush()
     }
 
-    /// Flushes and releases the file, without waiting for room on a full disk. Views keep
-    /// what they have in memory.
+    /// Flushes and closes the file without waiting for space on a full disk. Open views
+    /// can still read the pages that are in memory.
     pub fn close(&self) -> Result<(), Fault> {
         self.store.lose_patience();
         let flushed = self.flush();
@@ -265,9 +268,11 @@ impl Engine {
         flushed
     }
 
-    /// A checkpoint when enough has gathered. While one is being written more may gather,
-    /// up to four times as much; then the next commit waits for the disk. It also waits once
-    /// memory is half as much above its limit: what no checkpoint holds yet cannot leave it.
+    /// Returns a checkpoint if one is due.
+    ///
+    /// While a checkpoint is being written, up to four times as many changes may
+    /// accumulate before a commit waits for the disk. A commit also waits when pages
+    /// exceed their memory limit by half, because unsaved pages cannot be evicted.
     fn due_checkpoint(&self, inner: &mut Inner) -> Option<Checkpoint> {
         let saver = self.saver();
         let durable = saver.durable().number;
@@ -301,12 +306,13 @@ impl Engine {
         }
     }
 
-    /// What pages may take; the rest is for the window, code and the file's cache.
+    /// Returns the memory limit for pages. The window, code and file cache use the
+    /// rest.
     fn page_bytes(&self) -> usize {
         self.settings.memory_bytes / 2
     }
 
-    /// Gives up the pages that were read longest ago once memory is above its setting.
+    /// Evicts the least recently used pages if they exceed their memory limit.
     fn give_up_pages(&self, inner: &mut Inner) -> Result<(), Fault> {
         let limit = self.page_bytes();
         let durable = self.saver().durable().number;
@@ -332,7 +338,7 @@ impl Chain for Engine {
             return Ok(version);
         }
         let rewind = self.lock().window.rewind(digest)?;
-        // Going back takes long: not under the lock.
+        // Rewinding is slow, so it runs without the lock.
         let version = Arc::new(rewind.run(&self.store)?);
         self.lock().window.remember(version.clone());
         Ok(version)
@@ -362,8 +368,8 @@ fn begin(
     let first = genesis::first_state(&genesis["alloc"], empty)?;
     if first.state.root() != header.inner.state_root {
         return Err(Trouble::Usage(format!(
-            "the genesis state has the root {}, its header says {}; the file was edited: make \
-             a new network",
+            "the genesis state root {} does not match {} in its header, so the file was \
+             edited: create a new network with `chandlery init`",
             first.state.root(),
             header.inner.state_root
         )));

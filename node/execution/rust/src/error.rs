@@ -1,15 +1,15 @@
-//! What can go wrong, in three kinds that the node treats differently.
+//! The executor's errors, which the node handles in different ways.
 //!
-//! A transaction is refused (`Refusal`: the sender's fault), a block contradicts its
-//! execution (`Trouble::Invalid`: the proposer's fault), a state is not held
-//! (`Trouble::Unknown`), or the executor itself is broken (`Fault`: the node halts).
+//! `Refusal` rejects a transaction and is the sender's fault. `Trouble::Invalid`
+//! rejects a block and is the proposer's fault. `Trouble::Unknown` means that a state
+//! is not available. `Fault` means that the executor is broken, and the node halts.
 
 use std::fmt;
 
 use alloy_primitives::B256;
 
-/// Why a transaction cannot be in a block. The words are the values of `ErrorKind` in
-/// `node/execution/executor.py`; both executors use the same.
+/// The reason why a transaction cannot be included. The variants match `ErrorKind` in
+/// `node/execution/executor.py`, which both executors use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Malformed,
@@ -84,7 +84,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The store or the state is broken; nothing more can be trusted.
+/// A fatal error: the store or the state is corrupt and can no longer be trusted.
 #[derive(Clone, Debug)]
 pub struct Fault(pub String);
 
@@ -122,18 +122,18 @@ impl From<std::io::Error> for Fault {
     }
 }
 
-/// Why a call of the executor gave nothing.
+/// The error returned by an executor call.
 #[derive(Debug)]
 pub enum Trouble {
-    /// The block contradicts its execution.
+    /// The block does not match the result of executing it.
     Invalid(String),
-    /// No state of this block is held.
+    /// The state of this block is not available.
     Unknown(B256),
-    /// It is held, but making it would take too long.
+    /// The state is available in principle, but rebuilding it would take too long.
     Distant(String),
-    /// The block takes longer than it was given; nothing is said of its validity.
+    /// The block exceeded its time limit; it may or may not be valid.
     Late(String),
-    /// The caller's own mistake: a bad genesis, a wrong argument.
+    /// The caller passed invalid input, such as a bad genesis or argument.
     Usage(String),
     Fault(Fault),
 }

@@ -1,13 +1,12 @@
-//! revm with one rule more: where storage is left, nothing is created (EIP-7610).
+//! revm, extended with EIP-7610: no contract can be created at an address with storage.
 //!
-//! revm takes an address for free when it has neither nonce nor code. No transaction can
-//! leave storage behind there, but a genesis or a test can put it there, and then clients
-//! that follow the EIP find the address taken. `Machine` passes everything on to revm's own
-//! EVM except for the beginning of a creation, for precompiles that the state overrides
-//! of a call have moved, and for hashes.
+//! revm treats an address as free if it has neither a nonce nor code. No transaction
+//! can leave storage at such an address, but a genesis or a test can. `Machine`
+//! delegates to revm except for the start of a contract creation, precompiles moved by
+//! state overrides, and the KECCAK256 opcode.
 //!
-//! There is one type of machine, whatever state lies below and whoever looks on: the
-//! compiler makes revm's code once for each, which took a fifth of the build.
+//! There is a single `Machine` type for all states and inspectors, because compiling
+//! revm once per type took a fifth of the build time.
 
 use std::ops::{Deref, DerefMut};
 
@@ -48,8 +47,8 @@ type Frame = EthFrame<EthInterpreter>;
 type Failure = EVMError<Fault, InvalidTransaction>;
 type Inner<'a> = Evm<Context<'a>, Watch, Instructions<'a>, Precompiles, Frame>;
 
-/// revm's precompiles, each where the state has it. What is warm stays as it is, as in
-/// geth.
+/// revm's precompiles, which state overrides may move to other addresses. As in geth,
+/// moving one does not change which addresses are warm.
 pub struct Precompiles(EthPrecompiles);
 
 impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
@@ -77,7 +76,7 @@ impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
     }
 }
 
-/// KECCAK256. revm's own, except where the memory is there already.
+/// Implements KECCAK256, falling back to revm's version if memory must be expanded.
 fn hash_memory(
     context: InstructionContext<'_, Context<'_>, EthInterpreter>,
 ) -> InstructionExecResult {
@@ -101,7 +100,7 @@ fn hash_memory(
 pub struct Machine<'a>(Inner<'a>);
 
 impl<'a> Machine<'a> {
-    /// Its watch looks on only in runs that are inspected.
+    /// Creates a machine. `watch` is only called in inspected runs.
     pub fn new(context: Context<'a>, watch: Watch) -> Self {
         let mut machine = context.build_mainnet_with_inspector(watch);
         machine.instruction.instruction_table_mut()[usize::from(KECCAK256)] =
@@ -110,12 +109,13 @@ impl<'a> Machine<'a> {
         Self(machine.with_precompiles(precompiles))
     }
 
-    /// What the run reads.
+    /// Returns the state that this machine reads.
     pub fn source(&mut self) -> &mut (dyn StateSource<'a> + 'a) {
         &mut *self.0.ctx.journaled_state.database
     }
 
-    /// The address of a creation that gets as far as looking at it, where storage is left.
+    /// Returns a creation's target address if the creation reaches the collision check
+    /// and the address has storage.
     fn taken(
         &mut self,
         init: &FrameInit,
@@ -139,7 +139,8 @@ impl<'a> Machine<'a> {
         Ok((account.info.nonce == 0).then_some(address))
     }
 
-    /// A creation that collides: revm is shown a nonce for as long as it looks.
+    /// Makes a creation fail with a collision by temporarily giving the address a
+    /// nonce.
     fn collided(
         &mut self,
         init: FrameInit,
@@ -160,8 +161,8 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// EIP-161 at the end of a transaction: what it touched and left empty is gone, and so
-    /// is its storage.
+    /// Applies EIP-161 at the end of a transaction: touched empty accounts lose their
+    /// storage.
     fn forget_emptied(&mut self) {
         let journal = &mut self.0.ctx.journaled_state;
         let (database, inner) = (&mut journal.database, &journal.inner);

@@ -1,4 +1,4 @@
-//! The first state, from the `alloc` of a genesis file (`node/chain/genesis.py`).
+//! Builds the genesis state from `alloc` in a genesis file (`node/chain/genesis.py`).
 
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::error::Trouble;
 use crate::state::{AccountChange, State, sort};
 
-/// The state of an allocation, and the code in it.
+/// The genesis state and the bytecode of its contracts.
 pub struct First {
     pub state: State,
     pub codes: Vec<(B256, Bytes)>,
@@ -81,5 +81,5 @@ fn number(value: &Value, name: &str) -> Result<U256, Trouble> {
 }
 
 fn wrong(what: &str) -> Trouble {
-    Trouble::Usage(format!("genesis: {what} is not what it should be"))
+    Trouble::Usage(format!("genesis: {what} is invalid"))
 }

@@ -9,14 +9,15 @@ use crate::block::Finished;
 use crate::machine::Env;
 use crate::trie::EMPTY_ROOT;
 
-/// sha256 of nothing: the fixed requests hash of this chain (EIP-7685).
+/// The SHA-256 of the empty string, which is this chain's fixed requests hash
+/// (EIP-7685).
 pub const EMPTY_REQUESTS: B256 =
     b256!("0xe3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
-/// The hash of an empty list in RLP: there are no ommers.
+/// The hash of the empty RLP list, used because blocks have no ommers.
 const EMPTY_OMMERS: B256 =
     b256!("0x1dcc4de8dec75d7aab85b567b6ccd41ad312451b948a7413f0a142fd40d49347");
 
-/// The 21 fields of a header of Prague, by the names of `node/chain/block.py`.
+/// The 21 fields of a Prague header, named as in `node/chain/block.py`.
 #[derive(Clone, Debug, PartialEq, Eq, RlpDecodable, RlpEncodable)]
 pub struct Fields {
     pub parent_hash: B256,
@@ -56,7 +57,7 @@ impl Header {
         Ok(Self { inner, digest: keccak256(raw) })
     }
 
-    /// The header that `build` puts on an execution.
+    /// Creates the header for a finished execution.
     pub fn seal(
         parent_hash: B256,
         env: &Env,
@@ -102,7 +103,8 @@ impl Header {
         }
     }
 
-    /// Which claims do not hold, in the words of the reference; empty when all do.
+    /// Describes the header fields that differ from the execution result, in the same
+    /// words as the reference executor. Returns an empty string if all fields match.
     pub fn differences(&self, finished: &Finished, extra_data: &Bytes) -> String {
         let claimed = &self.inner;
         let results = &finished.results;
@@ -138,7 +140,7 @@ impl Header {
     }
 }
 
-/// A decoded block; its transactions are ranges of the bytes given.
+/// A decoded block whose transactions are ranges within the input bytes.
 pub struct Block {
     pub header: Header,
     pub transactions: Vec<Range<usize>>,
@@ -150,13 +152,13 @@ impl Block {
             .map_err(|error| format!("the block is not decodable: {error}"))
     }
 
-    /// RLP of a header and raw transactions.
+    /// Encodes a header and raw transactions as an RLP block.
     pub fn encode(header: &Header, raws: &[Bytes]) -> Vec<u8> {
         let size: usize = raws.iter().map(|raw| raw.len() + 5).sum();
         let mut transactions = Vec::with_capacity(size);
         for raw in raws {
             match raw.first() {
-                // A legacy transaction is a list already.
+                // A legacy transaction is already an RLP list.
                 Some(0xc0..) => transactions.extend_from_slice(raw),
                 _ => raw.encode(&mut transactions),
             }
@@ -203,7 +205,7 @@ fn decode_block(raw: &[u8]) -> Result<Block, String> {
     Ok(Block { header, transactions })
 }
 
-/// The next item with its head.
+/// Splits off the next RLP item, including its length prefix.
 fn item<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], String> {
     let mut rest = *from;
     let head =
@@ -218,7 +220,8 @@ fn item<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], String> {
 mod tests {
     use super::*;
 
-    /// Every field has a value of its own, so that none can stand for another.
+    /// Returns an alloy header with a distinct value in every field, to detect swapped
+    /// fields.
     fn theirs() -> alloy_consensus::Header {
         alloy_consensus::Header {
             parent_hash: B256::repeat_byte(1),

@@ -1,10 +1,11 @@
-//! States of the past, from what each block replaced.
+//! Undo records, from which historical states are rebuilt.
 //!
-//! The newest states are whole versions in memory. An older one is made from the nearest
-//! newer version by putting back what the blocks between replaced; the cost follows those
-//! changes. Undo records lie in the store until pruning, so this works after a restart
-//! and, in an archive, for every block. An archive also indexes the records by account and
-//! slot, so that single values are read without rewinding (`archive`).
+//! The newest states are full versions in memory. An older state is rebuilt from the
+//! nearest newer one by restoring the values that the blocks in between overwrote, at a
+//! cost proportional to those changes. Undo records stay on disk until they are pruned,
+//! so this works after a restart and, on an archive node, for every block. An archive
+//! node also indexes the records by account and slot, to read single values without
+//! rewinding (`archive`).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,7 +17,7 @@ use crate::error::Fault;
 use crate::state::{AccountChange, read_word, write_word};
 use crate::trie::take;
 
-/// The undo record of a block.
+/// Encodes a block's undo record.
 pub fn encode(changes: &[(B256, AccountChange)]) -> Vec<u8> {
     let slots: usize = changes.iter().map(|(_, change)| change.slots.len()).sum();
     let mut out = Vec::with_capacity(changes.len() * 96 + slots * 48);
@@ -73,7 +74,7 @@ impl Undo {
         Self { record, decoded: OnceLock::new() }
     }
 
-    /// What the block replaced of one account, if it changed that account.
+    /// Returns an account's values before the block, if the block changed the account.
     pub fn change_of(&self, key: &B256) -> Result<Option<&AccountChange>, Fault> {
         let decoded = self.decoded.get_or_init(|| decode(&self.record));
         let changes = decoded.as_ref().map_err(Fault::clone)?;
@@ -89,17 +90,17 @@ fn half(hash: &B256, at: usize) -> u128 {
     u128::from_be_bytes(hash.as_chunks::<16>().0[at])
 }
 
-/// The history index key of an account, without a block number.
+/// Returns the history index key of an account, without a block number.
 pub fn account_key(owner: &B256) -> u128 {
     half(owner, 0) & !NUMBER_MASK
 }
 
-/// The key under which the removal of an account's whole storage is indexed.
+/// Returns the key under which the removal of an account's whole storage is indexed.
 pub fn wipe_key(owner: &B256) -> u128 {
     !half(owner, 0) & !NUMBER_MASK
 }
 
-/// The history index key of a slot, without a block number.
+/// Returns the history index key of a slot, without a block number.
 pub fn slot_key(owner: &B256, slot: &B256) -> u128 {
     (half(owner, 1) ^ half(slot, 0)) & !NUMBER_MASK
 }
@@ -121,8 +122,8 @@ pub fn index_keys(
     Ok(())
 }
 
-/// The changes that lead back over several blocks, given from the oldest to the newest:
-/// the oldest record of a value has the word.
+/// The merged undo records of several blocks. Records are added oldest first, and the
+/// oldest record of each value wins.
 #[derive(Default)]
 pub struct Rewind {
     accounts: BTreeMap<B256, Old>,
@@ -136,7 +137,7 @@ struct Old {
 }
 
 impl Rewind {
-    /// Accounts and slots that are put back.
+    /// Returns the number of accounts and slots to restore.
     pub fn size(&self) -> usize {
         self.len
     }
@@ -167,7 +168,7 @@ impl Rewind {
         Ok(())
     }
 
-    /// Sorted, for `State::apply`.
+    /// Returns the changes in the sorted order that `State::apply` requires.
     pub fn changes(self) -> Vec<(B256, AccountChange)> {
         let change = |old: Old| AccountChange {
             info: old.info,

@@ -1,13 +1,14 @@
-//! JSON objects written straight into a buffer.
+//! Writes JSON objects directly into a buffer.
 //!
-//! For answers of thousands of entries: to build a tree of values first takes several
-//! times as long and as much memory. Names and texts need no escaping.
+//! For responses with thousands of entries, building a tree of values first takes
+//! several times the time and memory. Names and strings are not escaped, so they must
+//! not need it.
 
 use std::io::Write;
 
 use alloy_primitives::hex;
 
-/// An object on its way into a buffer.
+/// A writer for one JSON object.
 pub struct Object<'a> {
     pub out: &'a mut Vec<u8>,
     is_first: bool,
@@ -19,7 +20,7 @@ impl<'a> Object<'a> {
         Self { out, is_first: true }
     }
 
-    /// Goes on with one that has members and is not ended.
+    /// Continues an object that already has members and has not been closed.
     pub fn resume(out: &'a mut Vec<u8>) -> Self {
         Self { out, is_first: false }
     }
@@ -33,14 +34,14 @@ impl<'a> Object<'a> {
         self.out.extend_from_slice(b"\":");
     }
 
-    /// A number as Ethereum writes it: a text in hex.
+    /// Writes a number as an Ethereum quantity, which is a hex string.
     pub fn number(&mut self, name: &str, value: impl Into<u128>) {
         self.name(name);
         // Writing to a vector does not fail.
         let _ = write!(self.out, "\"{:#x}\"", value.into());
     }
 
-    /// A number as JSON has it, or true or false.
+    /// Writes an unquoted value, such as a number or a boolean.
     pub fn plain(&mut self, name: &str, value: impl std::fmt::Display) {
         self.name(name);
         let _ = write!(self.out, "{value}");
@@ -63,7 +64,7 @@ impl<'a> Object<'a> {
         }
     }
 
-    /// A list of texts, each written by `write`.
+    /// Writes an array, calling `write` for each item.
     pub fn list<T>(
         &mut self,
         name: &str,
@@ -86,12 +87,12 @@ impl<'a> Object<'a> {
     }
 }
 
-/// Bytes as a text in hex.
+/// Writes bytes as a hex string.
 pub fn write_data(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(b"\"0x");
     let start = out.len();
     out.resize(start + 2 * value.len(), 0);
-    // The room is exactly what the digits need.
+    // This cannot fail, because the slice has exactly the right length.
     let _ = hex::encode_to_slice(value, &mut out[start..]);
     out.push(b'"');
 }

@@ -1,10 +1,11 @@
-//! keccak-256 of many byte strings: four at a time where the processor has AVX2.
+//! Batched Keccak-256, which hashes four inputs at a time on processors with AVX2.
 //!
-//! One vector holds the same lane of four states, so that four strings take hardly twice
-//! the time of one. Strings that need as many permutations go together; everywhere else,
-//! and for a single string, the assembly behind `keccak256` is as good. AVX-512 has better
-//! instructions for the same vectors: they take half the time, and serve a single string too.
-//! Source: FIPS 202, with the padding that Keccak had before it.
+//! Each vector holds the same lane of four states, so four inputs take less than twice
+//! the time of one. Inputs that need the same number of permutations are grouped.
+//! Without AVX2, and for a single input, the assembly behind `keccak256` is used.
+//! AVX-512 instructions halve the time on the same vectors and also speed up a single
+//! input.
+//! Source: FIPS 202, with the original Keccak padding.
 
 use std::cell::RefCell;
 
@@ -14,15 +15,15 @@ use crate::simd::{Level, VectorCode};
 
 pub static VECTOR_CODE: VectorCode = VectorCode::new("keccak", passes_self_test);
 
-/// Bytes that one permutation takes in.
+/// The number of bytes absorbed per permutation.
 const RATE: usize = 136;
 
-/// Whether four hashes together are cheaper than two of them one by one.
+/// Returns whether the vector code that hashes four inputs at a time is in use.
 pub fn takes_four() -> bool {
     VECTOR_CODE.level() >= Level::Avx2
 }
 
-/// Whether the vector code of a supported level hashes fixed inputs correctly.
+/// Returns whether the vector code at a supported level passes a known-answer test.
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code)]
 fn passes_self_test(level: Level) -> bool {
@@ -46,25 +47,26 @@ fn passes_self_test(_: Level) -> bool {
     false
 }
 
-/// The hash of one string.
+/// Returns the Keccak-256 hash of one input.
 #[allow(unsafe_code)]
 pub fn hash(input: &[u8]) -> B256 {
     #[cfg(target_arch = "x86_64")]
     if VECTOR_CODE.level() == Level::Avx512 {
-        // SAFETY: what has AVX-512 has AVX2.
+        // SAFETY: every processor with AVX-512 also has AVX2.
         return unsafe { vector::hash([input], true) }[0];
     }
     keccak256(input)
 }
 
-/// Pairs of words that a thread remembers, 12 KB with their hashes.
+/// Number of word pairs in each thread's hash cache, which takes 12 KB.
 const REMEMBERED: usize = 128;
 
-/// The hash of two words, which is where a mapping keeps a value. Contracts compute it anew
-/// for each read and write, so the latest are remembered.
+/// Hashes two words, as contracts do to locate a mapping entry. They repeat this for
+/// every read and write, so recent results are cached.
 pub fn hash_of_pair(pair: &[u8; 64]) -> B256 {
     thread_local! {
-        // On the heap: glibc loads no library whose threads need kilobytes of their own.
+        // The cache is on the heap because glibc refuses to load a library that needs
+        // kilobytes of thread-local storage.
         static LATEST: RefCell<Vec<Option<([u8; 64], B256)>>> =
             RefCell::new(vec![None; REMEMBERED]);
     }
@@ -82,7 +84,7 @@ pub fn hash_of_pair(pair: &[u8; 64]) -> B256 {
     })
 }
 
-/// The hash of each item.
+/// Returns the hash of each item.
 pub fn hash_all<T: AsRef<[u8]>>(items: &[T]) -> Vec<B256> {
     #[cfg(target_arch = "x86_64")]
     if items.len() > 1 && takes_four() {
@@ -102,9 +104,9 @@ fn by_four(items: &[&[u8]]) -> Vec<B256> {
             hashes[*only] = hash(items[*only]);
             continue;
         }
-        // A state without a string of its own repeats the last one's.
+        // A group of fewer than four inputs repeats its last input.
         let four = [0, 1, 2, 3].map(|at| items[group[at.min(group.len() - 1)]]);
-        // SAFETY: the caller has seen that the processor has AVX2.
+        // SAFETY: the caller has checked that the processor has AVX2.
         let found = unsafe { vector::hash(four, VECTOR_CODE.level() == Level::Avx512) };
         group.iter().zip(found).for_each(|(at, hash)| hashes[*at] = hash);
     }
@@ -144,7 +146,7 @@ mod vector {
         0x8000000080008008,
     ];
 
-    /// Of one string or four. With `is_wide` the processor must have AVX-512.
+    /// Hashes one or four inputs. If `is_wide` is set, the processor must have AVX-512.
     #[target_feature(enable = "avx2")]
     pub fn hash<const N: usize>(inputs: [&[u8]; N], is_wide: bool) -> [B256; N] {
         let mut state = [_mm256_setzero_si256(); 25];
@@ -178,7 +180,7 @@ mod vector {
         hashes
     }
 
-    /// Makes a block of zeros the last one of an input that ends so.
+    /// Writes the last bytes of an input and the Keccak padding into a zeroed block.
     fn pad(rest: &[u8], block: &mut [u8; RATE]) {
         block[..rest.len()].copy_from_slice(rest);
         block[rest.len()] = 1;
@@ -191,7 +193,7 @@ mod vector {
         i64::from_le_bytes(bytes)
     }
 
-    /// The first 256 bits of one of the four states.
+    /// Extracts the 256-bit hash from one of the four states.
     #[target_feature(enable = "avx2")]
     fn squeeze(state: &[__m256i; 25], of: usize) -> B256 {
         let mut hash = B256::ZERO;
@@ -207,7 +209,7 @@ mod vector {
         hash
     }
 
-    /// Lanes to the left by `LEFT` bits; `RIGHT` is the rest of 64.
+    /// Rotates each lane left by `LEFT` bits; `RIGHT` must be 64 - `LEFT`.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn turn<const LEFT: i32, const RIGHT: i32>(lanes: __m256i) -> __m256i {
@@ -220,23 +222,25 @@ mod vector {
     #[allow(unsafe_code)]
     fn permute(state: &mut [__m256i; 25], is_wide: bool) {
         if is_wide {
-            // SAFETY: the processor has it.
+            // SAFETY: `is_wide` is only set if the processor has AVX-512.
             return unsafe { permute_wide(state) };
         }
         permute_narrow(state);
     }
 
-    /// The permutation for processors with a feature. One with AVX-512 turns lanes, and
-    /// joins three of them, in one instruction, and has registers for a whole state.
+    /// Defines the permutation for a set of CPU features. AVX-512 can rotate a lane or
+    /// combine three lanes in one instruction, and has enough registers for the whole
+    /// state.
     macro_rules! permutation {
         ($name:ident: $features:literal) => {
             #[target_feature(enable = $features)]
             fn $name(state: &mut [__m256i; 25]) {
                 let mut b = *state;
-                // Unrolled, they would not fit the processor's cache of decoded instructions.
+                // `black_box` prevents unrolling, which would overflow the CPU's
+                // micro-op cache.
                 for constant in std::hint::black_box(&ROUNDS[..]) {
                     let a = b;
-                    // Loops, because a closure is not always compiled into its caller.
+                    // These are plain loops because closures are not always inlined.
                     let mut columns = [a[0], a[1], a[2], a[3], a[4]];
                     for y in 1..5 {
                         for x in 0..5 {
@@ -260,8 +264,8 @@ mod vector {
         };
     }
 
-    /// Five lanes of the next state (chi), each named with the place that it comes from (pi)
-    /// and its turn (rho).
+    /// Computes five lanes of the next state (chi). Each lane is given by its source
+    /// position (pi) and its rotation (rho).
     macro_rules! plane {
         ($a:ident, $b:ident, $parities:ident,
             $y:literal: $($from:literal by $bits:literal),+) => {
@@ -285,7 +289,7 @@ mod vector {
         if !crate::simd::can_try(crate::simd::Level::Avx512) {
             return;
         }
-        // SAFETY: the processor has both features, and any bytes are lanes.
+        // SAFETY: the processor has both features, and any bit pattern is a valid lane.
         unsafe {
             let mut narrow = [0; 25].map(|lane| _mm256_set1_epi64x(lane));
             let mut wide = narrow;

@@ -1,8 +1,9 @@
-//! The fast executor of chandlery: revm over an incremental Merkle-Patricia trie.
+//! chandlery's native executor: revm over an incremental Merkle-Patricia trie.
 //!
-//! The contract is `node/execution/executor.py`: bytes in, bytes out, one call a block.
+//! `node/execution/executor.py` defines the interface, which exchanges bytes and takes
+//! one call per block.
 //!
-//! Modules, from the bottom. Each needs only those before it, and none that need it:
+//! The modules are layered, and each depends only on those listed before it:
 //!
 //! ```text
 //! allocator error json simd keccak parallel phases
@@ -13,11 +14,11 @@
 //! view trace scratch brief statetest
 //! ```
 //!
-//! That is: tools; senders of transactions, receipts as JSON; the state, a persistent trie
-//! with checkpoints in a file; the EVM over a state, and what it wants of transactions;
-//! executed blocks, committed, pending and past, on a node and on a dev chain; reads.
+//! The rows are utilities; transaction decoding and receipt JSON; the state trie and its
+//! checkpoints; the EVM and transaction checks; block execution for nodes and dev chains;
+//! and read-only calls.
 //!
-//! Beside it, `tables` keeps the file of states, and `border` is the one to Python.
+//! The `tables` crate manages the state file, and `border` has the Python bindings.
 
 #![deny(unsafe_code)]
 

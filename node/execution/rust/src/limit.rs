@@ -1,4 +1,4 @@
-//! A clock for runs that may use much gas.
+//! A time limit for executions that may use a lot of gas.
 
 use std::time::{Duration, Instant};
 
@@ -10,23 +10,23 @@ use revm::interpreter::interpreter_types::Jumps;
 
 use crate::database::Context;
 
-/// What a run says that ran out of time; how long it had comes after it.
+/// The start of the timeout error message, which is followed by the time limit.
 pub const TIMED_OUT: &str = "execution timeout: the call ran longer than";
 pub const CALL_TIME: Duration = Duration::from_secs(5);
-/// Gas up to which a run is short enough to go without a clock, which slows it down.
+/// Executions with at most this much gas skip the time limit, which slows them down.
 pub const UNWATCHED_GAS: u64 = 60_000_000;
-/// Instructions between two looks at the clock.
+/// Number of instructions between checks of the clock.
 const STEPS: u32 = 4096;
 
-/// The same with the time, to a hundredth of a second.
+/// Returns the timeout message, with the limit rounded to a hundredth of a second.
 pub fn timed_out(time: Duration) -> String {
     format!("{TIMED_OUT} {} s", (time.as_secs_f64() * 100.0).round() / 100.0)
 }
 
-/// Stops a run once it has taken its time, and knows what it did last.
+/// Stops an execution at its deadline, and records the last instruction.
 #[derive(Default)]
 pub struct TimeLimit {
-    /// Without an end it only looks on.
+    /// The deadline, or `None` to only record instructions.
     until: Option<Instant>,
     time: Duration,
     steps: u32,
@@ -40,8 +40,8 @@ impl TimeLimit {
         Self { until: Some(end), time, ..Self::default() }
     }
 
-    /// Whether the last instruction copied from below the stack's bottom. The machine
-    /// calls that an overflow.
+    /// Returns whether the last instruction was a DUP or SWAP on too short a stack.
+    /// revm reports that as an overflow.
     pub fn is_underflow(&self) -> bool {
         let depth = match self.opcode {
             DUP1..=DUP16 => usize::from(self.opcode - DUP1) + 1,
@@ -51,7 +51,7 @@ impl TimeLimit {
         self.stack_len < depth
     }
 
-    /// Called before each instruction.
+    /// Records the next instruction and periodically checks the deadline.
     #[inline]
     pub fn step(&mut self, interpreter: &mut Interpreter, context: &mut Context<'_>) {
         self.steps = self.steps.wrapping_add(1);

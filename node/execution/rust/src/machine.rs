@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::database::{Context, StateSource};
 use crate::error::Trouble;
 
-/// The contracts that the machine itself calls: EIP-4788, 2935, 7002 and 7251.
+/// The system contracts of EIP-4788, 2935, 7002 and 7251.
 pub const BEACON_ROOTS: Address =
     address!("0x000F3df6D732807Ef1319fB7B8bB8522d0Beac02");
 pub const HISTORY_STORAGE: Address =
@@ -27,12 +27,12 @@ pub const WITHDRAWAL_REQUESTS: Address =
 pub const CONSOLIDATION_REQUESTS: Address =
     address!("0x0000BBdDc7CE488642fb579F8B00f3a590007251");
 
-/// The fork from which on the machine calls a system contract.
+/// Returns the first fork in which a system contract is called.
 pub fn system_since(contract: &Address) -> SpecId {
     if *contract == BEACON_ROOTS { SpecId::CANCUN } else { SpecId::PRAGUE }
 }
 
-/// What the node decides of a block, as far as execution sees it.
+/// The block fields that the node chooses and that execution can read.
 #[derive(Clone, Debug)]
 pub struct Env {
     pub number: u64,
@@ -41,7 +41,8 @@ pub struct Env {
     pub gas_limit: u64,
     pub base_fee: u64,
     pub prev_randao: B256,
-    /// What the price of blobs follows from (EIP-4844); 0 where there never was one.
+    /// The excess blob gas, which sets the blob price (EIP-4844); 0 on a chain without
+    /// blobs.
     pub excess_blob_gas: u64,
 }
 
@@ -66,7 +67,7 @@ impl Env {
     }
 }
 
-/// The hard forks that a genesis may name, each at its number (`node/chain/hardforks.py`).
+/// The hard forks that a genesis may name, indexed as in `node/chain/hardforks.py`.
 pub const FORKS: [(&str, SpecId); 6] = [
     ("london", SpecId::LONDON),
     ("paris", SpecId::MERGE),
@@ -76,13 +77,13 @@ pub const FORKS: [(&str, SpecId); 6] = [
     ("osaka", SpecId::OSAKA),
 ];
 
-/// What a chain says of the machine's rules.
+/// A hard fork together with the chain's own EVM settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
     pub spec: SpecId,
-    /// EIP-170; initcode may have twice as much (EIP-3860).
+    /// The code size limit (EIP-170). Initcode may be twice as large (EIP-3860).
     pub max_code_bytes: usize,
-    /// Whether transactions may have blobs (EIP-4844): those of a dev chain.
+    /// Whether blob transactions (EIP-4844) are accepted. Only dev chains accept them.
     pub has_blobs: bool,
     /// Whether EIP-7825 applies from osaka on. Only a dev chain can turn it off.
     pub has_gas_cap: bool,
@@ -100,7 +101,7 @@ impl Default for Fork {
 }
 
 impl Fork {
-    /// That of the first block.
+    /// Reads the rules of the first block from the genesis.
     pub fn of_genesis(genesis: &Value) -> Result<Self, Trouble> {
         let consensus = &genesis["config"]["qbft"];
         let mut fork = Self::default();
@@ -112,12 +113,12 @@ impl Fork {
         if let Some(bytes) = consensus["max_code_bytes"].as_u64() {
             fork.max_code_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
-        // Not a field of genesis files: `NativeDevExecutor` adds it.
+        // `NativeDevExecutor` adds this field; genesis files do not have it.
         fork.has_gas_cap = genesis["txGasCap"].as_bool().unwrap_or(true);
         Ok(fork)
     }
 
-    /// How much initcode a transaction may bring.
+    /// Returns the maximum size of a transaction's initcode.
     pub fn max_initcode_bytes(&self) -> usize {
         match self.spec.is_enabled_in(SpecId::SHANGHAI) {
             true => self.max_code_bytes.saturating_mul(2),
@@ -125,7 +126,7 @@ impl Fork {
         }
     }
 
-    /// How much gas a transaction may ask for (EIP-7825).
+    /// Returns the maximum gas limit of a transaction (EIP-7825).
     pub fn max_gas(&self) -> u64 {
         match self.has_gas_cap && self.spec.is_enabled_in(SpecId::OSAKA) {
             true => TX_GAS_LIMIT_CAP,
@@ -133,12 +134,12 @@ impl Fork {
         }
     }
 
-    /// How many blobs a block may have (EIP-4844, 7691).
+    /// Returns the maximum number of blobs per block (EIP-4844, EIP-7691).
     pub fn max_blobs(&self) -> u64 {
         if self.spec.is_enabled_in(SpecId::PRAGUE) { 9 } else { 6 }
     }
 
-    /// How many of them one transaction may bring (EIP-7594).
+    /// Returns the maximum number of blobs per transaction (EIP-7594).
     pub fn max_blobs_at_once(&self) -> u64 {
         if self.spec.is_enabled_in(SpecId::OSAKA) { 6 } else { self.max_blobs() }
     }
@@ -148,32 +149,35 @@ impl Fork {
     }
 }
 
-/// The rules of a fork on this chain. Of the precompiles, ECRECOVER runs by libsecp256k1,
-/// BLS12-381 and KZG by blst, the others in the Rust of arkworks, Aurora and RustCrypto.
+/// Returns the revm configuration for a fork. The ECRECOVER precompile uses
+/// libsecp256k1, BLS12-381 and KZG use blst, and the others use arkworks, Aurora and
+/// RustCrypto.
 pub fn rules(chain_id: u64, fork: Fork) -> CfgEnv {
     let mut rules = CfgEnv::new();
     rules.set_spec_and_mainnet_gas_params(fork.spec);
     rules.chain_id = chain_id;
     rules.tx_gas_limit_cap = Some(fork.max_gas());
     rules.limit_contract_code_size = Some(fork.max_code_bytes);
-    // As many as all transactions of a block have: `check_blobs` looks at each.
+    // This is the per-block limit; `check_blobs` enforces the per-transaction limit.
     rules.max_blobs_per_tx = Some(fork.max_blobs());
     rules
 }
 
-/// The rules for running the transactions of a block again: who may send was decided when
-/// it was executed.
+/// Returns the configuration for replaying a block. It skips the sender check
+/// (EIP-3607), which was made when the block was first executed.
 pub fn replay_rules(chain_id: u64, fork: Fork) -> CfgEnv {
     let mut rules = rules(chain_id, fork);
     rules.disable_eip3607 = true;
     rules
 }
 
-/// EIP-161 between the transactions of a block: an account that one of them touched and
-/// left empty is gone for the next. The machine clears only at the end of a block, and
-/// would take such an account for one that exists when it refunds an authorization
-/// (EIP-7702): call this before a transaction that has some. Gives whom it concerns, to be
-/// marked as touched again for the end.
+/// Applies EIP-161 between transactions by marking touched empty accounts as
+/// nonexistent.
+///
+/// revm removes them only at the end of a block, and would otherwise treat them as
+/// existing when it refunds an EIP-7702 authorization. Call this before a transaction
+/// with authorizations, and mark the returned accounts as touched again when the block
+/// ends.
 pub fn forget_empty(state: &mut EvmState) -> Vec<Address> {
     let mut gone = Vec::new();
     for (address, account) in state.iter_mut() {

@@ -1,5 +1,5 @@
-//! Accounts that differ from the state below them: as somebody wants them, or as a run left
-//! them. A scratch state reads through this; a dev chain makes its edits part of the state.
+//! Account changes layered over a state, from overrides or from executed calls. A
+//! scratch state reads through an overlay, and a dev chain merges one into its state.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,7 @@ use crate::remote::Remote;
 use crate::state::{Account, AccountChange, State, slot_of, sort};
 use crate::store::decode_code;
 
-/// What somebody wants of an account.
+/// A state override for one account.
 #[derive(Clone, Default)]
 pub struct Override {
     pub balance: Option<U256>,
@@ -23,7 +23,8 @@ pub struct Override {
     /// Replaces the whole storage.
     pub state: Option<HashMap<U256, U256>>,
     pub diff: HashMap<U256, U256>,
-    /// The address whose precompile runs here; that of zero has none.
+    /// The address of the precompile that runs at this account; the zero address means
+    /// none.
     pub precompile: Option<Address>,
 }
 
@@ -36,18 +37,19 @@ pub struct Overlay {
     precompiles: Fast<Address, Address>,
 }
 
-/// An account as it is now.
+/// An account's current values in the overlay.
 #[derive(Clone, Default)]
 struct Changed {
-    /// None of an account that is gone.
+    /// The account's fields, or `None` if it was deleted.
     info: Option<AccountInfo>,
-    /// Nothing of its storage in the state counts.
+    /// Whether the account's storage in the underlying state is ignored.
     is_wiped: bool,
     slots: Fast<U256, U256>,
 }
 
 impl Overlay {
-    /// Changes accounts. Precompiles that an earlier edit moved are back in their place.
+    /// Applies overrides. Precompiles moved by an earlier edit return to their own
+    /// addresses.
     pub fn edit(
         &mut self,
         below: &mut StateDb<'_>,
@@ -77,7 +79,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Adds what a run ended with.
+    /// Adds the state changes of an EVM run.
     pub fn add(&mut self, ended: EvmState) {
         for (address, account) in ended {
             if !account.is_touched() {
@@ -98,8 +100,9 @@ impl Overlay {
         }
     }
 
-    /// The state with this made part of it, and what changed, so that it can be undone like
-    /// a block. An account that is left without nonce, balance, code and storage is removed.
+    /// Merges the overlay into a state and returns the result with its changes, which
+    /// can be undone like a block. Accounts without nonce, balance, code and storage
+    /// are removed.
     pub fn applied(
         &self,
         state: &State,

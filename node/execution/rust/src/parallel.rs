@@ -1,11 +1,12 @@
-//! Work on many items by all threads of the pool that it is called on.
+//! A parallel map that runs on the caller's thread pool.
 //!
-//! It needs only the core of rayon: the parallel iterators above it take longer to compile
+//! It uses only rayon-core, because rayon's parallel iterators take longer to compile
 //! than some of the executor's own modules.
 
 use rayon_core::join;
 
-/// What `work` makes of each item, in the order of the items. Idle threads take halves.
+/// Applies `work` to each item and keeps the order. Idle threads steal half of the
+/// rest.
 pub fn each<T: Sync, R: Send>(items: &[T], work: &(dyn Fn(&T) -> R + Sync)) -> Vec<R> {
     if items.len() < 2 {
         return items.iter().map(work).collect();

@@ -1,16 +1,16 @@
-//! CPU time by phase, for the benchmark: what this thread spent, not what the clock says.
+//! Per-phase thread CPU time, which the benchmark reports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// What the executor does with a block.
+/// A phase of block processing.
 #[derive(Clone, Copy)]
 pub enum Phase {
-    /// Decoding, checking, recovering senders.
+    /// Decoding and checking transactions, and recovering their senders.
     Recover,
-    /// The EVM, system calls and receipts included.
+    /// Running the EVM, including system calls and receipts.
     Execute,
-    /// The new state and the three roots.
+    /// Computing the new state and the state, transaction and receipt roots.
     Roots,
     /// Making a block the head.
     Commit,
@@ -22,12 +22,12 @@ pub const NAMES: [&str; 5] = ["recover", "execute", "roots", "commit", "checkpoi
 
 static SPENT_NS: [AtomicU64; 5] = [const { AtomicU64::new(0) }; 5];
 
-/// Nanoseconds of every phase since the process began, over all executors in it.
+/// Returns the CPU nanoseconds per phase, summed over all executors in this process.
 pub fn spent_ns() -> [u64; 5] {
     std::array::from_fn(|at| SPENT_NS[at].load(Ordering::Relaxed))
 }
 
-/// Adds up the time from its making to its end.
+/// A guard that adds the time between its creation and its drop to a phase.
 pub struct Span {
     phase: Phase,
     began: Instant,
@@ -50,12 +50,12 @@ impl Drop for Span {
     }
 }
 
-/// CPU time of this thread where the system tells.
+/// Returns this thread's CPU time, if the system reports it.
 #[cfg(unix)]
 #[allow(unsafe_code)]
 fn thread_cpu_ns() -> Option<u64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: it writes to the place given, which lives until after the call.
+    // SAFETY: the call only writes to `time`, which outlives it.
     let failed =
         unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     let seconds = u64::try_from(time.tv_sec).ok().filter(|_| failed == 0)?;

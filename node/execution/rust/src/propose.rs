@@ -1,4 +1,4 @@
-//! `build` and `execute`: the two ways to an executed block, on any chain of states.
+//! Block building (`build`) and block validation (`execute`), shared by all engines.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::trie::list::list_root;
 use crate::tx::{Checker, Tx};
 use crate::version::{Executed, Pending, Version, extra_data, validators_after};
 
-/// How much a builder may take.
+/// The gas, size and time limits for building a block.
 pub struct Limits {
     pub gas: u64,
     pub bytes: usize,
@@ -25,28 +25,28 @@ pub struct Limits {
 pub struct Built {
     pub block: Vec<u8>,
     pub executed: Arc<Executed>,
-    /// Positions of the transactions in it.
+    /// The input indices of the included transactions.
     pub included: Vec<usize>,
-    /// Positions of those that can never be included as they are.
+    /// The input indices of the rejected transactions, each with the reason.
     pub refused: Vec<(usize, Refusal)>,
 }
 
-/// Committed states in a row, and blocks that wait on them: what building and executing
-/// need to know of an engine.
+/// An engine's committed states and pending blocks, as needed to build and execute
+/// blocks.
 pub trait Chain {
     fn store(&self) -> &Arc<Store>;
     fn checker(&self) -> &Arc<Checker>;
-    /// The state after a committed block.
+    /// Returns the state after a committed block.
     fn version(&self, digest: &B256) -> Result<Arc<Version>, Trouble>;
-    /// The result of a block that waits.
+    /// Returns the execution result of a pending block.
     fn pending(&self, digest: &B256) -> Option<Arc<Executed>>;
     /// Keeps an executed block until it is committed or discarded.
     fn keep(&self, pending: Pending);
 
-    /// Executes what fits on the parent, passing over what does not, and seals a header.
+    /// Builds a block on the parent from the transactions that fit.
     ///
-    /// A nonce that is too high and a fee that is too low may be mended by time: those are
-    /// passed over without a refusal.
+    /// A transaction whose nonce is too high or whose fee is too low may become valid
+    /// later, so it is skipped without being rejected.
     fn build(
         &self,
         parent_header: &[u8],
@@ -109,9 +109,10 @@ pub trait Chain {
         Ok(Built { block, executed, included, refused })
     }
 
-    /// Executes a block on the committed state of its parent and checks its claims.
-    /// Within `time` if there is one, which is looked at between transactions, and in
-    /// those that may use much gas: `Trouble::Late`.
+    /// Executes a block on its parent's committed state and verifies its header.
+    ///
+    /// Returns `Trouble::Late` if the optional time limit expires. The limit is checked
+    /// between transactions, and within those that have a high gas limit.
     fn execute(
         &self,
         block: &[u8],
@@ -126,7 +127,8 @@ pub trait Chain {
         let raws: Vec<&[u8]> =
             transactions.into_iter().map(|range| &block[range]).collect();
         if let Some(executed) = self.pending(&header.digest) {
-            // The digest covers the header alone: the body must be the header's too.
+            // The block hash covers only the header, so the body must be checked
+            // against it.
             if list_root(&raws) != header.inner.transactions_root {
                 let message = format!(
                     "block {number}: the transactions are not those of the header"
@@ -145,7 +147,7 @@ pub trait Chain {
             let late = || {
                 let ms = time.unwrap_or_default().as_millis();
                 Trouble::Late(format!(
-                    "block {number} runs longer than the {ms} ms it is given"
+                    "block {number} runs longer than its limit of {ms} ms"
                 ))
             };
             if end.is_some_and(|end| Instant::now() >= end) {

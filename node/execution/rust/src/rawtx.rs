@@ -1,8 +1,8 @@
-//! Raw transactions taken apart: legacy lists and EIP-2718 envelopes of types 1 to 4.
+//! Decodes legacy transactions and EIP-2718 envelopes of types 1 to 4.
 //!
-//! Canonical RLP and nothing else: every spelling has one hash. The signed part of a
-//! transaction is its list without the last three fields, so the signed message is made
-//! from the bytes as they are, without encoding anything again.
+//! Only canonical RLP is accepted, so each transaction has exactly one hash. The signed
+//! part is the RLP list without its last three fields, so the signing message is built
+//! from the raw bytes without re-encoding.
 
 use alloy_primitives::{Bytes, TxKind, U256};
 use alloy_rlp::{Decodable, Encodable, Header};
@@ -15,13 +15,13 @@ use revm::context_interface::transaction::{
 use crate::error::{Kind, Refusal};
 use crate::signers::authorized;
 
-/// `MAX_TRANSACTION_BYTES` of `node/execution/executor.py`.
+/// Maximum size of a raw transaction, as in `node/execution/executor.py`.
 pub const MAX_TRANSACTION_BYTES: usize = 131_072;
 
-/// A decoded transaction; its sender is not known yet, `env.caller` is zero.
+/// A decoded transaction. `env.caller` is zero until the sender is recovered.
 pub struct Fields {
     pub env: TxEnv,
-    /// v of a legacy transaction, else the y parity.
+    /// The v value of a legacy transaction, or the y parity of a typed one.
     pub v: u64,
     pub r: U256,
     pub s: U256,
@@ -30,7 +30,7 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// Parity of the signature's y (for a valid v).
+    /// Returns the signature's y parity, assuming that v is valid.
     pub fn is_odd(&self) -> bool {
         match self.env.tx_type {
             0 if self.env.chain_id.is_none() => self.v == 28,
@@ -40,8 +40,8 @@ impl Fields {
     }
 }
 
-/// Decodes any chain's transaction; refuses what has no canonical form, and blobs where
-/// there are none.
+/// Decodes a transaction without checking its chain id. Rejects non-canonical
+/// encodings, and rejects blob transactions unless `has_blobs` is set.
 pub fn decode(raw: &[u8], has_blobs: bool) -> Result<Fields, Refusal> {
     if raw.len() > MAX_TRANSACTION_BYTES {
         let message = format!(
@@ -67,7 +67,7 @@ pub fn decode(raw: &[u8], has_blobs: bool) -> Result<Fields, Refusal> {
 
 type Rlp<T> = alloy_rlp::Result<T>;
 
-/// The payload of the one list that `raw` is.
+/// Returns the payload of `raw`, which must be exactly one RLP list.
 fn open_list<'a>(raw: &mut &'a [u8]) -> Rlp<&'a [u8]> {
     let payload = Header::decode_bytes(raw, true)?;
     if !raw.is_empty() {
@@ -164,7 +164,7 @@ fn message(tx_type: Option<u8>, signed: &[u8], tail: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// One EIP-7702 authorization in RLP, as `Call.authorizations` holds them.
+/// Decodes one RLP-encoded EIP-7702 authorization and recovers its signer.
 pub fn decode_authorization(mut raw: &[u8]) -> Result<RecoveredAuthorization, String> {
     let decoded =
         SignedAuthorization::decode(&mut raw).map_err(|error| error.to_string())?;

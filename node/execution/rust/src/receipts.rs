@@ -1,8 +1,9 @@
-//! The receipts of a block as `eth_getBlockReceipts` gives them: JSON, all in one go.
+//! Encodes a block's receipts as the JSON of `eth_getBlockReceipts`.
 //!
-//! Clients read every block's. Written out by the interpreter, an order's receipt costs
-//! as much as its execution; here a few microseconds. `node/rpc/formats.py` says what
-//! each field is, and a test holds the two to each other.
+//! Clients read the receipts of every block. Formatting an order's receipt in Python
+//! costs as much as executing the order; here it takes a few microseconds.
+//! `node/rpc/formats.py` defines the fields, and a test checks that both
+//! implementations agree.
 
 use alloy_primitives::{Address, B256};
 use alloy_rlp::{Decodable, Header};
@@ -11,7 +12,7 @@ use crate::json::{Object, write_data};
 use crate::keccak::hash_all;
 use crate::rawtx::{Fields, decode};
 
-/// What the header of the block says.
+/// The block header fields that appear in receipts.
 pub struct Place {
     pub number: u64,
     pub digest: B256,
@@ -19,7 +20,8 @@ pub struct Place {
     pub base_fee: u128,
 }
 
-/// JSON of all receipts in order. Fails, saying why, on what is no block's.
+/// Returns the JSON array of a block's receipts, or an error message for malformed
+/// input.
 pub fn json(
     place: &Place,
     raws: &[&[u8]],
@@ -61,7 +63,7 @@ pub fn json(
     Ok(out)
 }
 
-/// What a receipt repeats of its transaction.
+/// Writes the receipt fields that come from the transaction.
 fn outline(
     object: &mut Object<'_>,
     place: &Place,
@@ -86,7 +88,7 @@ fn outline(
 
 type Rlp<T> = alloy_rlp::Result<T>;
 
-/// A receipt taken apart; `logs` are the payload of their list.
+/// A decoded receipt; `logs` is the payload of the RLP list of logs.
 struct Receipt<'a> {
     succeeded: bool,
     gas: u64,
@@ -108,7 +110,7 @@ impl<'a> Receipt<'a> {
     }
 }
 
-/// Writes logs, and counts them.
+/// Writes a receipt's logs and returns their number.
 fn write_logs(
     out: &mut Vec<u8>,
     place: &Place,

@@ -1,9 +1,10 @@
-//! What is known of the chain that a dev chain forked.
+//! A cache of the upstream chain that a dev chain forked.
 //!
-//! The state of a forked chain holds what was changed since; whatever it does not hold is as
-//! the other chain has it (`State::over_another`). What is not known yet reads as nothing and
-//! is noted as missing: the caller learns it and runs again (`node/execution/dev.py`).
-//! Nothing is forgotten, since a block of the other chain never changes.
+//! A fork's own state holds only what changed after the fork, and all other values come
+//! from upstream (`State::over_another`). A value that has not been fetched reads as
+//! empty and is recorded as missing; the caller then fetches it and retries
+//! (`node/execution/dev.py`). Entries are never evicted, because the upstream block
+//! cannot change.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,8 +17,8 @@ use crate::state::{Account, OWN_STORAGE};
 
 /// Accounts, code and slots that were fetched from the forked chain.
 pub struct Remote {
-    /// What the opcode NUMBER says beyond the height of a block: a rollup shows its
-    /// contracts the blocks of the chain below.
+    /// The offset that the NUMBER opcode adds to the block height. It is needed for
+    /// rollups that show contracts the block number of their base chain.
     pub number_ahead: u64,
     inner: Mutex<Inner>,
 }
@@ -31,7 +32,7 @@ struct Inner {
     missing: Missing,
 }
 
-/// What was wanted and is not known: accounts, slots, and numbers of blocks whose hash is.
+/// The accounts, slots and block hashes that were read but have not been fetched yet.
 #[derive(Clone, Default)]
 pub struct Missing {
     pub accounts: BTreeSet<Address>,
@@ -39,7 +40,7 @@ pub struct Missing {
     pub digests: BTreeSet<u64>,
 }
 
-/// Accounts with their code, slots with their word, and hashes of blocks.
+/// Accounts, slots and block hashes fetched from upstream.
 pub struct Known {
     pub accounts: Vec<(Address, Account, Bytecode)>,
     pub slots: Vec<(Address, U256, U256)>,
@@ -55,7 +56,8 @@ impl Remote {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An account of which the state holds `own`; none where there is nothing.
+    /// Returns an account, preferring the local version `own`, or `None` if it does not
+    /// exist.
     pub fn account(
         &self,
         address: &Address,
@@ -73,7 +75,8 @@ impl Remote {
         Ok((!found.is_empty()).then(|| found.clone()))
     }
 
-    /// A slot, of whose account the state holds `own`; `key` is the hash of its number.
+    /// Returns a slot's value, preferring the local account `own`. `key` is the slot's
+    /// hash.
     pub fn slot(
         &self,
         address: &Address,
@@ -94,7 +97,7 @@ impl Remote {
             None => {
                 inner.missing.accounts.insert(*address);
             }
-            // Only code writes storage, and whoever has some has a nonce.
+            // An account with neither a nonce nor code cannot have storage.
             Some(found) if found.nonce == 0 && found.code_hash == KECCAK256_EMPTY => {
                 return Ok(U256::ZERO);
             }
@@ -108,7 +111,8 @@ impl Remote {
         Ok(U256::ZERO)
     }
 
-    /// The hash of one of its blocks.
+    /// Returns the hash of an upstream block, or records it as missing and returns
+    /// zero.
     pub fn digest(&self, number: u64) -> B256 {
         let mut inner = self.lock();
         let found = inner.digests.get(&number).copied();
@@ -122,7 +126,7 @@ impl Remote {
         self.lock().codes.get(hash).cloned()
     }
 
-    /// Adds what is not known yet; nothing is missing then.
+    /// Adds fetched values to the cache and clears the record of missing values.
     pub fn learn(&self, known: Known) {
         let mut inner = self.lock();
         for (address, account, code) in known.accounts {
@@ -138,13 +142,13 @@ impl Remote {
         inner.missing = Missing::default();
     }
 
-    /// What was missing since something was learned.
+    /// Returns the values that were found missing since the last call to `learn`.
     pub fn missing(&self) -> Missing {
         self.lock().missing.clone()
     }
 }
 
-/// Whether any slot of an account is set that the state itself holds.
+/// Returns whether an account has a nonzero slot in the local state.
 pub fn has_words(account: &Account) -> Result<bool, Fault> {
     let mut found = false;
     if let Some(storage) = account.storage.as_deref() {

@@ -1,4 +1,4 @@
-//! Checkpoints in the background: one thread that writes, and what is known of its work.
+//! A background thread that writes checkpoints.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -9,7 +9,7 @@ use crate::error::Fault;
 use crate::phases::{Phase, Span};
 use crate::store::{Checkpoint, Position, Store};
 
-/// What the thread did last and does now.
+/// The status of the checkpoint thread.
 struct Progress {
     durable: Position,
     next: Option<Checkpoint>,
@@ -63,23 +63,23 @@ impl Saver {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// The newest block whose state is durable.
+    /// Returns the latest block whose state is on disk.
     pub fn durable(&self) -> Position {
         self.shared.lock().durable.clone()
     }
 
-    /// Fails with what stopped the thread, if something did.
+    /// Returns the error that stopped the thread, if any.
     pub fn check(&self) -> Result<(), Fault> {
         self.shared.lock().fault.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether a checkpoint can be handed over without waiting.
+    /// Returns whether a checkpoint can be submitted without waiting.
     pub fn is_idle(&self) -> bool {
         let progress = self.shared.lock();
         !progress.is_busy && progress.next.is_none()
     }
 
-    /// Hands a checkpoint over; waits while an earlier one is being written.
+    /// Submits a checkpoint, first waiting for an earlier one to be written.
     pub fn save(&self, checkpoint: Checkpoint) -> Result<(), Fault> {
         let mut progress = self.shared.lock();
         while (progress.is_busy || progress.next.is_some()) && progress.fault.is_none()
@@ -94,7 +94,7 @@ impl Saver {
         Ok(())
     }
 
-    /// Waits until everything handed over is durable.
+    /// Waits until all submitted checkpoints are on disk.
     pub fn flush(&self) -> Result<(), Fault> {
         let mut progress = self.shared.lock();
         while (progress.is_busy || progress.next.is_some()) && progress.fault.is_none()
@@ -104,12 +104,12 @@ impl Saver {
         progress.fault.clone().map_or(Ok(()), Err)
     }
 
-    /// Ends the thread after what it does now.
+    /// Stops the thread after its current work.
     pub fn stop(&mut self) {
         self.shared.lock().is_closing = true;
         self.shared.changed.notify_all();
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was already turned into a fault that `check` shows.
+            // A panic in the thread has already become a fault that `check` reports.
             let _ = thread.join();
         }
     }
@@ -140,7 +140,8 @@ fn work(shared: &Shared, store: &Store, genesis: B256) {
         let saved = std::panic::catch_unwind(saving)
             .unwrap_or_else(|_| Err(Fault::new("the checkpoint thread panicked")));
         let position = checkpoint.position.clone();
-        // Frees what only this checkpoint still held, outside the lock.
+        // Dropping the checkpoint may free a lot of memory, so it is done outside the
+        // lock.
         drop(checkpoint);
         drop(span);
         let mut progress = shared.lock();

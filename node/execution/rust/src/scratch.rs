@@ -1,8 +1,9 @@
-//! A state to write to and to throw away: `eth_call` and its kin, and simulated blocks.
+//! A disposable copy of a state for `eth_call`, related methods and simulated blocks.
 //!
-//! Calls run as geth runs them: nonce and sender's code are not checked; fees of 0 skip the
-//! base fee and the funds for gas, and then BASEFEE reads 0; the intrinsic gas and the floor
-//! of EIP-7623 count. Messages are those of the reference (`node/execution/reference`).
+//! Calls follow geth: the sender's nonce and code are not checked. A gas price of 0
+//! skips the base fee and gas funds checks, and BASEFEE then returns 0. Intrinsic gas
+//! and the EIP-7623 floor apply. Error messages match those of
+//! `node/execution/reference`.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -39,12 +40,11 @@ use crate::tx::{BLOB, max_cost};
 use crate::view::View;
 use crate::watch::Watch;
 
-pub const INVALID_OPCODE: &str = "invalid opcode";
 const STACK_LIMIT: &str = "stack limit reached";
 const STACK_UNDERFLOW: &str = "stack underflow";
 const MAX_ACCESS_LIST_RUNS: u32 = 32;
 
-/// A call as the RPC describes it.
+/// The parameters of a JSON-RPC call.
 #[derive(Clone)]
 pub struct Call {
     pub sender: Address,
@@ -56,22 +56,23 @@ pub struct Call {
     pub access_list: AccessList,
     pub authorizations: Vec<RecoveredAuthorization>,
     pub blob_hashes: Vec<B256>,
-    /// The most that a unit of their gas may cost; 0 is free.
+    /// The maximum fee per blob gas; 0 makes blobs free.
     pub blob_fee: u128,
-    /// How long it may run.
+    /// The call's time limit.
     pub time: Duration,
 }
 
-/// What a call gave; `error` is empty on success, "revert" or a reason else.
+/// The result of a call. `error` is empty on success, and otherwise "revert" or a
+/// reason.
 #[derive(Clone, Default)]
 pub struct Outcome {
     pub output: Bytes,
     pub gas_used: u64,
     pub error: String,
     pub logs: Vec<Log>,
-    /// Before refunds.
+    /// The gas used before refunds.
     pub gas_spent: u64,
-    /// The tracer's answer, in JSON.
+    /// The tracer's output as JSON.
     pub trace: Option<String>,
 }
 
@@ -86,7 +87,7 @@ impl Call {
         !self.blob_hashes.is_empty() && self.blob_fee == 0
     }
 
-    /// The transaction that the call stands for.
+    /// Converts the call to a revm transaction.
     fn env(&self, chain_id: u64) -> TxEnv {
         let signed = self.authorizations.iter().cloned();
         TxEnv {
@@ -118,14 +119,14 @@ impl Call {
 pub struct Scratch {
     view: View,
     overlay: Overlay,
-    /// Where the state lies below simulated blocks, if there are some.
+    /// The parent of the current simulated block, once it is itself a simulated block.
     simulated: Option<Position>,
     env: Env,
     fork: Fork,
 }
 
 impl View {
-    /// This state to write to, in a block.
+    /// Returns a writable copy of this state in the given block environment.
     pub fn scratch(&self, env: Env) -> Result<Scratch, Fault> {
         let fork = self.fork(&env)?;
         let (view, overlay) = (self.clone(), Overlay::default());
@@ -143,7 +144,7 @@ impl Scratch {
         OverlayDb { below, overlay: &self.overlay }
     }
 
-    /// An account; one that is not there is empty.
+    /// Returns an account, or an empty one if it does not exist.
     pub fn account(&self, address: &Address) -> Result<AccountInfo, Fault> {
         Ok(self.db().basic(*address)?.unwrap_or_default())
     }
@@ -158,26 +159,26 @@ impl Scratch {
         self.db().storage(*address, *slot)
     }
 
-    /// How much gas a transaction may ask for here.
+    /// Returns the maximum gas limit of a transaction in this block.
     pub fn max_gas(&self) -> u64 {
         self.fork.max_gas().min(self.env.gas_limit)
     }
 
-    /// Changes accounts.
+    /// Applies state overrides.
     pub fn edit(&mut self, edits: &Overrides) -> Result<(), Fault> {
         let mut below = self.view.database();
         self.overlay.edit(&mut below, edits)
     }
 
-    /// The state root. If this scratch's own view has no trie, `with_trie` is a view of the
-    /// same block that has one.
+    /// Returns the state root. If this scratch's own view has no trie, `with_trie` must
+    /// be a view of the same block that has one.
     pub fn root(&self, with_trie: Option<&View>) -> Result<B256, Fault> {
         let view = with_trie.unwrap_or(&self.view);
         let remote = self.view.store().remote.as_ref();
         Ok(self.overlay.applied(&view.version.state, remote)?.0.root())
     }
 
-    /// Goes on in the next block, of which `parent` is the hash before it.
+    /// Starts the next simulated block; `parent` is the hash of the previous block.
     pub fn begin_block(
         &mut self,
         env: Env,
@@ -193,13 +194,14 @@ impl Scratch {
         self.system_call(HISTORY_STORAGE, parent.into())
     }
 
-    /// The calls after the last transaction.
+    /// Runs the system calls that follow a block's last transaction.
     pub fn end_block(&mut self) -> Result<(), Fault> {
         self.system_call(WITHDRAWAL_REQUESTS, Bytes::new())?;
         self.system_call(CONSOLIDATION_REQUESTS, Bytes::new())
     }
 
-    /// One that fails changes nothing: its code may be somebody's own here.
+    /// Runs a system call and ignores its failure, because an override may replace the
+    /// code.
     fn system_call(&mut self, contract: Address, data: Bytes) -> Result<(), Fault> {
         let is_called = self.fork.spec.is_enabled_in(system_since(&contract));
         if !is_called || self.account(&contract)?.code_hash == KECCAK256_EMPTY {
@@ -216,7 +218,7 @@ impl Scratch {
         Ok(())
     }
 
-    /// Runs a call and keeps what it changed.
+    /// Runs a call and keeps its state changes.
     pub fn run(
         &mut self,
         call: &Call,
@@ -235,28 +237,26 @@ impl Scratch {
         Ok(outcome)
     }
 
-    /// Runs a call on a machine that lacks some instructions, and keeps nothing. Also gives
-    /// what it read of its contract's storage below the edits, by the hashes of the slots.
+    /// Runs a call with the given opcodes disabled, and discards its state changes.
     pub fn without(
         &self,
         call: &Call,
         opcodes: impl IntoIterator<Item = u8>,
-    ) -> Result<(Outcome, Vec<(B256, U256)>), Trouble> {
+    ) -> Result<Outcome, Trouble> {
         if let Some(problem) = self.problem(call)? {
-            return Ok((Outcome::failed(problem), Vec::new()));
+            return Ok(Outcome::failed(problem));
         }
         let mut machine = Machine::new(self.context(call), Watch::default());
         for opcode in opcodes {
             machine.instruction.insert_instruction(opcode, Instruction::unknown(), 0);
         }
         let ran = machine.transact(call.env(self.view.chain_id));
-        let words = call.to.map(|to| machine.source().state().words_read(&to));
-        Ok((ended(ran, call.gas)?.0, words.unwrap_or_default()))
+        Ok(ended(ran, call.gas)?.0)
     }
 
-    /// Runs a call until its access list has all that it touches: with other costs it may
-    /// go another way. Nothing is kept. Of a call that cannot begin or runs too long, the
-    /// list is what was found until then.
+    /// Reruns a call until its access list is stable, since changed gas costs may
+    /// change its path. State changes are discarded. If the call cannot start or times
+    /// out, the list found so far is returned.
     pub fn access_list(&self, call: &Call) -> Result<(Outcome, AccessList), Trouble> {
         let until = Instant::now() + call.time;
         let mut call = call.clone();
@@ -281,7 +281,7 @@ impl Scratch {
         Ok((Outcome::failed(error), call.access_list))
     }
 
-    /// Runs a call and keeps nothing.
+    /// Runs a call without applying its state changes.
     fn tried(&self, call: &Call, asked: Option<&Asked>) -> Result<Ended, Trouble> {
         if let Some(problem) = self.problem(call)? {
             return Ok((Outcome::failed(problem), None));
@@ -294,7 +294,8 @@ impl Scratch {
         }
     }
 
-    /// A run that nobody looks on.
+    /// Runs a call without an inspector. A stack error is rerun with one to classify
+    /// it.
     fn plain(&self, call: &Call, tx: &TxEnv) -> Result<Ended, Trouble> {
         let mut machine = Machine::new(self.context(call), Watch::default());
         let (outcome, ran) = ended(machine.transact(tx.clone()), call.gas)?;
@@ -305,7 +306,8 @@ impl Scratch {
         }
     }
 
-    /// A run under a clock that also knows what was done last.
+    /// Runs a call with a time limit and an optional tracer, recording the last
+    /// instruction.
     fn watched(
         &self,
         call: &Call,
@@ -327,10 +329,10 @@ impl Scratch {
         Ok((outcome, ran))
     }
 
-    /// The context of one run, with the checks off that a call does without.
+    /// Returns the EVM context for a call, with the transaction-only checks disabled.
     fn context(&self, call: &Call) -> Context<'_> {
         let mut rules = rules(self.view.chain_id, self.fork);
-        rules.tx_gas_limit_cap = Some(u64::MAX); // EIP-7825 is for transactions
+        rules.tx_gas_limit_cap = Some(u64::MAX); // EIP-7825 does not limit calls.
         rules.disable_nonce_check = true;
         rules.disable_eip3607 = true;
         rules.disable_block_gas_limit = true;
@@ -346,7 +348,7 @@ impl Scratch {
         context(self.db(), rules, block)
     }
 
-    /// Why a call cannot even begin.
+    /// Returns the reason why a call cannot start, if there is one.
     fn problem(&self, call: &Call) -> Result<Option<String>, Fault> {
         let base_fee = self.env.base_fee;
         if call.gas_price > 0 && call.gas_price < u128::from(base_fee) {
@@ -390,10 +392,10 @@ impl Scratch {
     }
 }
 
-/// How a run went, and what it changed unless it was stopped.
+/// A call's outcome, and its state changes unless it was aborted.
 type Ended = (Outcome, Option<ResultAndState>);
 
-/// Reads the end of a run.
+/// Converts revm's result to an outcome.
 fn ended(
     ran: Result<ResultAndState, EVMError<Fault, InvalidTransaction>>,
     gas: u64,
@@ -424,15 +426,15 @@ fn ended(
     Ok((Outcome { gas_used, gas_spent, ..outcome }, Some(ran)))
 }
 
-/// Why the machine stopped, in geth's words.
+/// Returns geth's error message for a halt reason.
 fn words(reason: &HaltReason) -> &'static str {
     match reason {
-        // As geth, for which the initcode of CREATE is too dear then.
+        // geth reports oversized CREATE initcode as out of gas.
         HaltReason::OutOfGas(_) | HaltReason::CreateInitCodeSizeLimit => "out of gas",
         HaltReason::CreateContractSizeLimit => "max code size exceeded",
         HaltReason::OpcodeNotFound
         | HaltReason::InvalidFEOpcode
-        | HaltReason::NotActivated => INVALID_OPCODE,
+        | HaltReason::NotActivated => "invalid opcode",
         HaltReason::InvalidJump => "invalid jump destination",
         HaltReason::StackUnderflow => STACK_UNDERFLOW,
         HaltReason::StackOverflow => STACK_LIMIT,

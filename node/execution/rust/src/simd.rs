@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
-/// The environment's form of the node's setting `[executor] crypto`.
+/// The environment variable that corresponds to the node's `[executor] crypto` setting.
 const VARIABLE: &str = "CHANDLERY_EXECUTOR_CRYPTO";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +61,7 @@ pub fn select(wanted: Level) {
 /// One module's vector code, with the results of its known-answer test.
 pub struct VectorCode {
     name: &'static str,
-    /// It must not ask for the `level` of the code that it tests.
+    /// The known-answer test. It must not call `level` on the code that it tests.
     self_test: fn(Level) -> bool,
     results: [OnceLock<bool>; LEVELS.len()],
 }
@@ -71,14 +71,14 @@ impl VectorCode {
         Self { name, self_test, results: [const { OnceLock::new() }; LEVELS.len()] }
     }
 
-    /// The level in use, which this processor supports.
+    /// Returns the level in use, which this processor supports.
     pub fn level(&self) -> Level {
         let selected = usize::from(SELECTED.load(Ordering::Relaxed));
         self.best(LEVELS.get(selected).copied().unwrap_or_else(|| *DEFAULT)).0
     }
 
-    /// The highest level up to `wanted` that may run, and the level that failed its test,
-    /// if one did. A level also uses the code of those below it.
+    /// Returns the highest usable level up to `wanted`, and the level that failed its
+    /// test, if any. Each level also uses the code of the lower levels.
     pub fn best(&self, wanted: Level) -> (Level, Option<Level>) {
         let mut chosen = Level::Library;
         for level in [Level::Avx2, Level::Avx512] {
@@ -107,8 +107,8 @@ impl VectorCode {
     }
 }
 
-/// For tests: whether a level can be tried here. It says so if not, past the capture of
-/// the test harness, so that a skipped path does not look like a pass.
+/// Returns whether a test can run a level on this processor. If not, it prints a notice
+/// that bypasses output capture, so that a skipped path does not look like a pass.
 #[cfg(test)]
 pub fn can_try(level: Level) -> bool {
     use std::io::Write;

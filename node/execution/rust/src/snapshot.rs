@@ -14,7 +14,7 @@ use crate::state::{AccountChange, State};
 use crate::store::{Checkpoint, Past, Position, Store};
 use crate::trie::Source;
 
-/// Memory that an import uses for pages, and again for the file's cache.
+/// Memory limit for pages during an import. The file cache gets the same amount.
 const IMPORT_BYTES: usize = 64 << 20;
 /// Code counts towards the size of a chunk as one leaf per this many bytes.
 const CODE_BYTES_PER_LEAF: usize = 64;
@@ -25,11 +25,11 @@ pub type Cursor = (B256, B256);
 pub struct Chunk {
     pub accounts: Vec<u8>,
     pub codes: Vec<Bytes>,
-    /// None after the last chunk.
+    /// The start of the next chunk, or `None` after the last chunk.
     pub next: Option<Cursor>,
 }
 
-/// About `leaves` accounts and slots from the cursor on, in the order of their hashes.
+/// Exports about `leaves` accounts and slots in hash order, starting at a cursor.
 pub fn export(
     state: &State,
     store: &Store,
@@ -113,7 +113,8 @@ impl Importer {
         Ok(self.state.give_up_pages(IMPORT_BYTES)?)
     }
 
-    /// Makes the state that of a block, and returns its root for the caller to check.
+    /// Saves the imported state as that of a block, and returns its root for
+    /// verification.
     pub fn finish(&mut self, position: Position) -> Result<B256, Fault> {
         self.store.save_ancestors(&position)?;
         let (number, digest) = (position.number, position.digest);

@@ -11,12 +11,12 @@ use crate::trie::{
     take,
 };
 
-/// Where the storage of an account says, in a state over another chain's, that all of it is
-/// its own: what it does not hold is zero. No slot has this hash.
+/// A marker key in a forked account's storage, meaning that absent slots are zero and
+/// must not be read from upstream. No real slot has this hash.
 pub const OWN_STORAGE: B256 = B256::ZERO;
 
-/// A storage word as bytes, which pack closer than a number. Zero is stored only in a state
-/// over another chain's.
+/// A storage value, kept as bytes for tighter packing. Only a fork's state stores
+/// zeros.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slot(B256);
 
@@ -51,7 +51,7 @@ impl Value for Slot {
     }
 }
 
-/// An account as the trie commits to it, and the root of its storage.
+/// An account's fields and the root node of its storage trie.
 #[derive(Clone)]
 pub struct Account {
     pub nonce: u64,
@@ -85,12 +85,12 @@ impl Account {
         trie::root_hash(self.storage.as_deref())
     }
 
-    /// EIP-161: what is removed when touched.
+    /// Returns whether the account is empty as defined by EIP-161.
     pub fn is_empty(&self) -> bool {
         self.nonce == 0 && self.balance.is_zero() && self.code_hash == KECCAK256_EMPTY
     }
 
-    /// Whether only its storage keeps the address from being created at (EIP-7610).
+    /// Returns whether the account has storage but neither a nonce nor code (EIP-7610).
     pub fn is_storage_only(&self) -> bool {
         self.nonce == 0 && self.code_hash == KECCAK256_EMPTY && self.storage.is_some()
     }
@@ -166,14 +166,14 @@ impl Value for Account {
     }
 }
 
-/// A word without its leading zeros, after its length.
+/// Appends a word as a length byte followed by its bytes without leading zeros.
 pub fn write_word(word: &U256, out: &mut Vec<u8>) {
     let size = word.byte_len();
     out.push(size as u8);
     out.extend_from_slice(&word.to_be_bytes::<32>()[32 - size..]);
 }
 
-/// Reads what `write_word` made.
+/// Reads a word written by `write_word`.
 pub fn read_word(from: &mut &[u8]) -> Result<U256, Fault> {
     let size = take(from, 1)?[0] as usize;
     if size > 32 {
@@ -182,18 +182,19 @@ pub fn read_word(from: &mut &[u8]) -> Result<U256, Fault> {
     Ok(U256::from_be_slice(take(from, size)?))
 }
 
-/// What a block does to one account. Slots are by hash of their number; zero removes.
+/// A block's change to one account. Slots are keyed by hash, and zero deletes a slot.
 #[derive(Clone, Debug, Default)]
 pub struct AccountChange {
     /// Nonce, balance, code hash after the block; `None` removes the account.
     pub info: Option<AccountInfo>,
-    /// The storage of before is gone (the account was removed, or made again).
+    /// Whether the old storage was cleared because the account was deleted or
+    /// recreated.
     pub is_wiped: bool,
     pub slots: Vec<(B256, U256)>,
 }
 
-/// Puts changes in the order of their hashes. The compiler makes sorting anew for each place
-/// that says by what, so that all places ask here.
+/// Sorts changes by hash. All callers share this function so that the compiler does not
+/// generate separate sorting code for each call site.
 pub fn sort<T>(changes: &mut [(B256, T)]) {
     changes.sort_unstable_by_key(|change| change.0);
 }
@@ -201,14 +202,14 @@ pub fn sort<T>(changes: &mut [(B256, T)]) {
 /// Nonce, balance and code hash.
 pub type AccountInfo = (u64, U256, B256);
 
-/// The values of an older state where they differ from a newer one; none means unchanged.
+/// The values in which an older state differs from a newer one. `None` means unchanged.
 pub trait Earlier: Send + Sync {
-    /// The inner option is none for an account that did not exist.
+    /// Returns an account's old fields; the inner option is `None` if it did not exist.
     fn account(&self, key: &B256) -> Result<Option<Option<AccountInfo>>, Fault>;
     fn slot(&self, owner: &B256, key: &B256) -> Result<Option<U256>, Fault>;
 }
 
-/// A version of the state; cheap to clone, never changed.
+/// An immutable version of the state, which is cheap to clone.
 #[derive(Clone)]
 pub struct State {
     pub accounts: Option<Link<Account>>,
@@ -218,40 +219,40 @@ pub struct State {
 }
 
 impl State {
-    /// The state without accounts.
+    /// Returns a state without accounts.
     pub fn empty(source: Arc<dyn Source>, parallel: bool) -> Self {
         let space = Space { parallel, ..Space::new(source, None) };
         Self { accounts: None, space, earlier: None }
     }
 
-    /// The same over another chain's: what it does not hold may be there (`crate::remote`),
-    /// so zeros and removed accounts are held too.
+    /// Returns an empty state for a fork. Absent values are read from upstream
+    /// (`crate::remote`), so zeros and deleted accounts are stored explicitly.
     pub fn over_another(source: Arc<dyn Source>) -> Self {
         let space = Space { is_over_another: true, ..Space::new(source, None) };
         Self { accounts: None, space, earlier: None }
     }
 
-    /// The state whose accounts have this root node.
+    /// Returns the state whose account trie has the given root node.
     pub fn with_accounts(&self, accounts: Option<Link<Account>>) -> Self {
         Self { accounts, space: self.space.clone(), earlier: None }
     }
 
-    /// An older state that reads from this one whatever has not changed since.
+    /// Returns an older state that reads unchanged values from this one.
     pub fn as_of(&self, earlier: Arc<dyn Earlier>) -> Self {
         Self { earlier: Some(earlier), ..self.clone() }
     }
 
-    /// The same state, whose updates leave the thread pool to block execution.
+    /// Returns a copy of this state whose updates do not use the thread pool.
     pub fn single_threaded(&self) -> Self {
         Self { space: Space { parallel: false, ..self.space.clone() }, ..self.clone() }
     }
 
-    /// False for a state from `as_of`, which has no root and no proofs.
+    /// Returns false for a state from `as_of`, which has no root and no proofs.
     pub fn has_trie(&self) -> bool {
         self.earlier.is_none()
     }
 
-    /// The root of the accounts; a fault for a state from `as_of`.
+    /// Returns the root node of the account trie, or a fault for a state from `as_of`.
     pub fn trie(&self) -> Result<Option<&Link<Account>>, Fault> {
         match self.has_trie() {
             true => Ok(self.accounts.as_ref()),
@@ -263,8 +264,8 @@ impl State {
         &self.space
     }
 
-    /// What headers say of it. A state over another chain's has no root, since most of it is
-    /// unknown: zero.
+    /// Returns the state root, or zero for a fork, since most of a fork's state is
+    /// unknown.
     pub fn root(&self) -> B256 {
         match self.space.is_over_another {
             true => B256::ZERO,
@@ -276,7 +277,7 @@ impl State {
         self.account_at(&keccak256(address))
     }
 
-    /// The account by the hash of its address.
+    /// Looks up an account by the hash of its address.
     pub fn account_at(&self, key: &B256) -> Result<Option<Account>, Fault> {
         let newer = self.account_in_trie(key)?;
         let Some(earlier) = &self.earlier else {
@@ -299,7 +300,8 @@ impl State {
         self.accounts.as_ref().map_or(Ok(None), |root| root.get(key))
     }
 
-    /// A slot of an account of this state; `owner` and `key` are hashes.
+    /// Reads a storage slot; `owner` and `key` are the hashes of the address and the
+    /// slot.
     pub fn slot_in(
         &self,
         owner: &B256,
@@ -324,13 +326,13 @@ impl State {
         self.slot_in(&owner, &account, &keccak256(slot.to_be_bytes::<32>()))
     }
 
-    /// The state after changes, sorted by the hash of the address.
+    /// Returns the state after the changes, which must be sorted by address hash.
     pub fn apply(&self, changes: &[(B256, AccountChange)]) -> Result<Self, Fault> {
         self.apply_in(&self.space, changes)
     }
 
-    /// `apply` for the block of a number, whose state may be saved, and the pages that the
-    /// new state does not contain any more.
+    /// Applies the changes of block `number` to produce a state that can be saved. Also
+    /// returns the pages that the new state replaced.
     pub fn apply_block(
         &self,
         number: u64,
@@ -362,8 +364,8 @@ impl State {
         Ok(self.with_accounts(accounts))
     }
 
-    /// Gives up pages that the store holds, those read longest ago first, until pages
-    /// take `target_bytes`. Only for the newest state.
+    /// Evicts saved pages, least recently used first, until pages take at most
+    /// `target_bytes`. This may only be called on the latest state.
     pub fn give_up_pages(&self, target_bytes: usize) -> Result<(), Fault> {
         let Some(root) = &self.accounts else {
             return Ok(());
@@ -407,12 +409,12 @@ impl State {
     }
 }
 
-/// The number of a block as leaves keep it.
+/// Converts a block number to the 32-bit height that trie leaves store.
 pub fn height_of(number: u64) -> Result<u32, Fault> {
     u32::try_from(number).map_err(|_| Fault::new("the chain has too many blocks"))
 }
 
-/// A slot of an account by the hash of its number.
+/// Reads an account's storage slot by the slot's hash.
 pub fn slot_of(account: &Account, key: &B256) -> Result<U256, Fault> {
     let found = account.storage.as_deref().map_or(Ok(None), |root| root.get(key))?;
     Ok(found.map_or(U256::ZERO, |slot| slot.word()))

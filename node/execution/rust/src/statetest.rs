@@ -1,7 +1,7 @@
-//! One case of the public state tests: a single transaction on a given state.
+//! Runs one Ethereum state test, which is a single transaction on a given state.
 //!
-//! A test aid that runs the same machine, trie and account rules as blocks do, without
-//! the parts that a state test leaves out: system calls, the block's gas, chain rules.
+//! It uses the same EVM, trie and account rules as block execution, but omits what
+//! state tests omit: system calls, block gas accounting and chain rules.
 
 use std::sync::Arc;
 
@@ -29,14 +29,14 @@ use crate::state::State;
 use crate::store::{Checkpoint, Position, Store};
 use crate::watch::Watch;
 
-/// EIP-4844 and EIP-7702: these have no form without a recipient.
+/// Blob (EIP-4844) and set-code (EIP-7702) transactions must have a recipient.
 const BLOB: u8 = 3;
 const SET_CODE: u8 = 4;
 
-/// Hexadecimal digits of the largest number there is.
+/// Maximum number of hex digits in a 256-bit word.
 const WORD_DIGITS: usize = 64;
 
-/// (state root, logs hash, reason of a refusal or nothing).
+/// Returns the state root, the logs hash and the rejection reason, which may be empty.
 pub fn run(
     pre: &str,
     env: &str,
@@ -147,10 +147,10 @@ fn json(text: &str) -> Result<Value, Trouble> {
 }
 
 fn wrong(name: &str) -> Trouble {
-    Trouble::Usage(format!("state test: {name} is not what it should be"))
+    Trouble::Usage(format!("state test: {name} is invalid"))
 }
 
-/// What a number in hex is written with, leading zeros left out.
+/// Returns the digits of a hex number without its prefix and leading zeros.
 fn digits(value: &Value) -> Option<&str> {
     let text = value.as_str()?;
     Some(text.strip_prefix("0x").unwrap_or(text).trim_start_matches('0'))
@@ -163,7 +163,7 @@ fn parse(value: &Value, name: &str) -> Result<U256, Trouble> {
     }
 }
 
-/// A number in hex; 0 when it is not there.
+/// Parses a hex field, which defaults to 0 if it is absent.
 fn word(object: &Value, name: &str) -> Result<U256, Trouble> {
     object.get(name).map_or(Ok(U256::ZERO), |value| parse(value, name))
 }
@@ -194,7 +194,7 @@ fn tx_env(tx: &Value) -> Result<TxEnv, Trouble> {
         "" => TxKind::Create,
         _ => TxKind::Call(to.parse().map_err(|_| wrong("to"))?),
     };
-    // An unsigned integer above the field's width is a refusal, whatever the amount.
+    // A fee above 128 bits saturates, since the transaction is rejected in either case.
     let fee =
         |name: &str| word(tx, name).map(|fee| u128::try_from(fee).unwrap_or(u128::MAX));
     let hashes = list(tx, "blobVersionedHashes");

@@ -1,9 +1,9 @@
-//! The state on disk: one redb file that moves from checkpoint to checkpoint.
+//! The on-disk state: one redb file that is updated by checkpoints.
 //!
-//! The block log is the truth and is synced with every block; the state is not. A
-//! checkpoint writes what changed since the last one in one atomic transaction, in the
-//! background. Killed at any instant, the file opens at its last checkpoint and the node
-//! executes the blocks that follow again.
+//! The block log is the source of truth and is synced with every block; the state is
+//! not. A checkpoint writes all changes since the previous one in a single atomic
+//! background transaction. After a crash the file opens at its last checkpoint, and the
+//! node re-executes the later blocks.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -21,16 +21,16 @@ use crate::state::{Account, State, height_of};
 use crate::trie::{ErasedPage, Link, Meter, Sink, Source, Space, disk, take};
 
 const FORMAT: &[u8] = b"chandlery-state-2";
-/// The same without patches.
+/// The previous file format, which has no page patches.
 const OLDER_FORMAT: &[u8] = b"chandlery-state-1";
 
 /// A block and the 256 before it, whose hashes BLOCKHASH sees in a call at that block.
 pub const ANCESTORS: usize = 257;
-/// Keys that one transaction adds when the history index catches up.
+/// Number of keys added per database transaction when the history index catches up.
 const INDEX_STEP_KEYS: usize = 500_000;
-/// Code kept in memory, at most.
+/// Maximum size of the in-memory bytecode cache.
 const CODE_CACHE_BYTES: usize = 64 << 20;
-/// A committed block, as far as the state is concerned.
+/// The number, hash and ancestor hashes of a committed block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     pub number: u64,
@@ -40,7 +40,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// The position of the block that comes next.
+    /// Returns the position of the next block, whose hash is `digest`.
     pub fn followed_by(&self, digest: B256) -> Self {
         let mut ancestors = Vec::with_capacity(ANCESTORS);
         ancestors.push(digest);
@@ -56,40 +56,42 @@ pub struct Checkpoint {
     pub position: Position,
     pub codes: Vec<(B256, Bytes)>,
     pub blocks: Vec<Past>,
-    /// Undo records of lower blocks are removed. None in an archive, which indexes them.
+    /// Undo records below this block are pruned. `None` on an archive node, which
+    /// indexes them.
     pub keep_from: Option<u64>,
 }
 
-/// What is kept of a committed block to read the states before it.
+/// A committed block's undo data, from which earlier states are rebuilt.
 #[derive(Clone)]
 pub struct Past {
     pub number: u64,
     pub digest: B256,
-    /// `history::encode` of what the block replaced.
+    /// The block's undo record, encoded by `history::encode`.
     pub undo: Arc<Undo>,
 }
 
-/// The file, and what is kept of it in memory.
+/// The state file and its in-memory caches.
 pub struct Store {
     file: StateFile,
     meter: Meter,
     codes: Mutex<Codes>,
     is_broken: AtomicBool,
     keeps_names: bool,
-    /// The chain that lies below the states, where they are a fork's.
+    /// The upstream chain's data, if this is the store of a fork.
     pub remote: Option<Remote>,
 }
 
 #[derive(Default)]
 struct Codes {
-    /// Committed, but in no checkpoint yet.
+    /// Bytecode that is committed but not in a checkpoint yet.
     fresh: HashMap<B256, Bytecode>,
     cached: HashMap<B256, Bytecode>,
     cached_bytes: usize,
 }
 
 impl Store {
-    /// Opens or makes the file in a folder; without one the state lives in memory.
+    /// Opens or creates the state file in a folder. Without a folder it is kept in
+    /// memory.
     pub fn open(folder: Option<&Path>, cache_bytes: usize) -> Result<Self, Trouble> {
         let Some(folder) = folder else {
             return Self::on(InMemoryBackend::new());
@@ -97,18 +99,18 @@ impl Store {
         Self::over(Self::made(StateFile::open(folder, cache_bytes)?))
     }
 
-    /// A store over any backend; tests make ones that break.
+    /// Creates a store on any backend, which lets tests inject failures.
     pub fn on(backend: impl StorageBackend) -> Result<Self, Trouble> {
         Self::over(Self::made(StateFile::on(backend)?))
     }
 
-    /// A store of code alone, for states that stay in memory and are never saved; with it
-    /// executions note what addresses and slots they change (`Changes::names`).
+    /// Creates a bytecode-only store for states that are never saved. Executions on it
+    /// record hash preimages (`Changes::names`).
     pub fn of_code() -> Self {
         Self { keeps_names: true, ..Self::made(StateFile::default()) }
     }
 
-    /// The same for states over another chain's.
+    /// Creates a bytecode-only store for a fork of another chain.
     pub fn of_fork(number_ahead: u64) -> Self {
         Self { remote: Some(Remote::new(number_ahead)), ..Self::of_code() }
     }
@@ -145,17 +147,18 @@ impl Store {
         }
     }
 
-    /// From now on a full disk is an error.
+    /// Makes later writes fail on a full disk instead of waiting for space.
     pub fn lose_patience(&self) {
         self.file.set_patient(false);
     }
 
-    /// Releases the file. What is in memory stays readable, the rest is a fault.
+    /// Closes the file. Data in memory stays readable, and other reads return a fault.
     pub fn close(&self) {
         self.file.close();
     }
 
-    /// The newest checkpoint; none in a new store. Refuses another chain's.
+    /// Loads the latest checkpoint, or `None` from a new store. Fails if the genesis
+    /// differs.
     pub fn load(
         self: &Arc<Self>,
         genesis: B256,
@@ -185,7 +188,7 @@ impl Store {
         let state = empty.with_accounts(accounts);
         let digest = *ancestors.first().ok_or_else(|| Fault::corrupt("no head"))?;
         if state.root() != root {
-            return Err(Fault::corrupt("the state root is another").into());
+            return Err(Fault::corrupt("the state root does not match").into());
         }
         Ok(Some((Position { number, digest, ancestors }, state)))
     }
@@ -202,7 +205,8 @@ impl Store {
             Ok(written)
         });
         if saved.is_err() {
-            // What the file holds is unknown now: never retry, a restart finds out.
+            // The file's contents are now unknown, so writes are refused until a
+            // restart.
             self.is_broken.store(true, Ordering::Relaxed);
         }
         for page in saved? {
@@ -254,12 +258,12 @@ impl Store {
         Ok(written)
     }
 
-    /// What block `number` replaced, if that is still held.
+    /// Returns the undo record of block `number`, unless it was pruned.
     pub fn undo(&self, number: u64) -> Result<Option<Vec<u8>>, Fault> {
         Ok(self.file.undo(number)?)
     }
 
-    /// The height of a committed block that is still held.
+    /// Returns the height of a saved block, unless it was pruned.
     pub fn number(&self, digest: &B256) -> Result<Option<u64>, Fault> {
         Ok(self.file.number(digest.as_slice())?)
     }
@@ -290,7 +294,7 @@ impl Store {
         })
     }
 
-    /// The block up to which all stored undo records are in the history index.
+    /// Returns the block up to which all stored undo records are in the history index.
     pub fn indexed(&self) -> Result<u64, Fault> {
         let stored = self.file.meta("indexed")?.and_then(|bytes| bytes.try_into().ok());
         Ok(stored.map_or(0, u64::from_be_bytes))
@@ -302,8 +306,8 @@ impl Store {
         Ok(is_stored && last <= self.indexed()?)
     }
 
-    /// Indexes some of the undo records that an earlier version or a node without an archive
-    /// stored, and returns `indexed`. No checkpoint may be written concurrently.
+    /// Indexes a batch of undo records that were stored without an index, and returns
+    /// the new value of `indexed`. No checkpoint may be written concurrently.
     pub fn extend_index(&self) -> Result<u64, Fault> {
         let before = self.indexed()?;
         let oldest = self.file.first_undo()?.unwrap_or_default();
@@ -334,7 +338,8 @@ impl Store {
         Ok(self.file.next_history(first, last)?.map(|key| (key & NUMBER_MASK) as u64))
     }
 
-    /// The code with a hash. A missing one is a fault: the state names it.
+    /// Returns the bytecode with a hash. Missing code is a fault, since the state
+    /// refers to it.
     pub fn code(&self, hash: &B256) -> Result<Bytecode, Fault> {
         if *hash == KECCAK256_EMPTY {
             return Ok(Bytecode::default());
@@ -359,24 +364,24 @@ impl Store {
         Ok(code)
     }
 
-    /// Keeps code of a committed block until a checkpoint holds it.
+    /// Keeps a committed block's bytecode in memory until a checkpoint saves it.
     pub fn add_code(&self, hash: B256, code: Bytecode) {
         let mut codes = self.codes.lock().unwrap_or_else(PoisonError::into_inner);
         codes.fresh.insert(hash, code);
     }
 
-    /// How many codes were added that are in no checkpoint yet.
+    /// Returns the number of added bytecodes that are not in a checkpoint yet.
     pub fn fresh_code_count(&self) -> usize {
         self.codes.lock().unwrap_or_else(PoisonError::into_inner).fresh.len()
     }
 
-    /// Whether code of this hash was added and is in no checkpoint yet.
+    /// Returns whether this bytecode was added and is not in a checkpoint yet.
     pub fn has_fresh_code(&self, hash: &B256) -> bool {
         let codes = self.codes.lock().unwrap_or_else(PoisonError::into_inner);
         codes.fresh.contains_key(hash)
     }
 
-    /// Forgets code that `add_code` brought.
+    /// Removes bytecode that was added by `add_code`.
     pub fn remove_code(&self, hash: &B256) {
         let mut codes = self.codes.lock().unwrap_or_else(PoisonError::into_inner);
         codes.fresh.remove(hash);
@@ -421,8 +426,8 @@ fn put_index(
     Ok(tables.put_meta("indexed", &last.to_be_bytes())?)
 }
 
-/// Code as the EVM runs it: analysed, or an EIP-7702 delegation. No transaction can leave a
-/// broken delegation, but a genesis or a test can: it is code like any other.
+/// Decodes bytecode as legacy code or an EIP-7702 delegation. A malformed delegation,
+/// which only a genesis or a test can create, is treated as legacy code.
 pub fn decode_code(bytes: Bytes) -> Bytecode {
     Bytecode::new_raw_checked(bytes.clone())
         .unwrap_or_else(|_| Bytecode::new_legacy(bytes))
@@ -450,7 +455,7 @@ fn head_record(checkpoint: &Checkpoint) -> Vec<u8> {
     record
 }
 
-/// Records of tries on their way into the file, by `Space::key`.
+/// A sink that writes trie records to the file, keyed by `Space::key`.
 struct Pages<'a, 'b> {
     tables: &'a mut Tables<'b>,
     written: &'a mut Vec<Arc<dyn ErasedPage>>,

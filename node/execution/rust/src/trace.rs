@@ -1,5 +1,5 @@
-//! Traces as geth gives them: the struct logger, callTracer, 4byteTracer; and what
-//! prestateTracer and access lists are made of.
+//! geth-compatible tracers (struct logger, callTracer and 4byteTracer), and the data
+//! from which prestateTracer results and access lists are built.
 
 mod access;
 mod calls;
@@ -33,7 +33,7 @@ use run::{TRACE_TIME, in_time, stopped};
 use steps::StructLogger;
 use touched::{Naming, touched};
 
-/// The tracers that an answer can be asked of.
+/// The tracer that a request selected.
 pub enum Asked {
     Steps(Rc<RefCell<StructLogger>>),
     Calls(Rc<RefCell<CallTracer>>),
@@ -44,7 +44,7 @@ pub enum Asked {
 }
 
 impl Asked {
-    /// What a name and geth's options ask for.
+    /// Creates a tracer from its name and geth-style options.
     pub fn of(name: &str, options: &Value) -> Result<Self, Trouble> {
         let wrong = |error: String| Trouble::Usage(format!("tracer options: {error}"));
         let calls = || CallTracer::new(options).map_err(wrong).map(shared);
@@ -66,7 +66,7 @@ impl Asked {
         })
     }
 
-    /// Has the tracer look on at a transaction; `before` is the state that it runs on.
+    /// Attaches the tracer to a transaction; `before` is the state that it runs on.
     pub fn watch<DB: Database>(
         &self,
         until: Instant,
@@ -93,7 +93,8 @@ impl Asked {
         })
     }
 
-    /// The JSON answer on a finished run; `before` reads the state that it began on.
+    /// Returns the JSON trace of a finished run; `before` is the state that it started
+    /// from.
     pub fn answer<DB: Database>(
         &self,
         tx: &TxEnv,
@@ -119,8 +120,8 @@ fn shared<T>(tracer: T) -> Rc<RefCell<T>> {
 }
 
 impl View {
-    /// Traces each transaction of the block that follows this state, or only one of them;
-    /// JSON texts.
+    /// Returns a JSON trace of each transaction in the block that follows this state,
+    /// or only of the transaction at index `only`.
     pub fn trace_block(
         &self,
         block: &[u8],

@@ -1,8 +1,8 @@
-//! Transactions: the checks that need no state, and senders in bulk.
+//! Stateless transaction checks and batched sender recovery.
 //!
-//! The order of the checks is part of the contract, so that both executors name the same
-//! reason: `node/execution/validation.py` has the list. What needs the state is checked by
-//! `block::Execution` before the transaction runs.
+//! Both executors run the checks in the order listed in `node/execution/validation.py`,
+//! so that they report the same reason. `block::Execution` runs the checks that need
+//! state.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::ControlFlow;
@@ -28,35 +28,35 @@ use crate::rawtx::{Fields, decode};
 use crate::signers::{self, HALF_ORDER, ORDER, Signed};
 use crate::state::State;
 
-/// EIP-4844.
+/// The type of a blob transaction (EIP-4844).
 pub const BLOB: u8 = 3;
-/// EIP-7702.
+/// The type of a set-code transaction (EIP-7702).
 const SET_CODE: u8 = 4;
-/// Transactions kept with their senders between admission and execution.
+/// Maximum number of checked transactions cached between admission and execution.
 const CACHED_TRANSACTIONS: usize = 65_536;
-/// Bytes of cached transactions, at most.
+/// Maximum total size of the cached transactions.
 const CACHED_BYTES: usize = 64 << 20;
-/// Transactions whose bytes are gone but whose senders are still known.
+/// Maximum number of senders remembered for transactions that have left the cache.
 const KNOWN_SENDERS: usize = 65_536;
-/// Signatures from which on the thread pool is worth its cost.
+/// Minimum number of signatures for which the thread pool is worth its overhead.
 const PARALLEL_SIGNATURES: usize = 96;
-/// Signatures that one thread recovers together.
+/// Number of signatures that one thread recovers per batch.
 const SIGNATURES_AT_ONCE: usize = 64;
 
-/// A transaction that could be in a block, as far as its bytes tell.
+/// A transaction that has passed all stateless checks.
 #[derive(Debug)]
 pub struct Tx {
     pub hash: B256,
     pub raw: Bytes,
     pub env: TxEnv,
-    /// value + gas limit * max fee, and what its blobs may cost, in wei.
+    /// The maximum cost in wei: value + gas limit * max fee + the maximum blob fee.
     pub max_cost: U256,
-    /// From an impersonated account of a dev chain: it may be a contract.
+    /// Whether a dev chain impersonates the sender, which may then be a contract.
     pub is_impersonated: bool,
 }
 
 impl Tx {
-    /// A transaction whose sender, `env.caller`, and hash are known.
+    /// Creates a transaction whose hash and sender (`env.caller`) are already known.
     pub fn sent(raw: &[u8], hash: B256, mut env: TxEnv, is_impersonated: bool) -> Self {
         for authorization in &mut env.authorization_list {
             if let Either::Left(signed) = authorization {
@@ -81,7 +81,7 @@ pub fn check(raw: &[u8], chain_id: u64) -> Result<Tx, Refusal> {
     recover(raw, keccak256(raw), fields)
 }
 
-/// Decodes one transaction and checks all but who signed it.
+/// Decodes a transaction and runs every stateless check except sender recovery.
 fn check_fields(
     raw: &[u8],
     chain_id: u64,
@@ -99,7 +99,7 @@ fn check_fields(
     Ok(fields)
 }
 
-/// The rules beyond the signature.
+/// Runs the stateless checks that do not involve the signature.
 pub fn check_unsigned(env: &TxEnv, fork: Fork) -> Result<(), Refusal> {
     if env.tx_type == SET_CODE && !fork.spec.is_enabled_in(SpecId::PRAGUE) {
         let message = "set-code transactions (EIP-7702) came with prague";
@@ -117,7 +117,7 @@ pub fn check_unsigned(env: &TxEnv, fork: Fork) -> Result<(), Refusal> {
     check_gas(env, fork.spec).map(|_| ())
 }
 
-/// EIP-4844, in geth's words.
+/// Checks a blob transaction (EIP-4844), using geth's error messages.
 fn check_blobs(env: &TxEnv, fork: Fork) -> Result<(), Refusal> {
     if !fork.spec.is_enabled_in(SpecId::CANCUN) {
         let message = "blob transactions (EIP-4844) came with cancun";
@@ -139,7 +139,7 @@ fn check_blobs(env: &TxEnv, fork: Fork) -> Result<(), Refusal> {
     }
 }
 
-/// What a transaction uses for its blobs.
+/// Returns the blob gas that a transaction uses.
 pub fn blob_gas(env: &TxEnv) -> u64 {
     env.blob_hashes.len() as u64 * GAS_PER_BLOB
 }
@@ -178,8 +178,9 @@ fn check_range(fields: &Fields) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The sender and the intrinsic gas of a transaction of Cancun, for the public vectors:
-/// an unprotected one passes too, and the floor of EIP-7623 does not count.
+/// Returns the sender and intrinsic gas under Cancun rules, for the public test
+/// vectors. Unprotected transactions are accepted, and the EIP-7623 floor does not
+/// apply.
 pub fn inspect(raw: &[u8], chain_id: u64) -> Result<(Address, u64), Refusal> {
     let fields = decode(raw, false)?;
     match check_signature(&fields, chain_id) {
@@ -191,7 +192,7 @@ pub fn inspect(raw: &[u8], chain_id: u64) -> Result<(Address, u64), Refusal> {
     Ok((recover(raw, keccak256(raw), fields)?.sender(), gas))
 }
 
-/// Recovers who signed; `hash` is the transaction's.
+/// Recovers the sender; `hash` is the transaction hash.
 pub fn recover(raw: &[u8], hash: B256, fields: Fields) -> Result<Tx, Refusal> {
     let signer = signers::recover(&signed(&fields, keccak256(&fields.message)));
     sent(raw, hash, fields, signer)
@@ -243,7 +244,7 @@ fn check_numbers(env: &TxEnv, fork: Fork) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether the gas limit covers what is charged before anything runs; gives that charge.
+/// Checks that the gas limit covers the intrinsic gas, and returns the intrinsic gas.
 pub fn check_gas(env: &TxEnv, spec: SpecId) -> Result<u64, Refusal> {
     static PRAGUE: LazyLock<GasParams> =
         LazyLock::new(|| GasParams::new_spec(SpecId::PRAGUE));
@@ -267,13 +268,14 @@ pub fn check_gas(env: &TxEnv, spec: SpecId) -> Result<u64, Refusal> {
 /// Checks transactions, and remembers senders from admission until execution.
 pub struct Checker {
     chain_id: AtomicU64,
-    /// Legacy transactions without a chain id, which are valid on every chain.
+    /// Whether to accept legacy transactions without a chain id, which any chain can
+    /// replay.
     allows_unprotected: bool,
-    /// What is accepted of raw bytes beside transactions that somebody signed.
+    /// An optional check that accepts unsigned (impersonated) transactions.
     unsigned: Option<fn(&[u8], Fork) -> Option<Checked>>,
-    /// That of the first block.
+    /// The rules of the first block.
     fork: Fork,
-    /// What changes without a transaction.
+    /// The validator set changes that recover from a lost quorum without a transaction.
     pub continuations: Vec<Continuation>,
     threads: Option<rayon_core::ThreadPool>,
     cache: Mutex<Cache>,
@@ -284,12 +286,12 @@ struct Cache {
     known: HashMap<B256, Arc<Tx>>,
     order: VecDeque<B256>,
     bytes: usize,
-    /// Senders of transactions that were let go: receipts name them.
+    /// The senders of evicted transactions, which receipts still need.
     senders: HashMap<B256, Address>,
     senders_order: VecDeque<B256>,
 }
 
-/// What the cache has of a transaction.
+/// The result of looking up a transaction in the cache.
 enum Known {
     Whole(Arc<Tx>),
     Sender(Address),
@@ -337,7 +339,8 @@ impl Cache {
 }
 
 impl Checker {
-    /// `threads` above 1 recover large batches in parallel.
+    /// Creates a checker. With more than one thread, large batches are recovered in
+    /// parallel.
     pub fn new(
         chain_id: u64,
         threads: usize,
@@ -362,7 +365,8 @@ impl Checker {
         })
     }
 
-    /// One that lets `unsigned` decide about raw bytes first; one thread.
+    /// Creates a single-threaded checker that first offers each transaction to
+    /// `unsigned`.
     pub fn with_unsigned(
         chain_id: u64,
         unsigned: fn(&[u8], Fork) -> Option<Checked>,
@@ -378,8 +382,8 @@ impl Checker {
         }
     }
 
-    /// The same, as the genesis file says of the fork and of transactions without a chain
-    /// id.
+    /// Applies the genesis settings: the fork, continuations and unprotected
+    /// transactions.
     pub fn of_genesis(self, genesis: &Value) -> Result<Self, Trouble> {
         let allowed = genesis["config"]["qbft"]["allow_unprotected_txs"].as_bool();
         let allows_unprotected = allowed.unwrap_or_default();
@@ -393,7 +397,8 @@ impl Checker {
         self.chain_id.load(Ordering::Relaxed)
     }
 
-    /// The rules of a block on the state of its parent; a dev chain keeps its own.
+    /// Returns the rules of a block, given its parent's state. A dev chain's never
+    /// change.
     pub fn fork_at(&self, state: &State, number: u64) -> Result<Fork, Fault> {
         match self.unsigned {
             Some(_) => Ok(self.fork),
@@ -401,13 +406,14 @@ impl Checker {
         }
     }
 
-    /// Transactions are for this chain from now on.
+    /// Sets the chain id that transactions must use, and clears the cache.
     pub fn set_chain_id(&self, chain_id: u64) {
         self.chain_id.store(chain_id, Ordering::Relaxed);
         *self.cache.lock().unwrap_or_else(PoisonError::into_inner) = Cache::default();
     }
 
-    /// Everything but who signed; goes on with those of whom that is to be found out.
+    /// Runs all checks except sender recovery. Returns `Continue` if recovery is still
+    /// needed.
     fn check_known(
         &self,
         raw: &[u8],
@@ -464,13 +470,14 @@ impl Checker {
         checked.into_iter().zip(raws).zip(hashes).map(finish).collect()
     }
 
-    /// Lets go of transactions that are final: their memory serves the next ones.
+    /// Evicts finalized transactions from the cache to make room for new ones.
     pub fn forget(&self, hashes: &[B256]) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         hashes.iter().for_each(|hash| cache.forget(hash));
     }
 
-    /// Runs on the pool, so that everything below uses its threads only.
+    /// Runs a closure on the checker's thread pool, so that nested work uses only that
+    /// pool.
     pub fn install<T: Send>(&self, run: impl FnOnce() -> T + Send) -> T {
         match &self.threads {
             Some(pool) => pool.install(run),
@@ -478,7 +485,8 @@ impl Checker {
         }
     }
 
-    /// `check_all` by the rules of a block: a later fork may refuse more than the first.
+    /// Runs `check_all` under a block's fork, which may reject more than the genesis
+    /// fork.
     pub fn check_for(&self, raws: &[&[u8]], fork: Fork) -> Vec<Checked> {
         let checked = self.check_all(raws);
         if fork.spec == self.fork.spec {
@@ -491,7 +499,7 @@ impl Checker {
         checked.into_iter().map(again).collect()
     }
 
-    /// Each transaction checked, in the order given.
+    /// Checks each transaction and returns the results in input order.
     pub fn check_all(&self, raws: &[&[u8]]) -> Vec<Checked> {
         let _span = Span::begin(Phase::Recover);
         let hashes = hash_all(raws);
@@ -516,7 +524,8 @@ impl Checker {
         let checked: Vec<Checked> = checked.into_iter().flatten().collect();
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         for (checked, is_new) in checked.iter().zip(is_new) {
-            // One that was let go is final: it is asked for, not waited for.
+            // Only new transactions are cached, not finalized ones whose sender is
+            // looked up again.
             if let Ok(tx) = checked
                 && is_new
             {
@@ -546,7 +555,7 @@ fn who_sent_what_was_let_go_is_remembered_and_not_recovered() {
     assert_eq!(cache.senders.insert(keccak256(&raw), other), Some(recovered));
     drop(cache);
     assert_eq!(sender(&checker).ok(), Some(other));
-    // What was known of one chain's transactions says nothing of another's.
+    // Changing the chain id invalidates the cached results.
     checker.set_chain_id(8);
     assert!(sender(&checker).is_err());
     checker.set_chain_id(7);

@@ -1,4 +1,4 @@
-//! States after blocks, committed or not, with the validators that each names.
+//! The state and validator set after each committed or pending block.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,9 +12,10 @@ use crate::state::State;
 use crate::store::Position;
 use crate::trie::Replaced;
 
-/// Executed blocks that may wait; the oldest gives way (`MAX_PENDING_BLOCKS`).
+/// Maximum number of pending blocks (`MAX_PENDING_BLOCKS`). The oldest is dropped
+/// first.
 const PENDING_BLOCKS: usize = 16;
-/// Where the validator set lies (`node/chain/contracts.py`).
+/// The contract that stores the validator set (`node/chain/contracts.py`).
 const VALIDATOR_CONTRACT: Address =
     address!("0x0000000000000000000000000000000000007101");
 const MAX_VALIDATORS: u64 = 64;
@@ -25,13 +26,13 @@ pub struct Version {
     pub state: State,
     pub extra_data: Bytes,
     pub validators: Option<Vec<Address>>,
-    /// Changed accounts and slots against the version before.
+    /// The number of accounts and slots that changed since the previous version.
     pub change_count: usize,
-    /// Pages of the version before that this one does not contain.
+    /// The previous version's pages that this version replaced.
     pub replaced: Mutex<Replaced>,
 }
 
-/// What the node learns of an executed block.
+/// The result of executing a block, as returned to the node.
 pub struct Executed {
     pub digest: B256,
     pub state_root: B256,
@@ -86,8 +87,8 @@ impl Pending {
     }
 }
 
-/// Adds a block that follows the head; one that was executed again below it has nothing
-/// to wait for. The oldest gives way.
+/// Adds a pending block and drops the oldest if there are too many. A block at or below
+/// the head is ignored, since it cannot be committed again.
 pub fn keep_latest(all: &mut Vec<Pending>, pending: Pending, head: u64) {
     if pending.version.position.number <= head {
         return;
@@ -98,7 +99,8 @@ pub fn keep_latest(all: &mut Vec<Pending>, pending: Pending, head: u64) {
     all.push(pending);
 }
 
-/// The validator set in a state, ascending; none when its storage is malformed.
+/// Returns a state's validators in ascending order, or `None` if their storage is
+/// malformed.
 pub fn read_validators(state: &State) -> Result<Option<Vec<Address>>, Fault> {
     let slot = |at: u64| state.slot(&VALIDATOR_CONTRACT, &U256::from(at));
     let length = slot(0)?;
@@ -114,7 +116,7 @@ pub fn read_validators(state: &State) -> Result<Option<Vec<Address>>, Fault> {
     Ok(is_sound.then(|| words.iter().map(to_address).collect()))
 }
 
-/// The set after a block; read again only if the contract's storage changed.
+/// Returns the validators after a block, rereading them only if their storage changed.
 pub fn validators_after(
     parent: &Version,
     state: &State,
@@ -123,14 +125,16 @@ pub fn validators_after(
         let account = state.account(&VALIDATOR_CONTRACT)?;
         Ok(account.map(|account| account.storage_root()))
     };
-    // Those of a forked chain, if it has any, sign nothing here.
+    // A fork ignores the upstream chain's validators, since they do not sign its
+    // blocks.
     if state.space().is_over_another || root(&parent.state)? == root(state)? {
         return Ok(parent.validators.clone());
     }
     read_validators(state)
 }
 
-/// What a header's `extraData` says of a set: its hash, or the parent's when malformed.
+/// Returns a header's `extraData`: the hash of the validator set, or the parent's value
+/// if the set is malformed.
 pub fn extra_data(validators: Option<&[Address]>, parent: &Bytes) -> Bytes {
     match validators {
         None => parent.clone(),

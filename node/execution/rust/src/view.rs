@@ -1,4 +1,4 @@
-//! Reads of one committed state; safe from any thread beside the executor's other work.
+//! Read-only views of a state, which any thread may use while the executor is running.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,23 +16,23 @@ use crate::trie::proof::prove;
 use crate::tx::Checker;
 use crate::version::{Executed, Pending, Version};
 
-/// A committed state, or one after blocks that were built on it and belong to nobody else.
-/// It shares what it reads with the newest one, and stays valid when that moves on.
+/// A view of a committed state, or of private blocks built on top of one. It shares
+/// nodes with the latest state and stays valid when the chain advances.
 #[derive(Clone)]
 pub struct View {
     pub checker: Arc<Checker>,
     store: Arc<Store>,
     pub version: Arc<Version>,
-    /// Code that came with blocks that are not committed.
+    /// Bytecode deployed by this view's uncommitted blocks.
     codes: Arc<HashMap<B256, Bytecode>>,
     pub chain_id: u64,
 }
 
-/// `eth_getProof` of one account.
+/// The result of `eth_getProof` for one account.
 pub struct Proof {
     pub account: Account,
     pub account_proof: Vec<Vec<u8>>,
-    /// Slot, value, nodes from the root downwards.
+    /// Each slot with its value and its proof nodes, starting at the root.
     pub storage_proofs: Vec<(U256, U256, Vec<Vec<u8>>)>,
 }
 
@@ -51,8 +51,8 @@ impl View {
         }
     }
 
-    /// Builds a block after this state, as `Chain::build` does, and gives the state after
-    /// it. No engine keeps either.
+    /// Builds a block on this state like `Chain::build`, and also returns a view of the
+    /// new state. The engine keeps neither.
     pub fn build(
         &self,
         parent_header: &[u8],
@@ -69,7 +69,7 @@ impl View {
         Ok((built, Self { version: made.version, codes: codes.into(), ..self.clone() }))
     }
 
-    /// The rules of a call in this block.
+    /// Returns the fork rules for a call in the given block.
     pub fn fork(&self, env: &Env) -> Result<Fork, Fault> {
         self.checker.fork_at(&self.version.state, env.number)
     }
@@ -78,19 +78,19 @@ impl View {
         &self.store
     }
 
-    /// The state as the EVM reads it.
+    /// Returns an EVM database over this state.
     pub fn database(&self) -> StateDb<'_> {
         self.database_at(&self.version.position)
     }
 
-    /// The same below simulated blocks, whose hashes BLOCKHASH tells.
+    /// Returns an EVM database whose BLOCKHASH sees the simulated blocks in `position`.
     pub fn database_at<'a>(&'a self, position: &'a Position) -> StateDb<'a> {
         let mut db = StateDb::new(&self.version.state, self.store(), position);
         db.codes = Some(&self.codes);
         db
     }
 
-    /// An account; one that is not there is empty.
+    /// Returns an account, or an empty one if it does not exist.
     pub fn account(&self, address: &Address) -> Result<Account, Fault> {
         let mut found = self.version.state.account(address)?;
         if let Some(remote) = &self.store.remote {
@@ -116,7 +116,7 @@ impl View {
         remote.slot(address, slot, own.as_ref(), &keccak256(slot.to_be_bytes::<32>()))
     }
 
-    /// Proofs of an account and of some of its slots.
+    /// Returns Merkle proofs for an account and the given slots.
     pub fn proof(&self, address: &Address, slots: &[U256]) -> Result<Proof, Fault> {
         let root = self.version.state.trie()?;
         let account = self.account(address)?;
@@ -131,7 +131,7 @@ impl View {
     }
 }
 
-/// Builds on a view; what is built is the caller's alone.
+/// A `Chain` that builds one block on a view without adding it to an engine.
 struct Builder<'a> {
     view: &'a View,
     made: Mutex<Option<Pending>>,

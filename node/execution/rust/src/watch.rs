@@ -1,4 +1,4 @@
-//! Who looks on while a machine runs: a clock, and a tracer where one is wanted.
+//! The revm inspector, which enforces a time limit and calls an optional tracer.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,7 +13,8 @@ use revm::interpreter::{
 use crate::database::Context;
 use crate::limit::TimeLimit;
 
-/// What can be noted of a run. Of each pair, the second comes when it is over.
+/// Callbacks for execution events. Each `_end` method is called when its event
+/// completes.
 pub trait Tracer {
     fn step(&mut self, _: &mut Interpreter, _: &mut Context<'_>) {}
     fn step_end(&mut self, _: &mut Interpreter, _: &mut Context<'_>) {}
@@ -24,7 +25,7 @@ pub trait Tracer {
     fn log(&mut self, _: Log) {}
 }
 
-/// Looks on in runs that are inspected; the others do without.
+/// A time limit and an optional tracer, which only apply to inspected runs.
 #[derive(Default)]
 pub struct Watch {
     pub clock: TimeLimit,
@@ -32,12 +33,12 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Ends a run at a time.
+    /// Creates an inspector that stops a run at a deadline.
     pub fn until(end: Instant) -> Self {
         Self { clock: TimeLimit::until(end), tracer: None }
     }
 
-    /// Tells a tracer too, which whoever made it reads afterwards.
+    /// Adds a tracer, whose results the caller reads after the run.
     pub fn telling(self, tracer: Rc<RefCell<dyn Tracer>>) -> Self {
         Self { tracer: Some(tracer), ..self }
     }

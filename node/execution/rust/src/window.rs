@@ -1,5 +1,5 @@
-//! The states that stay readable: whole versions of the newest blocks, older ones on
-//! request from undo records.
+//! The window of readable states. The newest are kept in full, and older ones are
+//! rebuilt on demand from undo records.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -16,19 +16,20 @@ use crate::store::{ANCESTORS, Past, Position, Store};
 use crate::trie::{ErasedPage, Replaced, Source};
 use crate::version::{Version, extra_data, read_validators};
 
-/// Changed accounts and slots of the versions kept whole, about 2.5 kB each.
+/// Maximum number of changed accounts and slots (about 2.5 kB each) in the full
+/// versions.
 const WHOLE_CHANGES: usize = 10_000;
-/// Versions made from undo records that are kept for the next question.
+/// Maximum number of rebuilt versions that are cached.
 const REMEMBERED: usize = 4;
-/// And the changed accounts and slots that they may hold together.
+/// Maximum total number of changed accounts and slots in the cached rebuilt versions.
 const REMEMBERED_CHANGES: usize = 200_000;
-/// Changed accounts and slots that are put back for an older state, at most; some 300
-/// bytes and 10 us each.
+/// Maximum number of accounts and slots to restore for one old state. Each takes about
+/// 300 bytes and 10 us.
 const REWOUND_CHANGES: usize = 1_000_000;
-/// And how long what was replaced may be read for it.
+/// The time limit for reading the undo records for one old state.
 const REWIND_TIME: Duration = Duration::from_secs(10);
 
-/// Bytes of memory that pages of the state take.
+/// Returns the bytes of memory that trie pages use.
 pub fn resident(store: &Store) -> usize {
     store.meter().resident_bytes.load(Ordering::Relaxed)
 }
@@ -36,7 +37,7 @@ pub fn resident(store: &Store) -> usize {
 /// The readable states of a node.
 pub struct Window {
     store: Arc<Store>,
-    /// Whole versions without gaps, the head last.
+    /// Consecutive full versions, ending with the head.
     whole: VecDeque<Arc<Version>>,
     change_count: usize,
     /// Blocks that the store does not hold yet, by number.
@@ -49,7 +50,8 @@ pub struct Window {
 }
 
 impl Window {
-    /// Keeps `length` states readable, or all in an archive.
+    /// Creates a window that keeps `length` states readable, or all states on an
+    /// archive node.
     pub fn new(
         store: Arc<Store>,
         head: Arc<Version>,
@@ -73,7 +75,7 @@ impl Window {
         self.whole[self.whole.len() - 1].clone()
     }
 
-    /// Adds the new head; gives the versions that are no longer kept whole.
+    /// Adds the new head and returns the versions that are no longer kept in full.
     pub fn push(
         &mut self,
         version: Arc<Version>,
@@ -98,26 +100,27 @@ impl Window {
                 self.shells.retired.push(Arc::downgrade(&oldest));
                 dropped.push(oldest);
             }
-            // The changes of a version are what its predecessor does not share.
+            // A version's changes measure the memory that only its predecessor
+            // retained.
             self.change_count -= self.whole[0].change_count;
         }
         dropped
     }
 
-    /// Gives up pages of versions that nobody can read any more. Call it once what `push`
-    /// gave is dropped.
+    /// Frees the pages of versions that have no readers left. Call this after dropping
+    /// the versions that `push` returned.
     pub fn release(&mut self) {
         let kept = self.whole.front().into_iter().chain(&self.remembered);
         let oldest = kept.map(|version| version.position.number).min();
         self.shells.release(oldest.unwrap_or_default());
     }
 
-    /// Blocks that the next checkpoint has to write.
+    /// Returns the blocks that the next checkpoint must write.
     pub fn unsaved(&self) -> Vec<Past> {
         self.unsaved.values().cloned().collect()
     }
 
-    /// Lets go of blocks that the store holds.
+    /// Frees the undo data of blocks that have been saved.
     pub fn forget_saved(&mut self, durable: u64) {
         if self.unsaved.first_key_value().is_none_or(|(number, _)| *number > durable) {
             return;
@@ -133,13 +136,13 @@ impl Window {
         }
     }
 
-    /// A version that is at hand.
+    /// Returns a block's version if it is in memory.
     pub fn recent(&self, digest: &B256) -> Option<Arc<Version>> {
         let mut all = self.whole.iter().rev().chain(&self.remembered);
         all.find(|version| version.position.digest == *digest).cloned()
     }
 
-    /// The height of a committed block that is still readable.
+    /// Returns the height of a committed block that is still known.
     pub fn height(&self, digest: &B256) -> Result<Option<u64>, Fault> {
         let whole = self.recent(digest).map(|version| version.position.number);
         match whole.or_else(|| self.numbers.get(digest).copied()) {
@@ -148,7 +151,7 @@ impl Window {
         }
     }
 
-    /// The way back to a version that is not at hand.
+    /// Plans the rewind to a version that is not in memory.
     pub fn rewind(&self, digest: &B256) -> Result<Journey, Trouble> {
         let unknown = || Trouble::Unknown(*digest);
         let number = self.height(digest)?.ok_or_else(unknown)?;
@@ -164,7 +167,7 @@ impl Window {
         Ok(Journey { from: from.clone(), number, digest: *digest, unsaved })
     }
 
-    /// Keeps a version that was made from undo records.
+    /// Caches a version that was rebuilt from undo records.
     pub fn remember(&mut self, version: Arc<Version>) {
         let mut changes: usize =
             self.remembered.iter().map(|version| version.change_count).sum();
@@ -178,14 +181,14 @@ impl Window {
     }
 }
 
-/// Pages that are no part of the newest state. The state of the last checkpoint holds on
-/// to them, and would keep a second copy of everything that changed since then; their
-/// contents go once no version that reads them is left.
+/// Pages that the latest state has replaced. The last checkpoint's state still points
+/// to them and would keep a second copy of everything that changed, so their contents
+/// are freed once no readable version needs them.
 #[derive(Default)]
 struct Shells {
-    /// By the block that replaced them, ascending.
+    /// The pages grouped by the block that replaced them, in ascending order.
     replaced: VecDeque<(u64, Replaced)>,
-    /// No longer read, but not written yet either.
+    /// Pages that have no readers but have not been written yet.
     late: Replaced,
     late_checked: usize,
     /// Versions that a view may still hold.
@@ -203,7 +206,7 @@ impl Shells {
             let pages = pages.unwrap_or_default().into_iter();
             self.late.extend(pages.filter(|page| !is_released(page)));
         }
-        // Doubling keeps the cost of looking again in proportion to what came.
+        // Rescanning only when the list has doubled keeps the amortized cost constant.
         if self.late.len() > 2 * self.late_checked.max(1_000) {
             self.look_again();
         }
@@ -215,12 +218,12 @@ impl Shells {
     }
 }
 
-/// Whether a page is gone, or its content is.
+/// Tries to free a page's content, and returns whether the page or its content is gone.
 fn is_released(page: &Weak<dyn ErasedPage>) -> bool {
     page.upgrade().is_none_or(|page| page.release())
 }
 
-/// From a version back to an older one.
+/// A planned rewind from one version to an older one.
 pub struct Journey {
     from: Arc<Version>,
     number: u64,
@@ -229,8 +232,8 @@ pub struct Journey {
 }
 
 impl Journey {
-    /// The older version as the history index gives it, without a trie. None if the index
-    /// does not cover the blocks in between.
+    /// Returns the older version as read through the history index, without a trie.
+    /// Returns `None` if the index does not cover the blocks in between.
     pub fn indexed(&self, store: &Arc<Store>) -> Result<Option<Version>, Fault> {
         let newest = self.from.position.number;
         let saved = self.unsaved.keys().next().map_or(newest, |first| first - 1);

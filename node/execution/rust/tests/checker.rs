@@ -1,4 +1,4 @@
-//! What the checker remembers between admission and execution, and lets go of.
+//! Tests the checker's transaction cache between admission and execution.
 
 mod common;
 
@@ -45,7 +45,7 @@ fn what_was_let_go_takes_no_room() {
     let checker = Checker::new(CHAIN_ID, 1).unwrap();
     let first = store(0, 0, 1, 11);
     let waiting = remembered(&checker, &first);
-    // 70 MB in all, which is more than may be held.
+    // These transactions total 70 MB, which exceeds the cache's size limit.
     for nonce in 0..560 {
         let large = TxEip1559 {
             gas_limit: 10_000_000,

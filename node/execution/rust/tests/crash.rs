@@ -1,4 +1,5 @@
-//! Killed at any instant, the state opens at a checkpoint and the blocks lead on from it.
+//! Tests that after a crash at any point, the state opens at a checkpoint and can
+//! replay the later blocks.
 
 mod common;
 
@@ -15,21 +16,21 @@ use common::{Chain, STORE, genesis_with, header_of, sample_blocks_on, settings};
 use redb::StorageBackend;
 use serde_json::Value;
 
-/// What a disk that loses power keeps.
+/// The writes that a simulated disk loses in a power failure.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Loss {
-    /// Everything written before the failure.
+    /// All writes before the failure survive.
     Nothing,
-    /// All writes since the last sync.
+    /// All writes since the last sync are lost.
     Unsynced,
-    /// Every other write since the last sync.
+    /// Every other write since the last sync is lost.
     EveryOther,
 }
 
 #[derive(Default)]
 struct Disk {
     bytes: Vec<u8>,
-    /// Bytes at the last sync, and the writes since then.
+    /// The disk's contents at the last sync; `since` holds the later writes.
     synced: Vec<u8>,
     since: Vec<(u64, Vec<u8>)>,
     operations: usize,
@@ -38,7 +39,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// Counts an operation; from `fails_at` on nothing works any more.
+    /// Counts an operation, and fails all operations after number `fails_at`.
     fn step(&mut self) -> io::Result<()> {
         if self.is_full {
             return Err(io::ErrorKind::StorageFull.into());
@@ -114,13 +115,13 @@ impl StorageBackend for Shared {
     }
 }
 
-/// With so many slots the first checkpoint patches their page and the next replaces it.
+/// With 60 slots, the first checkpoint patches their page and the next one replaces it.
 fn genesis() -> Value {
     genesis_with(60)
 }
 
-/// Runs the blocks with a checkpoint after every third until the disk fails; the height
-/// that was reported as durable.
+/// Executes the blocks, with a checkpoint after every third, until the disk fails.
+/// Returns the height that was reported as durable.
 fn live(disk: &Shared, blocks: &[Vec<u8>]) -> u64 {
     let Ok(store) = Store::on(disk.clone()) else {
         return 0;
@@ -141,7 +142,8 @@ fn live(disk: &Shared, blocks: &[Vec<u8>]) -> u64 {
     engine.durable().number
 }
 
-/// Opens what survived and replays the rest; the height that it opened at.
+/// Opens the surviving data, replays the remaining blocks and returns the opening
+/// height.
 fn recover(bytes: Vec<u8>, blocks: &[Vec<u8>]) -> u64 {
     let disk = Shared::default();
     disk.0.lock().unwrap().synced = bytes.clone();

@@ -1,4 +1,4 @@
-//! The engine of a dev chain: edits, and the way back.
+//! Tests the dev chain engine's state edits and rollbacks.
 
 mod common;
 
@@ -28,7 +28,7 @@ fn balance(engine: &DevEngine, at: Address) -> U256 {
     head.state.account(&at).unwrap().unwrap_or_default().balance
 }
 
-/// A committed block on a parent; its header.
+/// Builds and commits a block on a parent, and returns its header.
 fn add(engine: &DevEngine, parent: &[u8], raws: &[Vec<u8>]) -> Vec<u8> {
     let header = Header::decode(parent).unwrap();
     let env = Env {

@@ -1,4 +1,4 @@
-//! The engine against its contract: pending, committed, discarded, past.
+//! Tests the engine's handling of pending, committed, discarded and historical states.
 
 mod common;
 
@@ -219,7 +219,7 @@ fn the_last_checkpoint_costs_no_second_copy_unless_a_view_reads_it() {
     let first = chain.engine.head().position.digest;
     let view = View::open(&*chain.engine, &first).unwrap();
     overwrite(&mut chain);
-    // The store holds the newer pages now: the view's are nowhere but in memory.
+    // The store now holds the newer pages, so the view's pages exist only in memory.
     chain.engine.flush().unwrap();
     assert_eq!(view.slot(&STORE, &U256::from(1_500)).unwrap(), U256::from(7));
     assert_eq!(
@@ -277,7 +277,7 @@ fn the_validator_set_is_read_from_the_state_after_a_block() {
     chain.commit(built.block, built.executed.digest);
 }
 
-/// A folder that goes with the test.
+/// A temporary folder that is deleted when the test ends.
 struct Folder(std::path::PathBuf);
 
 impl Folder {
@@ -296,7 +296,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // Best effort: a folder that stays behind in the temporary folder harms nobody.
+        // Errors are ignored, because a leftover temporary folder is harmless.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }

@@ -1,4 +1,4 @@
-//! Between Python's values and ours.
+//! Conversions between Python values and Rust types.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use revm::context_interface::transaction::{AccessList, AccessListItem};
 
 use crate::errors::Usage;
 
-/// What Python says of a block; where there were blobs, also their excess gas.
+/// The block environment passed from Python, optionally with the excess blob gas.
 #[derive(FromPyObject)]
 pub enum EnvTuple {
     #[pyo3(transparent)]
@@ -26,11 +26,12 @@ pub enum EnvTuple {
     #[pyo3(transparent)]
     WithBlobs((EnvFields, u64)),
 }
-/// number, timestamp, coinbase, gas limit, base fee, prevRandao
+/// The fields are number, timestamp, coinbase, gas limit, base fee and prevRandao.
 type EnvFields = (u64, u64, PyBackedBytes, u64, u64, PyBackedBytes);
-/// hash, kind, message
+/// A rejected transaction as (hash, error kind, message).
 pub type RefusalTuple<'py> = (Bound<'py, PyBytes>, &'static str, String);
-/// digest, state root, receipts, gas used, created, validators, touched
+/// An executed block as (hash, state root, receipts, gas used, created contracts,
+/// validators, touched accounts).
 pub type ExecutedTuple<'py> = (
     Bound<'py, PyBytes>,
     Bound<'py, PyBytes>,
@@ -40,7 +41,8 @@ pub type ExecutedTuple<'py> = (
     Option<Vec<Bound<'py, PyBytes>>>,
     Vec<(Bound<'py, PyBytes>, u64, Bound<'py, PyInt>)>,
 );
-/// sender, to, data, value, gas, gas price, access list, authorizations, milliseconds
+/// A call as (sender, to, data, value, gas, gas price, access list, authorizations,
+/// time limit in milliseconds).
 pub type CallTuple<'py> = (
     PyBackedBytes,
     Option<PyBackedBytes>,
@@ -53,7 +55,8 @@ pub type CallTuple<'py> = (
     u64,
 );
 type Slots<'py> = Vec<(Bound<'py, PyInt>, Bound<'py, PyInt>)>;
-/// address, balance, nonce, code, state, state diff, whose precompile
+/// A state override as (address, balance, nonce, code, state, state diff, address of
+/// the precompile that is moved here).
 pub type OverrideTuple<'py> = (
     PyBackedBytes,
     Option<Bound<'py, PyInt>>,
@@ -64,7 +67,7 @@ pub type OverrideTuple<'py> = (
     Option<PyBackedBytes>,
 );
 
-/// Bytes of Python that stay readable without the GIL.
+/// Borrows Python byte strings as slices that can be read without the GIL.
 pub fn slices(raws: &[PyBackedBytes]) -> Vec<&[u8]> {
     raws.iter().map(|raw| &raw[..]).collect()
 }
@@ -81,7 +84,7 @@ fn length(expected: usize, found: usize) -> PyErr {
     PyValueError::new_err(format!("expected {expected} bytes, got {found}"))
 }
 
-/// A word as a Python integer.
+/// Converts a 256-bit word to a Python integer.
 pub fn word<'py>(py: Python<'py>, word: &U256) -> PyResult<Bound<'py, PyInt>> {
     if let Ok(small) = u128::try_from(*word) {
         return Ok(small.into_pyobject(py)?);
@@ -91,7 +94,7 @@ pub fn word<'py>(py: Python<'py>, word: &U256) -> PyResult<Bound<'py, PyInt>> {
     Ok(made.cast_into::<PyInt>()?)
 }
 
-/// A Python integer of at most 256 bits.
+/// Converts a Python integer to a 256-bit word, or raises OverflowError.
 pub fn number(value: &Bound<'_, PyInt>) -> PyResult<U256> {
     if let Ok(small) = value.extract::<u128>() {
         return Ok(U256::from(small));
@@ -146,7 +149,8 @@ pub fn executed<'py>(py: Python<'py>, done: &Executed) -> PyResult<ExecutedTuple
     ))
 }
 
-/// `blobs` are the hashes of a call's blobs, and the most that a unit of their gas may cost.
+/// Converts a call tuple. `blobs` holds the call's blob hashes and its maximum fee per
+/// blob gas.
 pub fn call(
     tuple: CallTuple<'_>,
     blobs: Option<(Vec<PyBackedBytes>, u128)>,

@@ -1,4 +1,4 @@
-//! The executor of a dev chain in Python.
+//! Python bindings for the dev chain's executor.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use crate::errors::{Usage, raised};
 use crate::executor::{BuiltTuple, build, recover, view_of};
 use crate::view::View;
 
-/// An executor that lives in memory and does what a dev chain asks of it.
+/// An in-memory executor that supports the dev chain's state edits and rollbacks.
 #[pyclass(frozen)]
 pub struct DevExecutor {
     engine: DevEngine,
 }
 
-/// address, nonce, balance, code, slots
+/// A dumped account as (address, nonce, balance, code, slots).
 type DumpedTuple<'py> = (
     Bound<'py, PyBytes>,
     u64,
@@ -36,7 +36,7 @@ type DumpedTuple<'py> = (
     Vec<(Bound<'py, PyInt>, Bound<'py, PyInt>)>,
 );
 
-/// address, nonce, balance, code
+/// An upstream account as (address, nonce, balance, code).
 type AccountTuple<'py> = (PyBackedBytes, u64, Bound<'py, PyInt>, PyBackedBytes);
 type MissingTuple<'py> =
     (Vec<Bound<'py, PyBytes>>, Vec<(Bound<'py, PyBytes>, Bound<'py, PyInt>)>, Vec<u64>);
@@ -44,14 +44,14 @@ type MissingTuple<'py> =
 impl DevExecutor {
     fn remote(&self) -> PyResult<&Remote> {
         let remote = self.engine.remote();
-        remote.ok_or_else(|| Usage::new_err("this chain is no fork"))
+        remote.ok_or_else(|| Usage::new_err("this chain is not a fork"))
     }
 }
 
 #[pymethods]
 impl DevExecutor {
-    /// `genesis` is the file's JSON, `header` the genesis block's RLP; `forked` is the hash
-    /// of the block of another chain that the header stands in for.
+    /// Creates the executor from the genesis JSON and the genesis header's RLP. For a
+    /// fork, `forked` is the hash of the upstream block that the header represents.
     #[new]
     #[pyo3(signature = (genesis, header, forked=None, number_ahead=0))]
     fn new(
@@ -71,14 +71,14 @@ impl DevExecutor {
         .map_err(raised::<Trouble>)
     }
 
-    /// (height, digest) of the newest committed block.
+    /// Returns the height and hash of the latest committed block.
     #[getter]
     fn committed<'py>(&self, py: Python<'py>) -> PyResult<(u64, Bound<'py, PyBytes>)> {
         let position = &self.engine.head().map_err(raised)?.position;
         Ok((position.number, PyBytes::new(py, position.digest.as_slice())))
     }
 
-    /// The same: nothing outlives the process, nothing is behind.
+    /// Returns the same as `committed`, because a dev chain has no disk to lag behind.
     #[getter]
     fn durable<'py>(&self, py: Python<'py>) -> PyResult<(u64, Bound<'py, PyBytes>)> {
         self.committed(py)
@@ -129,7 +129,7 @@ impl DevExecutor {
         view_of(py, &self.engine, &hash32(digest)?)
     }
 
-    /// Changes accounts in the newest state.
+    /// Applies account overrides to the latest state.
     fn edit(&self, py: Python<'_>, edits: Vec<OverrideTuple<'_>>) -> PyResult<()> {
         let edits = overrides(edits)?;
         py.detach(|| self.engine.edit(&edits)).map_err(raised)
@@ -154,7 +154,7 @@ impl DevExecutor {
         self.engine.set_chain_id(chain_id);
     }
 
-    /// Every account of the newest state, by address.
+    /// Returns every account in the latest state, sorted by address.
     fn dump<'py>(&self, py: Python<'py>) -> PyResult<Vec<DumpedTuple<'py>>> {
         let accounts = py.detach(|| self.engine.dump()).map_err(raised)?;
         let convert = |account: &native::dev::Dumped| {
@@ -172,8 +172,8 @@ impl DevExecutor {
         accounts.iter().map(convert).collect()
     }
 
-    /// Tells a fork of the other chain: (address, nonce, balance, code), (address, slot,
-    /// word), (number of a block, its hash).
+    /// Adds data fetched from the upstream chain: accounts as (address, nonce, balance,
+    /// code), slots as (address, slot, value) and block hashes as (number, hash).
     fn learn(
         &self,
         accounts: Vec<AccountTuple<'_>>,
@@ -201,8 +201,8 @@ impl DevExecutor {
         Ok(())
     }
 
-    /// What was missing of the other chain since it was told: accounts, (address, slot),
-    /// numbers of blocks.
+    /// Returns the accounts, slots and block numbers that were needed but not available
+    /// since the last call to `learn`.
     fn missing<'py>(&self, py: Python<'py>) -> PyResult<MissingTuple<'py>> {
         let missing = self.remote()?.missing();
         let bytes = |at: &Address| PyBytes::new(py, at.as_slice());
@@ -215,12 +215,12 @@ impl DevExecutor {
         ))
     }
 
-    /// How much is held: layers, names, codes.
+    /// Returns the number of state layers, hash preimages and bytecodes in memory.
     #[getter]
     fn held(&self) -> (usize, usize, usize) {
         self.engine.held()
     }
 
-    /// Nothing is open.
+    /// Does nothing, because a dev executor has no open files.
     fn close(&self) {}
 }

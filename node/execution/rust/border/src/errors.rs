@@ -11,7 +11,7 @@ pyo3::create_exception!(chandlery_native, Late, PyException);
 pyo3::create_exception!(chandlery_native, Usage, PyException);
 pyo3::create_exception!(chandlery_native, Broken, PyException);
 
-/// What Python is told of the executor's troubles.
+/// Converts an executor error to the matching Python exception.
 pub fn raised<T: Into<Trouble>>(trouble: T) -> PyErr {
     let trouble = trouble.into();
     let message = trouble.to_string();

@@ -1,4 +1,4 @@
-//! The executor of a node in Python, and what that of a dev chain does in the same way.
+//! Python bindings for a node's executor, and helpers shared with the dev executor.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,8 +34,9 @@ pub type BuiltTuple<'py> = (
 
 #[pymethods]
 impl Executor {
-    /// `genesis` is the file's JSON, `header` the genesis block's RLP; without a folder
-    /// the state lives in memory. 0 threads are as many as there are cores.
+    /// Opens the executor from the genesis JSON and the genesis header's RLP. Without a
+    /// folder the state is kept in memory. With `threads` = 0, one thread per core is
+    /// used.
     #[new]
     #[pyo3(signature = (folder, genesis, header, *, window, archive, checkpoint_blocks,
         memory_bytes, threads))]
@@ -68,22 +69,23 @@ impl Executor {
         .map_err(raised::<Trouble>)
     }
 
-    /// (height, digest) of the newest state that would survive a crash.
+    /// Returns the height and hash of the latest block whose state would survive a
+    /// crash.
     #[getter]
     fn durable<'py>(&self, py: Python<'py>) -> (u64, Bound<'py, PyBytes>) {
         let position = py.detach(|| self.engine.durable());
         (position.number, PyBytes::new(py, position.digest.as_slice()))
     }
 
-    /// (height, digest) of the newest committed block.
+    /// Returns the height and hash of the latest committed block.
     #[getter]
     fn committed<'py>(&self, py: Python<'py>) -> (u64, Bound<'py, PyBytes>) {
         let version = py.detach(|| self.engine.head());
         (version.position.number, PyBytes::new(py, version.position.digest.as_slice()))
     }
 
-    /// Per transaction (hash, sender, nonce, gas limit, max fee, priority fee, max cost),
-    /// or (hash, kind, message) of a refused one.
+    /// Checks each transaction and returns (hash, sender, nonce, gas limit, max fee,
+    /// priority fee, max cost), or (hash, kind, message) if it is rejected.
     fn recover<'py>(
         &self,
         py: Python<'py>,
@@ -92,7 +94,8 @@ impl Executor {
         recover(py, &*self.engine, &raws)
     }
 
-    /// (block, executed, positions included, [(position, (hash, kind, message))]).
+    /// Builds a block and returns (block, execution result, included indices,
+    /// rejections). Each rejection is (index, (hash, kind, message)).
     fn build<'py>(
         &self,
         py: Python<'py>,
@@ -104,7 +107,7 @@ impl Executor {
         build(py, &*self.engine, (&parent, block_env), &raws, limits)
     }
 
-    /// (digest, state root, receipts, gas used, created, validators, touched).
+    /// Executes a block and returns the result as an `ExecutedTuple`.
     #[pyo3(signature = (block, time_ms=None))]
     fn execute<'py>(
         &self,
@@ -140,23 +143,24 @@ impl Executor {
         Ok(View::new(native::view::View::of(&*self.engine, version)))
     }
 
-    /// Extends the history index by one step and returns the height that it reaches. Call it
-    /// only before the first commit.
+    /// Extends the history index by one step and returns the height that it reaches.
+    /// This must be called before the first commit.
     fn extend_index(&self, py: Python<'_>) -> PyResult<u64> {
         py.detach(|| self.engine.store.extend_index()).map_err(raised)
     }
 
-    /// Makes everything committed durable.
+    /// Writes all committed state to disk.
     fn flush(&self, py: Python<'_>) -> PyResult<()> {
         py.detach(|| self.engine.flush()).map_err(raised)
     }
 
-    /// Flushes and releases the files.
+    /// Flushes the state and closes its files.
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         py.detach(|| self.engine.close()).map_err(raised)
     }
 
-    /// (bytes of pages in memory, pages read from the store so far).
+    /// Returns the bytes of trie pages in memory and the number of pages loaded from
+    /// disk.
     #[getter]
     fn memory(&self) -> (usize, usize) {
         self.engine.memory()
@@ -200,7 +204,7 @@ pub fn build<'py>(
     built_tuple(py, built.map_err(raised)?, raws)
 }
 
-/// Gas, bytes and milliseconds.
+/// Converts a (gas, bytes, milliseconds) tuple to block-building limits.
 pub fn limits_of((gas, bytes, time_ms): (u64, usize, u64)) -> Limits {
     Limits { gas, bytes, time: Duration::from_millis(time_ms) }
 }

@@ -1,8 +1,8 @@
-//! What is in the Python module `chandlery_native`: bytes in, bytes out, the GIL released
-//! meanwhile.
+//! The contents of the Python module `chandlery_native`. Its functions exchange bytes
+//! and release the GIL during long work.
 //!
-//! Tuples instead of classes cross the border; `node/execution/native.py` gives them the
-//! types of the executor's protocol.
+//! Results are passed as plain tuples. `node/execution/native.py` converts them to the
+//! types of the executor protocol.
 
 mod convert;
 mod dev;
@@ -24,20 +24,20 @@ use pyo3::types::PyBytes;
 use convert::refusal;
 use errors::{Broken, Distant, Invalid, Late, Unknown, Usage, raised};
 
-/// Nanoseconds of CPU by phase since the process began.
+/// Returns the CPU nanoseconds spent in each phase since the process started.
 #[pyfunction]
 fn phases() -> std::collections::HashMap<&'static str, u64> {
     NAMES.into_iter().zip(spent_ns()).collect()
 }
 
-/// Keccak-256 of the bytes: ten times as fast as the Python package's.
+/// Computes Keccak-256, about ten times as fast as the Python package does.
 #[pyfunction]
 #[pyo3(name = "keccak256")]
 fn keccak256_of<'py>(py: Python<'py>, data: &[u8]) -> Bound<'py, PyBytes> {
     PyBytes::new(py, keccak256(data).as_slice())
 }
 
-/// The root of the trie of a block's transactions or receipts.
+/// Returns the trie root of a block's transactions or receipts.
 #[pyfunction]
 fn list_root<'py>(py: Python<'py>, items: Vec<PyBackedBytes>) -> Bound<'py, PyBytes> {
     let root = native::trie::list::list_root(&convert::slices(&items));
@@ -57,8 +57,9 @@ fn select_crypto(wanted: &str) -> PyResult<(&'static str, Option<&'static str>)>
     Ok((chosen.name(), failed.map(Level::name)))
 }
 
-/// Who signed the hash: sooner if it is the one that is expected. None if s is in its upper
-/// half, if nobody did, or if something has another length.
+/// Recovers the signer of a hash, which is faster if the signer is `likely`. Returns
+/// None if the signature is invalid or has a high s, or if an argument has the wrong
+/// length.
 #[pyfunction]
 fn recover_signer<'py>(
     py: Python<'py>,
@@ -71,7 +72,8 @@ fn recover_signer<'py>(
     Some(PyBytes::new(py, signer.as_slice()))
 }
 
-/// (hash, sender, intrinsic gas) of a transaction of Cancun, or (hash, kind, message).
+/// Returns (hash, sender, intrinsic gas) under Cancun rules, or (hash, kind, message)
+/// if the transaction is rejected.
 #[pyfunction]
 fn inspect_transaction<'py>(
     py: Python<'py>,
@@ -88,7 +90,8 @@ fn inspect_transaction<'py>(
     }
 }
 
-/// Runs one public state test: (state root, logs hash, reason of a refusal or "").
+/// Runs one Ethereum state test and returns (state root, logs hash, rejection reason).
+/// The reason is empty if the transaction was accepted.
 #[pyfunction]
 fn run_state_test<'py>(
     py: Python<'py>,
@@ -102,7 +105,7 @@ fn run_state_test<'py>(
     Ok((PyBytes::new(py, root.as_slice()), PyBytes::new(py, logs.as_slice()), refused))
 }
 
-/// Gives the module all that is in it.
+/// Registers all classes, exceptions and functions in the Python module.
 pub fn fill(module: &Bound<'_, PyModule>) -> PyResult<()> {
     native::allocator::keep_freed_memory();
     let py = module.py();

@@ -9,8 +9,8 @@ use pyo3::types::PyBytes;
 use crate::convert::{address, hash32, slices};
 use crate::errors::Usage;
 
-/// The receipts of a block as `eth_getBlockReceipts` gives them; `place` is number, hash,
-/// timestamp and base fee of the block.
+/// Encodes a block's receipts as the JSON of `eth_getBlockReceipts`. `place` holds the
+/// block's number, hash, timestamp and base fee.
 #[pyfunction]
 pub fn receipts_json<'py>(
     py: Python<'py>,

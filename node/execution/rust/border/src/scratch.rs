@@ -1,4 +1,4 @@
-//! A scratch state in Python.
+//! Python bindings for scratch states.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +15,7 @@ use crate::convert::{
 use crate::errors::{Usage, raised};
 use crate::view::{View, options_of};
 
-/// A state to write to and to throw away.
+/// A writable copy of a state whose changes are never committed.
 #[pyclass(frozen)]
 pub struct Scratch {
     inner: Mutex<native::scratch::Scratch>,
@@ -23,11 +23,11 @@ pub struct Scratch {
 
 type LogTuple<'py> =
     (Bound<'py, PyBytes>, Vec<Bound<'py, PyBytes>>, Bound<'py, PyBytes>);
-/// output, gas used, error, logs, gas before refunds, JSON text of the trace
+/// A call result as (output, gas used, error, logs, gas before refunds, trace JSON).
 type OutcomeTuple<'py> =
     (Bound<'py, PyBytes>, u64, String, Vec<LogTuple<'py>>, u64, Option<String>);
 
-/// Accounts with their slots.
+/// An access list as (address, slots) pairs.
 type Listed<'py> = Vec<(Bound<'py, PyBytes>, Vec<Bound<'py, PyInt>>)>;
 
 impl Scratch {
@@ -40,7 +40,8 @@ impl Scratch {
     }
 }
 
-/// A call, or why it cannot begin.
+/// Converts a call tuple. Invalid input yields a failed outcome instead of an
+/// exception.
 fn call_or_refusal(
     py: Python<'_>,
     asked: CallTuple<'_>,
@@ -88,7 +89,7 @@ impl Scratch {
         word(py, &self.lock().slot(&address(at)?, &number(slot)?).map_err(raised)?)
     }
 
-    /// How much gas a transaction may ask for.
+    /// Returns the maximum gas limit of a transaction.
     #[getter]
     fn max_gas(&self) -> u64 {
         self.lock().max_gas()
@@ -98,7 +99,7 @@ impl Scratch {
         self.lock().edit(&overrides(given)?).map_err(raised)
     }
 
-    /// Runs a call, with a tracer of this name and options (JSON text) if there is one.
+    /// Runs a call. `tracer` optionally gives a tracer's name and its options as JSON.
     #[pyo3(signature = (asked, tracer=None, blobs=None))]
     fn run<'py>(
         &self,
@@ -117,8 +118,8 @@ impl Scratch {
         Ok(outcome(py, done))
     }
 
-    /// What a call gives, and the access list of all that it touches; without one, its
-    /// own stays.
+    /// Returns the call's outcome and an access list of everything that it touches. The
+    /// list is None if the call is malformed.
     #[pyo3(signature = (asked, blobs=None))]
     fn access_list<'py>(
         &self,
@@ -141,7 +142,7 @@ impl Scratch {
         Ok((outcome(py, done), Some(listed)))
     }
 
-    /// Goes on in the next block; `parent` is the hash of the one before it.
+    /// Starts the next simulated block; `parent` is the hash of the previous block.
     fn begin_block(
         &self,
         py: Python<'_>,

@@ -1,4 +1,4 @@
-//! The import of a state from a snapshot, in Python.
+//! Python bindings for importing a state snapshot.
 
 use std::path::PathBuf;
 
@@ -28,8 +28,8 @@ impl Importer {
         self.inner.add(accounts, &slices(&codes)).map_err(raised)
     }
 
-    /// `digests` are those of block `number` and its ancestors, newest first. Returns the
-    /// state root.
+    /// Completes the import and returns the state root. `digests` holds the hashes of
+    /// block `number` and its ancestors, newest first.
     fn finish<'py>(
         &mut self,
         py: Python<'py>,

@@ -1,4 +1,4 @@
-//! A view in Python.
+//! Python bindings for read-only state views.
 
 use alloy_primitives::Address;
 use native::error::Fault;
@@ -14,7 +14,7 @@ use crate::errors::{Usage, raised};
 use crate::executor::{BuiltTuple, built_tuple, limits_of};
 use crate::scratch::Scratch;
 
-/// Reads of one committed state.
+/// A read-only view of one committed state.
 #[pyclass(frozen)]
 pub struct View {
     pub inner: native::view::View,
@@ -22,7 +22,7 @@ pub struct View {
 
 type Nodes<'py> = Vec<Bound<'py, PyBytes>>;
 type SlotProofs<'py> = Vec<(Bound<'py, PyInt>, Bound<'py, PyInt>, Nodes<'py>)>;
-/// balance, nonce, code hash, storage root, account proof, storage proofs
+/// A proof as (balance, nonce, code hash, storage root, account proof, storage proofs).
 type ProofTuple<'py> = (
     Bound<'py, PyInt>,
     u64,
@@ -42,7 +42,8 @@ impl View {
         self.read(py, || self.inner.account(&at))
     }
 
-    /// Reads of a trie are shorter than a handover of the GIL; reads of the archive are not.
+    /// Runs a read. Only archive reads release the GIL, because a trie read takes less
+    /// time than a GIL handover.
     fn read<T: Send>(
         &self,
         py: Python<'_>,
@@ -58,13 +59,14 @@ fn nodes<'py>(py: Python<'py>, nodes: &[Vec<u8>]) -> Nodes<'py> {
 
 #[pymethods]
 impl View {
-    /// False for a view that reads through the history index.
+    /// Returns false for a view that reads through the history index.
     #[getter]
     fn has_trie(&self) -> bool {
         self.inner.version.state.has_trie()
     }
 
-    /// (accounts, codes, next cursor or None) of the chunk that starts at a 64-byte cursor.
+    /// Exports the chunk that starts at a 64-byte cursor as (accounts, codes, next
+    /// cursor). The next cursor is None after the last chunk.
     fn export<'py>(
         &self,
         py: Python<'py>,
@@ -104,7 +106,7 @@ impl View {
         word(py, &self.read(py, || self.inner.slot(&at, &slot))?)
     }
 
-    /// (nonce, balance) of each.
+    /// Returns the nonce and balance of each account.
     fn accounts<'py>(
         &self,
         py: Python<'py>,
@@ -120,13 +122,14 @@ impl View {
         found.map_err(raised)?.into_iter().map(convert).collect()
     }
 
-    /// This state to write to, in a block.
+    /// Returns a writable copy of this state in the given block environment.
     fn scratch(&self, block_env: EnvTuple) -> PyResult<Scratch> {
         Ok(Scratch::new(self.inner.scratch(env(&block_env)?).map_err(raised)?))
     }
 
-    /// What a call returns with its gas or any more; None if it fails, or if that is not
-    /// sure. For little gas: the GIL is kept.
+    /// Returns the call's output if more gas could not change it, and None if the call
+    /// fails or may depend on its gas. This holds the GIL, so the gas limit must be
+    /// small.
     fn output_with_any_gas<'py>(
         &self,
         py: Python<'py>,
@@ -141,7 +144,8 @@ impl View {
         Ok(output.map(|output| PyBytes::new(py, &output)))
     }
 
-    /// What the executor's `build` gives, and the view after that block.
+    /// Builds a block like the executor's `build`, and also returns a view of the new
+    /// state.
     fn build<'py>(
         &self,
         py: Python<'py>,
@@ -181,7 +185,8 @@ impl View {
         ))
     }
 
-    /// JSON texts, one a transaction, or of one alone.
+    /// Returns a JSON trace of each transaction in the block, or only of the one at
+    /// `only`.
     fn trace_block(
         &self,
         py: Python<'_>,

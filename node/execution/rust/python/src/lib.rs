@@ -1,7 +1,7 @@
-//! The Python module `chandlery_native`, as the library that Python loads.
+//! The shared library that Python loads as `chandlery_native`.
 //!
-//! Such a library can only be compiled when all others are done, on one core. So there is
-//! nothing in it: what Python sees is in `border`, which is compiled beside the executor.
+//! This crate is compiled last and on one core, so it is kept almost empty. The
+//! bindings are in the `border` crate, which compiles in parallel with the executor.
 
 #![cfg(feature = "python")]
 

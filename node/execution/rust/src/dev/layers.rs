@@ -1,8 +1,9 @@
-//! The states of a dev chain, one layer for each block and each edit.
+//! The states of a dev chain, with one layer per block and per edit.
 //!
-//! To go back is to take layers off. The newest layers hold their whole state, so that
-//! this costs nothing; an older one is made again from what the layers above replaced.
-//! A layer knows what it added beside the state (code, names), and takes that with it.
+//! A rollback removes layers. The newest layers keep their full state, so rolling back
+//! to them is free; an older state is rebuilt from the undo records above it. Each
+//! layer records the bytecode and hash preimages that it added, which are removed with
+//! it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,18 +16,18 @@ use crate::history::{self, Rewind};
 use crate::store::{ANCESTORS, Position, Store};
 use crate::version::{Version, read_validators};
 
-/// Layers that hold their whole state.
+/// Maximum number of layers that keep their full state.
 const WHOLE_LAYERS: usize = 1_024;
-/// Changed accounts and slots of these layers, about 2.5 kB each.
+/// Maximum number of changed accounts and slots (about 2.5 kB each) in the full layers.
 const WHOLE_CHANGES: usize = 40_000;
-/// States made again that are kept for the next question.
+/// Maximum number of rebuilt states that are cached.
 const REMEMBERED: usize = 4;
 
 struct Layer {
     number: u64,
     digest: B256,
     extra_data: Bytes,
-    /// `history::encode` of what this layer replaced.
+    /// The undo record of this layer, encoded by `history::encode`.
     undo: Vec<u8>,
     change_count: usize,
     whole: Option<Arc<Version>>,
@@ -41,12 +42,12 @@ pub struct Layers {
     /// The newest layer of each block.
     newest: HashMap<B256, usize>,
     first_whole: usize,
-    /// Changes of the whole layers but the first.
+    /// The number of changes in all full layers except the oldest.
     whole_changes: usize,
     remembered: VecDeque<(usize, Arc<Version>)>,
     names: HashMap<B256, Name>,
-    /// Whether the storage that an account has on another chain was wiped on its fork: what
-    /// lay there is not known, and so cannot be put back.
+    /// Whether the storage of an upstream account was wiped on this fork. Its old
+    /// contents are unknown, so the wipe cannot be undone from an undo record.
     is_irreversible: bool,
 }
 
@@ -74,13 +75,13 @@ impl Layers {
         self.names.len()
     }
 
-    /// The state of the topmost layer, which is always whole.
+    /// Returns the state of the top layer, which always keeps its full state.
     pub fn head(&self) -> Result<Arc<Version>, Fault> {
         let top = self.all.last().and_then(|layer| layer.whole.clone());
         top.ok_or_else(|| Fault::new("the dev chain has no state"))
     }
 
-    /// The state after a block and its edits.
+    /// Returns the state after a block and its edits.
     pub fn version(&mut self, digest: &B256) -> Result<Arc<Version>, Trouble> {
         let at = self.newest.get(digest).copied();
         Ok(self.at(at.ok_or(Trouble::Unknown(*digest))?)?)
@@ -90,13 +91,13 @@ impl Layers {
         self.newest.contains_key(digest)
     }
 
-    /// What a hash in the newest state is of.
+    /// Returns the preimage of a hash in the latest state.
     pub fn name(&self, hash: &B256) -> Result<Name, Fault> {
         let name = self.names.get(hash).copied();
-        name.ok_or_else(|| Fault::new(format!("nothing is known of the hash {hash}")))
+        name.ok_or_else(|| Fault::new(format!("the preimage of {hash} is unknown")))
     }
 
-    /// Lays a state on top.
+    /// Adds a state as the new top layer.
     pub fn push(&mut self, version: Arc<Version>, changes: Changes) {
         if self.store.remote.is_some() {
             let mut pairs = changes.after.iter().zip(&changes.before);
@@ -144,7 +145,7 @@ impl Layers {
             && (is_much || (whole > 1 && self.whole_changes > WHOLE_CHANGES))
     }
 
-    /// Takes off all layers but the lowest `count`.
+    /// Removes all layers except the lowest `count`.
     pub fn cut(&mut self, count: usize) -> Result<(), Fault> {
         if count == 0 || count > self.all.len() {
             return Err(Fault::new(format!("no state {count} to go back to")));
@@ -199,7 +200,7 @@ impl Layers {
         })
     }
 
-    /// Hashes of the block and those below it.
+    /// Returns the number, hash and ancestor hashes of the block in layer `at`.
     fn position(&self, at: usize) -> Position {
         let mut ancestors = Vec::with_capacity(ANCESTORS);
         for layer in self.all[..=at].iter().rev() {

@@ -1,5 +1,5 @@
-//! Transactions that nobody signed: a mark in the place of a signature, and the sender in
-//! that of r (`node/execution/dev.py`).
+//! Impersonated transactions, which have a fixed marker as s and the sender's address
+//! as r instead of a signature (`node/execution/dev.py`).
 
 use std::sync::{Arc, LazyLock};
 
@@ -11,11 +11,11 @@ use crate::machine::Fork;
 use crate::rawtx::decode;
 use crate::tx::{Checked, Tx, check_unsigned, refuse};
 
-/// Below half of the curve's order, so that the form of a signature is kept.
+/// The marker. It is below half the curve order, so it is a well-formed s value.
 static MARK: LazyLock<U256> =
     LazyLock::new(|| U256::from_be_bytes(keccak256("chandlery/impersonated/1").0) >> 2);
 
-/// A marked transaction checked; none for bytes without the mark.
+/// Checks an impersonated transaction, or returns `None` if it has no marker.
 pub fn check_marked(raw: &[u8], fork: Fork) -> Option<Checked> {
     raw.ends_with(&MARK.to_be_bytes::<32>()).then(|| check(raw, fork).map(Arc::new))
 }
@@ -23,7 +23,7 @@ pub fn check_marked(raw: &[u8], fork: Fork) -> Option<Checked> {
 fn check(raw: &[u8], fork: Fork) -> Result<Tx, Refusal> {
     let fields = decode(raw, fork.has_blobs)?;
     if fields.s != *MARK || fields.r.bit_len() > 160 {
-        return refuse(Kind::BadSignature, "the mark is not at its place");
+        return refuse(Kind::BadSignature, "the impersonation marker is malformed");
     }
     check_unsigned(&fields.env, fork)?;
     let caller = Address::from_word(B256::from(fields.r));

@@ -1,8 +1,8 @@
-//! The engine of a dev chain: in memory, obedient, and able to go back.
+//! The in-memory execution engine of a dev chain.
 //!
-//! It builds and executes like the engine of a node (`propose::Chain`), edits
-//! accounts, returns to any earlier state, changes its chain id and takes transactions that
-//! bear a mark in the place of a signature. The contract is `node/execution/dev.py`.
+//! It builds and executes blocks like a node's engine (`propose::Chain`). It can also
+//! edit accounts, roll back to any earlier state, change its chain id and accept
+//! impersonated transactions. `node/execution/dev.py` defines the interface.
 
 mod layers;
 mod mark;
@@ -28,12 +28,12 @@ use crate::version::{
 };
 use layers::Layers;
 
-/// The executor of a dev chain. Calls that change anything come one at a time.
+/// The executor of a dev chain. Callers must serialize the calls that change it.
 pub struct DevEngine {
     store: Arc<Store>,
     checker: Arc<Checker>,
-    /// The hash of the first header as it was given, and that of the first block: they
-    /// differ where a header stands in for another chain's.
+    /// The hash of the given first header and the hash of the first block. They differ
+    /// on a fork, where the header represents an upstream block.
     first: (B256, B256),
     inner: Mutex<Inner>,
 }
@@ -43,7 +43,7 @@ struct Inner {
     pending: Vec<Pending>,
 }
 
-/// An account as a dump shows it; slots ascend.
+/// An account in a state dump, with its slots in ascending order.
 pub struct Dumped {
     pub address: Address,
     pub nonce: u64,
@@ -53,10 +53,12 @@ pub struct Dumped {
 }
 
 impl DevEngine {
-    /// Begins with the genesis. `header` is the genesis block's, in RLP. A fork begins with
-    /// a block of another chain, whose hash is `forked`; the header stands in for that one's,
-    /// which may have other fields, and the genesis allocates nothing. Contracts see there
-    /// as the number of a block its height and `number_ahead`.
+    /// Creates an engine from the genesis and its RLP-encoded header.
+    ///
+    /// A fork starts at the upstream block with hash `forked`. The header then
+    /// represents that block, whose real header may have other fields, and the genesis
+    /// allocates nothing. Contracts see a block's height plus `number_ahead` as its
+    /// number.
     pub fn new(
         genesis: &Value,
         header: &[u8],
@@ -110,7 +112,7 @@ impl DevEngine {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest committed block and its state, edits included.
+    /// Returns the latest committed block and its state, including edits.
     pub fn head(&self) -> Result<Arc<Version>, Fault> {
         self.lock().layers.head()
     }
@@ -133,7 +135,8 @@ impl DevEngine {
         }
         let Pending { version, changes, hashes, .. } = inner.pending.swap_remove(at);
         inner.pending.clear();
-        // Nothing is ever written or given up here: pages need not be known.
+        // A dev chain never saves or evicts pages, so the list of replaced pages is not
+        // needed.
         let replaced =
             version.replaced.lock().map(|mut pages| std::mem::take(&mut *pages));
         drop(replaced);
@@ -142,12 +145,12 @@ impl DevEngine {
         Ok(())
     }
 
-    /// Forgets an executed block; an unknown one is nothing to forget.
+    /// Discards an executed block. An unknown hash is ignored.
     pub fn discard(&self, digest: &B256) {
         self.lock().pending.retain(|kept| kept.executed.digest != *digest);
     }
 
-    /// Changes accounts in the newest state; blocks that wait are forgotten.
+    /// Applies account overrides to the latest state and discards all pending blocks.
     pub fn edit(&self, edits: &Overrides) -> Result<(), Fault> {
         let mut inner = self.lock();
         let head = inner.layers.head()?;
@@ -195,38 +198,40 @@ impl DevEngine {
         Ok(())
     }
 
-    /// The newest state as something to come back to.
+    /// Returns a snapshot id for the latest state, which `rewind` accepts.
     pub fn mark(&self) -> usize {
         self.lock().layers.len()
     }
 
-    /// Makes a marked state the newest; later marks are void.
+    /// Rolls back to a snapshot id and invalidates all later ids.
     pub fn rewind(&self, mark: usize) -> Result<(), Fault> {
         let mut inner = self.lock();
         inner.pending.clear();
         inner.layers.cut(mark)?;
-        // Transactions that were checked are forgotten, so that a reset leaves nothing.
+        // Setting the chain id clears the transaction cache, so a reset leaves nothing
+        // behind.
         self.checker.set_chain_id(self.checker.chain_id());
         Ok(())
     }
 
-    /// From now on transactions are for this chain, and CHAINID says so.
+    /// Sets the chain id that transactions must use and that CHAINID returns.
     pub fn set_chain_id(&self, chain_id: u64) {
         self.checker.set_chain_id(chain_id);
     }
 
-    /// What is known of the chain that this one forked, if it did.
+    /// Returns the cached upstream data if this chain is a fork.
     pub fn remote(&self) -> Option<&Remote> {
         self.store.remote.as_ref()
     }
 
-    /// How much is held: layers, names, codes. Going back gives all of it up.
+    /// Returns the number of layers, hash preimages and bytecodes. A rollback frees all
+    /// three.
     pub fn held(&self) -> (usize, usize, usize) {
         let layers = &self.lock().layers;
         (layers.len(), layers.name_count(), self.store.fresh_code_count())
     }
 
-    /// Every account of the newest state, by address.
+    /// Returns every account in the latest state, sorted by address.
     pub fn dump(&self) -> Result<Vec<Dumped>, Fault> {
         let inner = self.lock();
         let head = inner.layers.head()?;
@@ -301,13 +306,14 @@ impl Chain for DevEngine {
 
     fn keep(&self, pending: Pending) {
         let mut inner = self.lock();
-        // A dev chain always has a state; without one nothing could be built.
+        // A dev chain always has a state, so the fallback is never used.
         let head = inner.layers.head().map_or(0, |head| head.position.number);
         keep_latest(&mut inner.pending, pending, head);
     }
 }
 
-/// What the hashes in the genesis state are of; `first_state` has checked the form.
+/// Returns the hash preimages of the genesis state. `first_state` has validated
+/// `alloc`.
 fn names_of(alloc: &Value) -> Vec<(B256, Name)> {
     let mut names = Vec::new();
     for (address, account) in alloc.as_object().into_iter().flatten() {

@@ -1,9 +1,10 @@
-//! Numbers modulo p = 2^256 - 2^32 - 977, N at a time: one in each 64-bit lane.
+//! Arithmetic modulo p = 2^256 - 2^32 - 977 on N numbers, one per 64-bit SIMD lane.
 //!
-//! A number has nine limbs of 29 bits, the last of 24. A limb may hold more than its bits
-//! until the next multiplication: one of magnitude m is below m * (2^29 + 2^12), the last
-//! one below m * (2^24 + 2^12). A product has magnitude 1. Comments say what a function asks
-//! of magnitudes: no sum leaves its 64 bits then, and no difference falls below zero.
+//! A number has eight limbs of 29 bits and a top limb of 24. Limbs may exceed their
+//! width until the next multiplication: at magnitude m they are below m * (2^29 +
+//! 2^12), and the top limb is below m * (2^24 + 2^12). A product has magnitude 1. Each
+//! function documents the magnitudes that it requires to rule out 64-bit overflow and
+//! negative differences.
 
 use std::array::from_fn;
 
@@ -18,7 +19,7 @@ pub const LIMBS: usize = 9;
 const BITS: usize = 29;
 const MASK: u64 = (1 << BITS) - 1;
 const TOP_MASK: u64 = (1 << (256 - 8 * BITS)) - 1;
-/// 2^256 = 2^32 + FOLD modulo p, and 2^32 is 8 in limb 1.
+/// Used for reduction: 2^256 = 2^32 + FOLD modulo p, and 2^32 is 8 in limb 1.
 const FOLD: u64 = 977;
 
 /// N numbers modulo p.
@@ -26,7 +27,7 @@ const FOLD: u64 = 977;
 #[repr(align(64))]
 pub struct Field<const N: usize>([Lanes<N>; LIMBS]);
 
-/// One number's limbs, all within their bits.
+/// Splits a number into normalized limbs.
 pub const fn limbs(number: U256) -> [u64; LIMBS] {
     let words = number.as_limbs();
     let mut limbs = [0; LIMBS];
@@ -43,10 +44,10 @@ pub const fn limbs(number: U256) -> [u64; LIMBS] {
     limbs
 }
 
-/// The number below p that these limbs, of any magnitude up to 8, are.
+/// Converts limbs of magnitude at most 8 to a number below p.
 fn number(mut limbs: [u64; LIMBS]) -> U256 {
-    // The first round leaves one bit above the 256th at most, the second none, since a
-    // number that overflowed has become small; the third cuts the limbs to their bits.
+    // The first round leaves at most one bit above the 256th. The second leaves none,
+    // because a number that overflowed is now small. The third normalizes the limbs.
     for _ in 0..3 {
         let mut carry = 0;
         for limb in &mut limbs[..LIMBS - 1] {
@@ -71,13 +72,13 @@ fn number(mut limbs: [u64; LIMBS]) -> U256 {
     U256::from_limbs(words).reduce_mod(P)
 }
 
-/// a * b, and b stays in memory unless it is `LOADED`.
+/// Multiplies a by b, reading b directly from memory unless `LOADED` is set.
 #[inline(always)]
 fn times<const LOADED: bool, const N: usize>(a: Lanes<N>, b: &Lanes<N>) -> Lanes<N> {
     if LOADED { a.times(*b) } else { a.times_stored(b) }
 }
 
-/// The sum of the products that belong to limb K of a * b.
+/// Returns the sum of the partial products for limb K of a * b.
 #[inline(always)]
 fn products<const K: usize, const N: usize>(a: &Field<N>, b: &Field<N>) -> Lanes<N> {
     let (first, end) = (K.saturating_sub(LIMBS - 1), LIMBS.min(K + 1));
@@ -88,7 +89,8 @@ fn products<const K: usize, const N: usize>(a: &Field<N>, b: &Field<N>) -> Lanes
     sum
 }
 
-/// The same of m * a^2 for a small m: `once` is m * a, `twice` is 2 * m * a.
+/// Returns limb K of m * a^2 for a small m, where `once` is m * a and `twice` is 2 * m
+/// * a.
 #[inline(always)]
 fn squares<const K: usize, const LOADED: bool, const N: usize>(
     once: &Field<N>,
@@ -107,18 +109,19 @@ fn squares<const K: usize, const LOADED: bool, const N: usize>(
     sum
 }
 
-/// `plus` where limb K is one of the result's, and zero for those that are folded.
+/// Adds limb K of `plus` to `sum`, unless K is an upper limb that the reduction folds.
 #[inline(always)]
 fn with<const K: usize, const N: usize>(sum: Lanes<N>, plus: &Field<N>) -> Lanes<N> {
     if K < LIMBS { sum + plus.0[K] } else { sum }
 }
 
-/// The number whose limb K, of 17, is the expression: below 2^64 - 2^46 in limbs 0 to 15
-/// and below 2^51 in limb 16.
+/// Reduces a 17-limb number whose limb K is the given expression. Limbs 0 to 15 must be
+/// below 2^64 - 2^46, and limb 16 below 2^51.
 ///
-/// 2^261, where limb 9 begins, is 2^37 + 32 * 977 modulo p: each of the upper limbs, once
-/// it is cut to its bits, goes times that to the lower ones while these are cut. Limb 8 is
-/// cut first of all, so that what remains above the 256th bit at the end is small.
+/// Limb 9 starts at 2^261, which is 2^37 + 32 * 977 modulo p. Each upper limb is
+/// normalized, multiplied by that constant and added to the lower limbs as they are
+/// normalized. Limb 8 is normalized first, so that the final excess above 256 bits is
+/// small.
 macro_rules! reduced {
     ($k:ident => $sum:expr) => {
         reduced!($k, $sum, 0 9, 1 10, 2 11, 3 12, 4 13, 5 14, 6 15, 7 16)
@@ -154,7 +157,8 @@ macro_rules! reduced {
         lower = lower + eighth;
         limbs[8] = lower & Lanes::splat(TOP_MASK);
         lower = lower >> 24;
-        // lower + 2^13 * upper is left, at 2^256; upper is below 2^23, lower below 2^15.
+        // The excess at 2^256 is lower + 2^13 * upper, with upper < 2^23 and lower <
+        // 2^15.
         let over = lower + (upper << 13);
         let mut first = lower.times(Lanes::splat(FOLD));
         let fold = Lanes::splat(FOLD << 13);
@@ -169,10 +173,10 @@ macro_rules! reduced {
     }};
 }
 
-/// The array whose entry `at` is the expression.
+/// Builds an array by evaluating the expression for each index `at`.
 ///
-/// A loop: `array::from_fn` and its closure lack the processor's features, so that each
-/// entry may cost a call.
+/// This is a loop because `array::from_fn` and its closure are compiled without the CPU
+/// features, which could cost a function call per entry.
 macro_rules! each {
     ($at:ident => $entry:expr) => {{
         let mut entries = [Lanes::splat(0); LIMBS];
@@ -184,7 +188,7 @@ macro_rules! each {
 }
 
 impl<const N: usize> Field<N> {
-    /// The same number in every lane.
+    /// Puts the same number in every lane.
     #[inline(always)]
     pub fn splat(number: U256) -> Self {
         let limbs = limbs(number);
@@ -197,30 +201,31 @@ impl<const N: usize> Field<N> {
         Self(each!(at => Lanes(from_fn(|lane| limbs[lane][at]))))
     }
 
-    /// The numbers below p; any magnitude up to 8.
+    /// Returns each lane's number, reduced below p. The magnitude must be at most 8.
     pub fn numbers(&self) -> [U256; N] {
         from_fn(|lane| number(from_fn(|at| self.0[at].0[lane])))
     }
 
-    /// Magnitudes whose product is at most 7.
+    /// Returns self * other. The product of the magnitudes must be at most 7.
     #[inline(always)]
     pub fn mul(&self, other: &Self) -> Self {
         compiled!(N, reduced!(K => products::<K, N>(self, other)))
     }
 
-    /// self * other + plus. Magnitudes whose product is at most 7, and at most 8.
+    /// Returns self * other + plus. The factors' magnitudes must multiply to at most 7,
+    /// and the magnitude of `plus` must be at most 8.
     #[inline(always)]
     pub fn mul_add(&self, other: &Self, plus: &Self) -> Self {
         compiled!(N, reduced!(K => with::<K, N>(products::<K, N>(self, other), plus)))
     }
 
-    /// a * b + c * d. Magnitudes whose products are at most 7 together.
+    /// Returns a * b + c * d. The two products of magnitudes must add up to at most 7.
     #[inline(always)]
     pub fn sum_of_products(a: &Self, b: &Self, c: &Self, d: &Self) -> Self {
         compiled!(N, reduced!(K => products::<K, N>(a, b) + products::<K, N>(c, d)))
     }
 
-    /// Magnitude at most 2.
+    /// Returns self^2. The magnitude must be at most 2.
     #[inline(always)]
     pub fn square(&self) -> Self {
         compiled!(N, {
@@ -229,7 +234,7 @@ impl<const N: usize> Field<N> {
         })
     }
 
-    /// Squared so many times. Magnitude at most 2.
+    /// Squares the number `times` times. The magnitude must be at most 2.
     #[inline(always)]
     fn squared(&self, times: usize) -> Self {
         compiled!(N, {
@@ -242,7 +247,7 @@ impl<const N: usize> Field<N> {
         })
     }
 
-    /// self^2 + plus. Magnitudes at most 2, and at most 8.
+    /// Returns self^2 + plus. The magnitudes must be at most 2 and 8, respectively.
     #[inline(always)]
     pub fn square_add(&self, plus: &Self) -> Self {
         compiled!(N, {
@@ -251,7 +256,7 @@ impl<const N: usize> Field<N> {
         })
     }
 
-    /// 3 * self^2. Magnitude 1.
+    /// Returns 3 * self^2. The magnitude must be 1.
     #[inline(always)]
     pub fn square_tripled(&self) -> Self {
         compiled!(N, {
@@ -261,19 +266,20 @@ impl<const N: usize> Field<N> {
         })
     }
 
-    /// The magnitudes add up.
+    /// Returns self + other, whose magnitude is the sum of both magnitudes.
     #[inline(always)]
     pub fn add(&self, other: &Self) -> Self {
         Self(each!(at => self.0[at] + other.0[at]))
     }
 
-    /// self - other: `other` has a magnitude below M, the result M more than self.
+    /// Returns self - other and adds M to the magnitude. That of `other` must be below
+    /// M.
     #[inline(always)]
     pub fn sub<const M: u64>(&self, other: &Self) -> Self {
         self.add(&other.neg::<M>())
     }
 
-    /// M * p - self: a magnitude below M becomes M.
+    /// Returns M * p - self, with magnitude M. The input's magnitude must be below M.
     #[inline(always)]
     pub fn neg<const M: u64>(&self) -> Self {
         let p = const { limbs(P) };
@@ -282,7 +288,7 @@ impl<const N: usize> Field<N> {
         }))
     }
 
-    /// The same number with magnitude 1. Magnitude at most 4.
+    /// Propagates carries to reduce a magnitude of at most 4 to 1.
     #[inline(always)]
     pub fn carried(&self) -> Self {
         let mask = Lanes::splat(MASK);
@@ -299,14 +305,14 @@ impl<const N: usize> Field<N> {
         Self(limbs)
     }
 
-    /// In the lanes that are true, `other`.
+    /// Selects `other` in the lanes where `is_other` is true, and `self` in the rest.
     #[inline(always)]
     pub fn or(&self, other: &Self, is_other: [bool; N]) -> Self {
         let mask = Lanes(is_other.map(|lane| u64::from(lane).wrapping_neg()));
         Self(each!(at => self.0[at] + ((other.0[at] - self.0[at]) & mask)))
     }
 
-    /// self^(2^223 - 1), self^(2^22 - 1) and self^3: where the powers below begin.
+    /// Returns self^(2^223 - 1), self^(2^22 - 1) and self^3, for `sqrt` and `invert`.
     #[inline(always)]
     fn ones(&self) -> [Self; 3] {
         let two = self.square().mul(self);
@@ -322,14 +328,15 @@ impl<const N: usize> Field<N> {
         [most, twenty_two, two]
     }
 
-    /// self^((p + 1) / 4): a square root, if there is one. Magnitude 1.
+    /// Returns self^((p + 1) / 4), a square root if one exists. The magnitude must be
+    /// 1.
     #[inline(always)]
     pub fn sqrt(&self) -> Self {
         let [most, twenty_two, two] = self.ones();
         most.squared(23).mul(&twenty_two).squared(6).mul(&two).squared(2)
     }
 
-    /// self^(p - 2): the inverse, or 0 of 0. Magnitude 1.
+    /// Returns self^(p - 2), which is the inverse, or 0 for 0. The magnitude must be 1.
     #[inline(always)]
     pub fn invert(&self) -> Self {
         let [most, twenty_two, two] = self.ones();
@@ -337,13 +344,13 @@ impl<const N: usize> Field<N> {
         most.squared(3).mul(&two).squared(2).mul(self)
     }
 
-    /// Each lane in the place of the one that is so far away, a power of two.
+    /// Swaps lanes that are `distance` apart, which must be a power of two.
     #[inline(always)]
     pub fn swapped(&self, distance: usize) -> Self {
         Self(each!(at => Lanes(from_fn(|lane| self.0[at].0[lane ^ distance]))))
     }
 
-    /// x and y of one entry of a table for each lane.
+    /// Unpacks x and y from one table entry per lane.
     #[inline(always)]
     pub fn pair(entries: [&Packed; N]) -> [Self; 2] {
         let low = Lanes::splat(u32::MAX.into());
@@ -353,7 +360,7 @@ impl<const N: usize> Field<N> {
         [Self(x), Self(y)]
     }
 
-    /// Each lane's x and y for a table; magnitudes at most 7.
+    /// Packs each lane's x and y into a table entry. The magnitudes must be at most 7.
     #[inline(always)]
     pub fn packed(x: &Self, y: &Self) -> [Packed; N] {
         let words = each!(at => x.0[at] + (y.0[at] << 32));
@@ -361,5 +368,5 @@ impl<const N: usize> Field<N> {
     }
 }
 
-/// Limbs of x in the lower halves, of y in the upper ones.
+/// A table entry with the limbs of x in the low 32 bits and those of y in the high 32.
 pub type Packed = [u64; LIMBS];

@@ -1,4 +1,4 @@
-//! The keys of many signatures: N at a time.
+//! Recovers the public keys of many signatures, N at a time.
 
 use alloy_primitives::{Address, B256};
 
@@ -8,7 +8,7 @@ use super::scalar;
 use super::signature::Signed;
 use crate::keccak::hash_all;
 
-/// The address of each key that there is.
+/// Returns the address of each recovered public key.
 pub fn addresses_of(keys: &[Option<Plain>]) -> Vec<Option<Address>> {
     let bytes = |key: &Plain| B256::from(key[0]).concat_const::<32, 64>(key[1].into());
     let found: Vec<_> = keys.iter().flatten().map(bytes).collect();
@@ -16,12 +16,12 @@ pub fn addresses_of(keys: &[Option<Plain>]) -> Vec<Option<Address>> {
     keys.iter().map(|key| key.and_then(|_| addresses.next())).collect()
 }
 
-/// The keys of those of whom there is no doubt.
+/// Recovers each signature's public key, or `None` where libsecp256k1 must decide.
 pub fn keys_of<const N: usize>(signed: &[Signed]) -> Vec<Option<Plain>> {
     let Some(factors) = scalar::factors(signed) else {
         return vec![None; signed.len()];
     };
-    // A group that is not full repeats its last one.
+    // An incomplete group repeats its last signature.
     let group = |at: usize| {
         std::array::from_fn::<usize, N, _>(|lane| (N * at + lane).min(signed.len() - 1))
     };

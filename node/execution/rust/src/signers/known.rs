@@ -1,8 +1,8 @@
-//! Whoever signs again and again, as validators do, is recognised by the key: that takes a
-//! quarter of the time in which a stranger is found.
+//! Verifies the signatures of frequent signers, such as validators, against cached
+//! public keys. This takes a quarter of the time of a full recovery.
 //!
-//! A signature is the key's if the point that follows from the key and the hash is the one
-//! whose x is r; then it is also the key that follows from the signature.
+//! A signature belongs to a key if the point computed from the key and the hash is the
+//! signature's point R. Recovery would then yield the same key.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,13 +14,14 @@ use super::point::Comb;
 use super::scalar::factors_of_key;
 use super::signature::Signed;
 
-/// 4 MB of them.
+/// Maximum number of cached keys, whose tables take 4 MB in total.
 const KEPT: usize = 128;
 
-/// The newest last.
+/// The cached keys, oldest first.
 static KNOWN: Mutex<Vec<(Address, Arc<Comb>)>> = Mutex::new(Vec::new());
 
-/// Who signed, if there is no doubt. Whom one expected rightly is known from then on.
+/// Returns the signer, or `None` if libsecp256k1 must decide. If the signer is
+/// `likely`, its key is cached.
 pub fn signer(likely: Address, signed: &Signed) -> Option<Address> {
     let Some(comb) = comb_of(likely) else {
         let key = keys_of::<4>(&[*signed])[0]?;
@@ -33,7 +34,7 @@ pub fn signer(likely: Address, signed: &Signed) -> Option<Address> {
     is_by(&comb, signed).then_some(likely)
 }
 
-/// Whether the signature is without doubt that of the comb's key.
+/// Returns true if the signature was definitely made by the comb's key.
 pub fn is_by(comb: &Comb, signed: &Signed) -> bool {
     let point = factors_of_key(signed).and_then(|it| compiled!(4, comb.sum(&it)));
     point.is_some_and(|[x, y]| x == signed.r && y.bit(0) == signed.is_odd)

@@ -1,10 +1,10 @@
-//! Four 64-bit numbers in a register of AVX2, or eight in one of AVX-512.
+//! Vectors of four 64-bit numbers (AVX2) or eight (AVX-512).
 //!
-//! The arithmetic above is written once for both. It is inlined into `compiled`, which has
-//! the processor's features; outside of that it is right too, but slow.
+//! The field arithmetic is written once for both widths. It is inlined into `compiled`,
+//! which enables the CPU features; outside `compiled` it is correct but slow.
 //!
-//! None of it may run with N lanes unless `is_supported::<N>()`. That is why it is private
-//! to `signers`, whose two entrances ask.
+//! Code for N lanes may only run if `is_supported::<N>()` holds. This module is
+//! therefore private to `signers`, whose entry points check the CPU level.
 
 #![allow(unsafe_code)]
 
@@ -25,7 +25,7 @@ pub fn is_supported<const N: usize>() -> bool {
     }
 }
 
-/// Runs an expression in a function of its own, which is compiled for N lanes.
+/// Evaluates an expression in a function compiled with the CPU features for N lanes.
 macro_rules! compiled {
     ($n:tt, $work:expr) => {
         $crate::signers::lanes::run::<$n, _>(
@@ -49,15 +49,17 @@ pub fn run<const N: usize, T>(work: impl FnOnce() -> T) -> T {
         work()
     }
     debug_assert!(is_supported::<N>());
-    // SAFETY: see above.
+    // SAFETY: callers have checked for N-lane support, as the module documentation
+    // requires.
     unsafe { if const { N == 4 } { four(work) } else { eight(work) } }
 }
 
-/// The instruction for four lanes or that for eight, of some `Lanes<N>` and other operands.
+/// Applies the four-lane or the eight-lane intrinsic, depending on N.
 macro_rules! either {
     ($four:ident, $eight:ident: $($lanes:expr),* $(; $other:expr)?) => {{
         const { assert!(N == 4 || N == 8) };
-        // SAFETY: see above; register and lanes have one size, and any bytes are numbers.
+        // SAFETY: callers have checked for N-lane support. The register and `Lanes<N>`
+        // have the same size, and any bit pattern is valid for both.
         unsafe {
             if const { N == 4 } {
                 transmute_copy(&$four($(transmute_copy(&$lanes),)* $($other)?))
@@ -74,22 +76,22 @@ impl<const N: usize> Lanes<N> {
         either!(_mm256_set1_epi64x, _mm512_set1_epi64: ; number as i64)
     }
 
-    /// The products of the lower halves.
+    /// Multiplies the low 32 bits of each pair of lanes.
     #[inline(always)]
     pub fn times(self, other: Self) -> Self {
         either!(_mm256_mul_epu32, _mm512_mul_epu32: self, other)
     }
 
-    /// The same, while the other stays in memory where registers are few.
+    /// Multiplies like `times`, but on AVX2 reads `other` directly from memory.
     ///
-    /// Left to itself the compiler loads all limbs of both factors, finds that AVX2 has not
-    /// enough registers, and stores most of them again: a product takes half as long again.
+    /// Otherwise the compiler loads all limbs of both factors, runs out of registers
+    /// and spills most of them, which makes a product take 50 % longer.
     #[inline(always)]
     pub fn times_stored(self, other: &Self) -> Self {
         if const { N != 4 } {
             return self.times(*other);
         }
-        // SAFETY: as in `either`; the other has four numbers.
+        // SAFETY: callers have checked for AVX2, and `other` holds four numbers.
         unsafe { transmute_copy(&times_at(transmute_copy(&self), other.0.as_ptr())) }
     }
 }
@@ -100,7 +102,7 @@ impl<const N: usize> Lanes<N> {
 #[target_feature(enable = "avx2")]
 unsafe fn times_at(own: __m256i, other: *const u64) -> __m256i {
     let product;
-    // SAFETY: it reads those numbers, and does nothing else.
+    // SAFETY: the instruction only reads the four numbers at `other`.
     unsafe {
         asm!(
             "vpmuludq {}, {}, ymmword ptr [{}]",

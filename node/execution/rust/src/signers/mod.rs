@@ -1,13 +1,12 @@
-//! Who signed, for many signatures at once: four at a time where the machine has AVX2,
-//! eight with AVX-512 (see `simd`).
+//! Batched signer recovery: four signatures at a time with AVX2, or eight with AVX-512.
 //!
-//! libsecp256k1 is right, this is fast, and they give the same answers: whatever is
-//! unusual here (r is no point's x, a sum met one of its exceptions, a key is not on the
-//! curve) is asked there. All inputs are public, so that nothing has to take constant time.
+//! The results are the same as libsecp256k1's, which handles every unusual case: r is
+//! not the x of a point, an addition hits an exceptional case, or a key is not on the
+//! curve. All inputs are public, so the code need not run in constant time.
 //!
-//! The key is Q = (s * R - hash * G) / r. Each of the two factors is split in halves by
-//! the curve's endomorphism (Gallant, Lambert, Vanstone 2001), so that 125 doublings serve
-//! all four.
+//! The key is Q = (s * R - hash * G) / r. The curve's endomorphism splits each of the
+//! two scalars in half (Gallant, Lambert, Vanstone 2001), so all four halves share 125
+//! doublings.
 
 #[cfg(target_arch = "x86_64")]
 mod field;
@@ -32,16 +31,17 @@ pub use signature::{HALF_ORDER, ORDER, Signed, authorized, recover};
 
 pub static VECTOR_CODE: VectorCode = VectorCode::new("signatures", passes_self_test);
 
-/// Fewer are not worth eight lanes, for which some processors lower their clock a while.
+/// Minimum batch size for eight lanes, since AVX-512 slows some CPUs' clocks for a
+/// while.
 #[cfg(target_arch = "x86_64")]
 const MANY: usize = 13;
 
-/// Who signed each, or nobody.
+/// Recovers the signer of each signature, or `None` if the signature is invalid.
 pub fn recover_all(signed: &[Signed]) -> Vec<Option<Address>> {
     recover_all_at(VECTOR_CODE.level(), signed)
 }
 
-/// The same at a level that the processor supports.
+/// Works like `recover_all` at a given level, which the processor must support.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 fn recover_all_at(level: Level, signed: &[Signed]) -> Vec<Option<Address>> {
     let mut signers = vec![None; signed.len()];
@@ -59,7 +59,7 @@ fn recover_all_at(level: Level, signed: &[Signed]) -> Vec<Option<Address>> {
     signers
 }
 
-/// Who signed, or nobody: sooner if it is whom one expects.
+/// Recovers the signer of one signature, which is faster if the signer is `likely`.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 pub fn recover_from(likely: Address, signed: &Signed) -> Option<Address> {
     #[cfg(target_arch = "x86_64")]

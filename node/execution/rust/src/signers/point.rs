@@ -1,11 +1,12 @@
-//! Points of the curve y^2 = x^3 + 7, N at a time, and the sum that is a signer's key.
+//! Arithmetic on N points of the curve y^2 = x^3 + 7, used to compute signers' keys.
 //!
-//! The formulas know no exceptions: where a point is added to itself or to its opposite
-//! the sum has z = 0. So has every later one, because z is only ever multiplied. It is
-//! multiplied by nothing else that is 0: by 2y when a point is doubled (no point of the
-//! curve has order two, the order being prime) and by the difference of the x when one is
-//! added (0 in the exceptions alone). So z = 0 tells exactly of the exceptions, and of a
-//! key that is none. Who signs can choose r and s so that it happens: callers look at z.
+//! The formulas do not handle exceptional cases: adding a point to itself or to its
+//! negation gives z = 0, and z then stays 0 because it is only ever multiplied. No
+//! other factor of z can be 0. Doubling multiplies it by 2y, and the curve's prime
+//! order rules out y = 0. Addition multiplies it by the difference of the x
+//! coordinates, which is 0 only in the exceptional cases. So z = 0 means exactly an
+//! exceptional case or a key at infinity. A signer can choose r and s to cause this, so
+//! callers must check z.
 
 use std::array::from_fn;
 use std::iter::successors;
@@ -17,7 +18,7 @@ use super::field::{self, Field, P, Packed};
 use super::lanes::compiled;
 use super::scalar::{Factors, HALF_BITS, Half};
 
-/// lambda * (x, y) = (BETA * x, y)
+/// The constant of the curve's endomorphism: lambda * (x, y) = (BETA * x, y).
 const BETA: U256 =
     uint!(0x7ae96a2b657c07106e64479eac3434e99cf0497512f58995c1396c28719501ee_U256);
 const GENERATOR: [U256; 2] = [
@@ -26,7 +27,7 @@ const GENERATOR: [U256; 2] = [
 ];
 const SEVEN: U256 = U256::from_limbs([7, 0, 0, 0]);
 
-/// Bits of a digit: the more, the fewer additions and the larger the tables.
+/// Window width in bits. Wider windows need fewer additions but larger tables.
 const POINT_BITS: usize = 5;
 const GENERATOR_BITS: usize = 2 * POINT_BITS;
 const POINT_MULTIPLES: usize = 1 << (POINT_BITS - 1);
@@ -35,10 +36,11 @@ const GENERATOR_MULTIPLES: usize = 1 << (GENERATOR_BITS - 1);
 /// Odd multiples of the generator and of lambda times it: 72 KiB.
 static GENERATOR_TABLES: LazyLock<[Vec<Packed>; 2]> = LazyLock::new(generator_tables);
 
-/// x and y.
+/// The affine coordinates x and y of a point.
 pub type Plain = [U256; 2];
 
-/// Plain affine additions, each with an inversion: a millisecond in all.
+/// Builds the generator's tables with affine additions, which takes about a
+/// millisecond.
 fn generator_tables() -> [Vec<Packed>; 2] {
     let multiples = odd_multiples(GENERATOR, GENERATOR_MULTIPLES);
     [U256::ONE, BETA].map(|factor| {
@@ -51,7 +53,7 @@ fn packed([x, y]: Plain) -> Packed {
     from_fn(|at| x[at] | y[at] << 32)
 }
 
-/// The point once, three times, five times, ...
+/// Returns the first `count` odd multiples of a point: P, 3P, 5P and so on.
 fn odd_multiples(point: Plain, count: usize) -> Vec<Plain> {
     let twice = doubled(point);
     let next = |multiple: &Plain| {
@@ -67,7 +69,7 @@ fn doubled([x, y]: Plain) -> Plain {
     along(tangent, [x, y], x)
 }
 
-/// The opposite of where a line through both points meets the curve again.
+/// Adds two points, given the slope of the line through them and the second point's x.
 fn along(slope: U256, [x, y]: Plain, other: U256) -> Plain {
     let sum = less(less(slope.mul_mod(slope, P), x), other);
     [sum, less(slope.mul_mod(less(x, sum), P), y)]
@@ -81,14 +83,14 @@ fn divided(a: U256, b: U256) -> U256 {
     a.mul_mod(b.inv_mod(P).unwrap_or_default(), P)
 }
 
-/// For each digit of half a factor its odd multiples of a point, so that any multiple of
-/// it is a sum without a doubling: 30 KB.
+/// A 30 KB table of a point's odd multiples for each digit position of a half scalar.
+/// With it, scalar multiplication needs no doublings.
 pub struct Comb(Vec<Packed>);
 
 static GENERATOR_COMB: LazyLock<Comb> = LazyLock::new(|| Comb::new(GENERATOR));
 
 impl Comb {
-    /// In a millisecond.
+    /// Builds the table for a point, which takes about a millisecond.
     pub fn new(point: Plain) -> Self {
         let next =
             |point: &Plain| Some((0..POINT_BITS).fold(*point, |sum, _| doubled(sum)));
@@ -97,8 +99,8 @@ impl Comb {
         Self(rows.map(packed).collect())
     }
 
-    /// The sum of the point and the generator, each so many times; nothing where the
-    /// formulas met an exception.
+    /// Multiplies the point and the generator by their scalars and returns the sum, or
+    /// `None` if an addition hit an exceptional case.
     #[inline(always)]
     pub fn sum(&self, factors: &Factors) -> Option<Plain> {
         let own = &self.0;
@@ -113,7 +115,8 @@ impl Comb {
                 Affine::multiple(tables.map(|table| &table[row.clone()]), digits)
             )
         };
-        // Each lane has half a factor; those of lambda times a point get their x at the end.
+        // Each lane handles one half scalar. The lambda lanes multiply x by BETA at the
+        // end.
         let Affine { x, y } = multiple(0);
         let mut sum = Jacobian { x, y: y.carried(), z: Field::splat(U256::ONE) };
         for at in 1..HALF_BITS / POINT_BITS {
@@ -129,15 +132,15 @@ impl Comb {
     }
 }
 
-/// Points (x, y), or (x / z^2, y / z^3) for a z that the context knows. Magnitudes 1;
-/// where `y` is negated, 2.
+/// N points (x, y), or (x / z^2, y / z^3) for a z that the caller tracks. The
+/// magnitudes are 1, or 2 for a negated `y`.
 #[derive(Clone, Copy)]
 struct Affine<const N: usize> {
     x: Field<N>,
     y: Field<N>,
 }
 
-/// Points (x / z^2, y / z^3). Magnitudes 1.
+/// N points (x / z^2, y / z^3) in Jacobian coordinates of magnitude 1.
 #[derive(Clone, Copy)]
 pub struct Jacobian<const N: usize> {
     pub x: Field<N>,
@@ -146,10 +149,10 @@ pub struct Jacobian<const N: usize> {
 }
 
 impl<const N: usize> Affine<N> {
-    /// What the digit says of each lane's table.
+    /// Looks up the signed odd multiple that each lane's digit selects from its table.
     #[inline(always)]
     fn multiple(tables: [&[Packed]; N], digits: [usize; N]) -> Self {
-        // A digit v is 2v - 2 * half + 1: half and above are 1, 3, ..., below are -1, ...
+        // Digit v stands for 2v - 2 * half + 1, so digits below `half` are negative.
         let half = tables[0].len();
         let [x, y] = Field::pair(from_fn(|lane| {
             let digit = digits[lane];
@@ -158,11 +161,11 @@ impl<const N: usize> Affine<N> {
         Self { x, y: y.or(&y.neg::<2>(), digits.map(|digit| digit < half)) }
     }
 
-    /// Odd multiples of the point, and of lambda times it, for each lane. They are points
-    /// (x / z^2, y / z^3) with the z that is returned.
+    /// Returns each lane's odd multiples of the point and of lambda times the point,
+    /// and the z that they all share.
     ///
-    /// The double and the multiple before it share their z all the way ("co-Z"), which
-    /// spares half of an addition; then each gets the last one's z.
+    /// Co-Z addition, in which the doubled point and the previous multiple share their
+    /// z, halves the cost of each step. All multiples are then rescaled to the last z.
     #[inline(always)]
     fn odd_multiples(&self) -> ([[[Packed; POINT_MULTIPLES]; 2]; N], Field<N>) {
         let square = self.y.square();
@@ -197,7 +200,8 @@ impl<const N: usize> Affine<N> {
         (tables, scale)
     }
 
-    /// self + other, self once more, and by what their z is larger than the old one.
+    /// Performs a co-Z addition. Returns the sum, `self` rescaled to the new z, and the
+    /// ratio of the new z to the old.
     #[inline(always)]
     fn add_to(&self, other: &Self) -> (Self, Self, Field<N>) {
         let ratio = self.x.sub::<2>(&other.x).carried();
@@ -228,7 +232,7 @@ impl<const N: usize> Jacobian<N> {
         }
     }
 
-    /// self + other, which is a point where self has `z`.
+    /// Adds an affine point, using `z` as the z of `self` relative to that point.
     #[inline(always)]
     fn add(&self, z: &Field<N>, other: &Affine<N>) -> Self {
         compiled!(N, {
@@ -252,7 +256,7 @@ impl<const N: usize> Jacobian<N> {
         })
     }
 
-    /// self + other.
+    /// Adds two points in Jacobian coordinates.
     #[inline(always)]
     fn plus(&self, other: &Self) -> Self {
         let square = other.z.square();
@@ -271,7 +275,8 @@ impl<const N: usize> Jacobian<N> {
     }
 }
 
-/// The points whose x are given and whose y are odd or not, and which lanes have one.
+/// Decompresses points from x and the parity of y, and reports which lanes have a
+/// point.
 #[inline(always)]
 fn lift<const N: usize>(x: [U256; N], is_odd: [bool; N]) -> (Affine<N>, [bool; N]) {
     let x = Field::new(x);
@@ -284,8 +289,8 @@ fn lift<const N: usize>(x: [U256; N], is_odd: [bool; N]) -> (Affine<N>, [bool; N
     (Affine { x, y }, from_fn(|lane| found[lane] == wanted[lane]))
 }
 
-/// The keys that signed, and which lanes have a point with the x that is r. A key with
-/// z = 0 is none.
+/// Computes the signers' keys and reports in which lanes r is the x of a point. A key
+/// with z = 0 is invalid.
 #[inline(always)]
 pub fn keys<const N: usize>(
     r: [U256; N],
@@ -328,12 +333,13 @@ pub fn keys<const N: usize>(
     }
 }
 
-/// x and y of each key, below p, where z is not 0 and they are on the curve.
+/// Returns each key's affine coordinates, or `None` if z is 0 or the key is off the
+/// curve.
 #[inline(always)]
 pub fn coordinates<const N: usize>(
     keys: &[Jacobian<N>],
 ) -> Vec<[Option<[U256; 2]>; N]> {
-    // One inversion for all: of the product, in which a z that is 0 counts as 1.
+    // One inversion of the product serves all keys. A z of 0 is replaced by 1.
     let one = Field::splat(U256::ONE);
     let mut product = one;
     let parts: Vec<(Field<N>, Field<N>, [bool; N])> = keys

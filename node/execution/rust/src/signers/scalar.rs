@@ -1,4 +1,4 @@
-//! Numbers modulo the curve's order n, one at a time: the factors of a recovery.
+//! Scalar arithmetic modulo the curve order n, for the two scalars of a key recovery.
 
 use alloy_primitives::{U256, uint};
 
@@ -20,13 +20,13 @@ const G1: U256 =
 const G2: U256 =
     uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
 
-/// Bits of half a factor.
+/// The width in bits of a half scalar.
 pub const HALF_BITS: usize = 130;
 
-/// An odd number k between -2^130 and 2^130, as (k + 2^130 - 1) / 2.
+/// An odd number k between -2^130 and 2^130, stored as (k + 2^130 - 1) / 2.
 ///
-/// Cut into digits v of w bits, it is the sum of 2^(w * i) * (2 * v - 2^w + 1): odd
-/// multiples only, and never none.
+/// If the stored value is split into w-bit digits v, then k is the sum of 2^(w * i) *
+/// (2 * v - 2^w + 1). Every term is an odd multiple, so none is zero.
 #[derive(Clone, Copy, Default)]
 pub struct Half([u64; 3]);
 
@@ -38,7 +38,7 @@ impl Half {
         (k.bit(0) && half.bit_len() <= HALF_BITS).then_some(Self([a, b, c]))
     }
 
-    /// Digit `at` of so many bits, at most 32.
+    /// Returns digit number `at`, for digits that are `bits` wide (at most 32).
     pub fn digit(&self, at: usize, bits: usize) -> usize {
         let (word, shift) = (at * bits / 64, at * bits % 64);
         let next = self.0.get(word + 1).copied().unwrap_or_default();
@@ -47,12 +47,12 @@ impl Half {
     }
 }
 
-/// k as two halves, k1 + k2 * lambda modulo n.
+/// Splits k into odd halves with k = k1 + k2 * lambda modulo n.
 ///
-/// Whatever multiples of the lattice's vectors are taken off (k, 0), the sum stays k. The
-/// right ones, rounded down or up, leave halves below |A1| + |A2| and |B1| + |A1|, which
-/// are below 2^129. Of the two ways to round the first vector, one makes k1 odd, since A1
-/// is odd and A2 even; then one of the second makes k2 odd, since A1 is.
+/// Subtracting lattice vectors from (k, 0) preserves that sum. The nearest multiples,
+/// rounded either way, leave halves below |A1| + |A2| and |B1| + |A1|, which are below
+/// 2^129. One rounding of the first vector makes k1 odd, since A1 is odd and A2 is
+/// even. One rounding of the second then makes k2 odd, since A1 is odd.
 fn split(k: U256) -> Option<[Half; 2]> {
     let quotient = |factor: U256| {
         let wide = k.widening_mul::<256, 4, 512, 8>(factor);
@@ -71,34 +71,33 @@ fn split(k: U256) -> Option<[Half; 2]> {
     Some([Half::new(k1)?, Half::new(k2)?])
 }
 
-/// a * b / 2^256 modulo n, of numbers below n.
+/// Returns the Montgomery product a * b / 2^256 modulo n, for a and b below n.
 fn redc(a: U256, b: U256) -> U256 {
     a.mul_redc(b, ORDER, ORDER_INVERSE)
 }
 
-/// How often two points are in a third: the key is s / r times the point of r, and
-/// -hash / r times the generator.
+/// The two scalars of a sum of a point and the generator. For key recovery they are s /
+/// r for the point R and -hash / r for the generator.
 #[derive(Clone, Copy, Default)]
 pub struct Factors {
     pub point: [Half; 2],
     pub generator: [Half; 2],
 }
 
-/// The other way round: the point of r is r / s times the key, and hash / s times the
-/// generator.
+/// Returns the scalars for verification: R = (r / s) * key + (hash / s) * generator.
 pub fn factors_of_key(signed: &Signed) -> Option<Factors> {
     let inverse = signed.s.inv_mod(ORDER)?;
     let over_s = |number| split(redc(redc(number, inverse), MONTGOMERY));
     Some(Factors { point: over_s(signed.r)?, generator: over_s(hash_of(signed))? })
 }
 
-/// The hash that was signed, modulo n.
+/// Returns the signed hash modulo n.
 fn hash_of(signed: &Signed) -> U256 {
     let hash = U256::from_be_bytes(signed.hash.0);
     if hash < ORDER { hash } else { hash - ORDER }
 }
 
-/// The factors of each; r and s are between 0 and n. One inversion serves all.
+/// Returns each signature's recovery scalars with one inversion. Needs 0 < r, s < n.
 pub fn factors(signed: &[Signed]) -> Option<Vec<Factors>> {
     let mut product = U256::ONE;
     let before: Vec<U256> = signed
@@ -112,7 +111,7 @@ pub fn factors(signed: &[Signed]) -> Option<Vec<Factors>> {
     let mut inverse = product.inv_mod(ORDER)?;
     let mut factors = vec![Factors::default(); signed.len()];
     for ((one, before), factors) in signed.iter().zip(before).zip(&mut factors).rev() {
-        // 2^256 / r
+        // This is 2^256 / r, the Montgomery form of 1 / r.
         let inverted = redc(redc(inverse, before), MONTGOMERY);
         inverse = redc(inverse, one.r);
         let hash = hash_of(one);

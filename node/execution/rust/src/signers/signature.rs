@@ -1,4 +1,4 @@
-//! One signature, and who made it: by libsecp256k1.
+//! Signature parsing, and recovery of a single signer with libsecp256k1.
 
 use alloy_primitives::{Address, B256, B512, U256, uint};
 use revm::context_interface::transaction::{
@@ -9,7 +9,7 @@ use revm::precompile::secp256k1::ecrecover;
 /// The order of the curve secp256k1.
 pub const ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
-/// Half of it: the upper bound of s (EIP-2).
+/// Half of the curve order, which is the upper bound of s (EIP-2).
 pub const HALF_ORDER: U256 =
     uint!(0x7fffffffffffffffffffffffffffffff5d576e7357a4501ddfe92f46681b20a0_U256);
 
@@ -25,7 +25,7 @@ pub struct Signed {
 }
 
 impl Signed {
-    /// A signature from r, s and the parity of y; nothing if they are out of bounds.
+    /// Parses r, s and the y parity, or returns `None` if one of them is out of range.
     pub fn parse(hash: B256, signature: &[u8; 65]) -> Option<Self> {
         let [r, s] = [0, 32].map(|at| U256::from_be_slice(&signature[at..at + 32]));
         let is_sound = !r.is_zero() && r < ORDER && !s.is_zero() && s <= HALF_ORDER;
@@ -34,7 +34,7 @@ impl Signed {
     }
 }
 
-/// Who signed, or nobody.
+/// Recovers the signer, or returns `None` if the signature is invalid.
 pub fn recover(signed: &Signed) -> Option<Address> {
     let signature = B512::from_slice(
         &[signed.r.to_be_bytes::<32>(), signed.s.to_be_bytes()].concat(),
@@ -43,8 +43,8 @@ pub fn recover(signed: &Signed) -> Option<Address> {
     Some(Address::from_word(word))
 }
 
-/// An authorization (EIP-7702) with whoever signed it. The machine would find that out by
-/// itself, again in every run, and several times as slowly.
+/// Recovers the signer of an EIP-7702 authorization in advance. revm would otherwise
+/// recover it in every run, several times more slowly.
 pub fn authorized(signed: SignedAuthorization) -> RecoveredAuthorization {
     let is_sound = signed.y_parity() <= 1 && signed.s() <= HALF_ORDER;
     let signer = is_sound.then(|| {

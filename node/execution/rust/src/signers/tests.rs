@@ -1,5 +1,5 @@
-//! Against libsecp256k1 and plain arithmetic, on a machine with AVX2. A path that the
-//! processor lacks is reported as not tried.
+//! Compares the vector code with libsecp256k1 and plain arithmetic. A code path that
+//! the processor does not support is reported as not tried.
 
 use alloy_primitives::{B256, U256, keccak256, uint};
 use revm::context_interface::transaction::{Authorization, SignedAuthorization};
@@ -23,8 +23,8 @@ fn signature(seed: u64) -> Signed {
     Signed { r, s, is_odd: seed.is_multiple_of(2), hash: hash.into() }
 }
 
-/// One by which the key is `point` times R and `generator` times G, where R is G or -G;
-/// none where EIP-2 forbids its s.
+/// Builds a signature whose key is `point` * R + `generator` * G, where R is G or -G.
+/// Returns `None` if EIP-2 forbids the resulting s.
 fn signature_of(point: U256, generator: U256, is_odd: bool) -> Option<Signed> {
     let s = point.mul_mod(GENERATOR_X, ORDER);
     let hash = (ORDER - generator).mul_mod(GENERATOR_X, ORDER).into();
@@ -32,7 +32,7 @@ fn signature_of(point: U256, generator: U256, is_odd: bool) -> Option<Signed> {
     (!s.is_zero() && s <= ORDER >> 1).then_some(signed)
 }
 
-/// Who signed, without asking the library in case of doubt.
+/// Recovers signers with the vector code alone, without the libsecp256k1 fallback.
 fn by_lanes(signed: &[Signed]) -> Vec<Option<Address>> {
     let found = keys::keys_of::<4>(signed);
     if simd::can_try(Level::Avx512) {
@@ -52,7 +52,8 @@ fn signers_are_those_that_the_library_names() {
     }
     let signed: Vec<Signed> = (0..400).map(signature).collect();
     let expected: Vec<_> = signed.iter().map(recover).collect();
-    // Half of all numbers are no point's x; all others are found without help.
+    // Half of all r values are not the x of a point; the rest must not need the
+    // fallback.
     assert_eq!(by_lanes(&signed), expected);
     assert!(expected.iter().flatten().count() > 100);
     for count in 0..26 {
@@ -60,7 +61,7 @@ fn signers_are_those_that_the_library_names() {
     }
 }
 
-/// Seeded signatures in batches of every size, and real ones of a few known keys.
+/// Checks seeded signatures in batches of every size, and real ones from a few keys.
 fn compare_with_the_library(count: u64) {
     let levels = [Level::Avx2, Level::Avx512].map(|it| simd::can_try(it).then_some(it));
     let mut first = 0;
@@ -119,8 +120,8 @@ fn factors_at_their_bounds() {
     assert!(expected.iter().flatten().count() > 100);
 }
 
-/// Multiples of G everywhere, chosen so that partial sums cancel or meet the same point:
-/// what an attacker would sign.
+/// Uses signatures that an attacker could craft so that partial sums cancel or
+/// coincide.
 #[test]
 fn exceptions_of_the_formulas_are_noticed() {
     if !has_avx2() {
@@ -149,8 +150,7 @@ fn exceptions_of_the_formulas_are_noticed() {
     assert_eq!(recover_all(&signed), expected);
 }
 
-/// By keys among which are the generator, its double and its opposite: with them partial
-/// sums meet the same point, or cancel.
+/// Uses keys such as G, 2G and -G, with which partial sums coincide or cancel.
 #[test]
 fn whoever_is_expected_is_told_from_others() {
     let secrets = [1, 2, 3, 31, 32].map(U256::from);
@@ -215,7 +215,8 @@ fn bytes_are_a_signature_within_the_bounds_of_its_parts() {
     }
 }
 
-/// Numbers with the largest limbs, and others, `magnitude` times.
+/// Adds each number to itself to reach the given magnitude, and returns the expected
+/// values.
 fn times<const N: usize>(numbers: [U256; N], magnitude: u64) -> (Field<N>, [U256; N]) {
     let one = Field::new(numbers);
     let sum = (1..magnitude).fold(one, |sum, _| sum.add(&one));

@@ -1,6 +1,8 @@
-//! The access list that a run would have had use for: the accounts and slots that its
-//! instructions name, in calls that fail too, added to the list that the transaction has.
-//! What is warm anyway is left out. JSON: {address: [slot]}.
+//! Computes a transaction's access list as the JSON object {address: [slot]}.
+//!
+//! The list contains the transaction's own entries, plus the accounts and slots that
+//! its instructions reference, even in failed calls. Addresses that are always warm are
+//! omitted.
 //! Source: go-ethereum `eth/tracers/logger/access_list_tracer.go`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -22,9 +24,10 @@ use crate::error::Fault;
 use crate::machine::{Env, Fork};
 use crate::watch::Tracer;
 
-/// The name that asks for this instead of a trace.
+/// The tracer name that selects access list collection.
 pub const NAME: &str = "accessTracer";
-/// Operands from which on a call counts, fewer than some of them have.
+/// Minimum stack depth at which a call opcode is recorded, though calls need more
+/// operands.
 const CALL_OPERANDS: usize = 5;
 
 /// Collects the access list of one run.
@@ -35,7 +38,7 @@ pub struct Accesses {
 }
 
 impl Accesses {
-    /// Ready for a transaction; `before` is the state that it runs on.
+    /// Creates a collector for a transaction; `before` is the state that it runs on.
     pub fn of<DB: Database>(
         tx: &TxEnv,
         env: &Env,
@@ -66,7 +69,8 @@ impl Accesses {
         Ok(Self { warm, named })
     }
 
-    /// What is of use, in order.
+    /// Returns the entries in address order, omitting warm addresses that have no
+    /// slots.
     fn listed(&self) -> impl Iterator<Item = (&Address, &BTreeSet<U256>)> {
         let named = self.named.iter();
         named.filter(|(at, slots)| !slots.is_empty() || !self.warm.contains(*at))

@@ -1,4 +1,5 @@
-//! geth's callTracer, the tree of calls, and its 4byteTracer, which can be told from it.
+//! geth's callTracer, which records the call tree, and 4byteTracer, which is derived
+//! from it.
 //!
 //! Source: go-ethereum eth/tracers/native/call.go and 4byte.go.
 
@@ -20,7 +21,7 @@ use super::run::{MAX_BYTES, TOO_LARGE, end, flag, reason};
 use crate::database::Context;
 use crate::watch::Tracer;
 
-/// What a call takes beside its data.
+/// Bytes that each call adds to the trace size, in addition to its data.
 const CALL_BYTES: usize = 1_000;
 
 /// A call or a creation.
@@ -35,20 +36,20 @@ struct Frame {
     input: Bytes,
     output: Bytes,
     result: InstructionResult,
-    /// Calls out of it so far.
+    /// The number of calls that this frame has made so far.
     calls: usize,
     logs: Vec<Value>,
     selfdestruct: Option<Selfdestruct>,
 }
 
-/// What a contract leaves that ends itself, and to whom.
+/// A SELFDESTRUCT, with the balance that it transfers and the beneficiary.
 struct Selfdestruct {
     from: Address,
     beneficiary: Address,
     balance: U256,
 }
 
-/// Gathers the frames of a run, each before those that it calls.
+/// Collects the call frames of a run, with each caller before its callees.
 pub struct CallTracer {
     only_top: bool,
     with_logs: bool,
@@ -73,14 +74,14 @@ impl CallTracer {
         })
     }
 
-    /// The tree; ready for the next transaction of the same answer.
+    /// Returns the call tree and resets the tracer for the request's next transaction.
     pub fn tree(&mut self, tx: &TxEnv, result: &ExecutionResult) -> Value {
         self.logs = 0;
         let mut frames = std::mem::take(&mut self.frames);
         if self.only_top {
             frames.truncate(1);
         }
-        // What a frame logged that failed, or lies inside one that did, is undone.
+        // A frame's logs are discarded if the frame or one of its ancestors failed.
         let mut is_undone = vec![false; frames.len()];
         for (at, frame) in frames.iter().enumerate() {
             is_undone[at] =
@@ -111,8 +112,8 @@ impl CallTracer {
         Value::Null
     }
 
-    /// How often which function was called with how many bytes behind its selector;
-    /// precompiles have none. Ready for the next transaction.
+    /// Counts calls by function selector and argument size, excluding precompiles, and
+    /// resets the tracer for the next transaction.
     pub fn selectors(&mut self) -> Value {
         let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(self.spec));
         let mut counts = Map::new();
@@ -154,7 +155,7 @@ impl CallTracer {
 }
 
 impl Frame {
-    /// What geth says of it, without what happened inside.
+    /// Returns the frame in geth's format, without its subcalls.
     fn shown(&self) -> Map<String, Value> {
         let mut shown = Map::new();
         let mut show = |name: &str, value: Value| shown.insert(name.into(), value);
@@ -169,7 +170,7 @@ impl Frame {
         if !has_failed || !self.kind.starts_with("CREATE") {
             show("to", data(self.to));
         }
-        // Whoever reverts, or cannot even begin, keeps the rest of the gas.
+        // A frame that reverts or cannot start keeps its remaining gas.
         let keeps_rest = !has_failed
             || self.result.is_revert()
             || self.result == InstructionResult::NonceOverflow;
@@ -186,7 +187,7 @@ impl Frame {
         shown
     }
 
-    /// SELFDESTRUCT appears as a call that moves the balance.
+    /// Returns the frame's SELFDESTRUCT, if any, as a call that transfers the balance.
     fn last_call(&self) -> Option<Value> {
         let Selfdestruct { from, beneficiary, balance } = self.selfdestruct.as_ref()?;
         Some(json!({
@@ -253,7 +254,7 @@ impl Tracer for CallTracer {
                 ("DELEGATECALL", inputs.target_address, inputs.bytecode_address)
             }
         };
-        // Code that is borrowed sees the value of the call that it runs in.
+        // A DELEGATECALL inherits the value of its parent call.
         let value = match parent {
             Some(at) if kind == "DELEGATECALL" => self.frames[at].value,
             _ => inputs.call_value(),
@@ -310,7 +311,8 @@ impl Tracer for CallTracer {
         };
         match outcome.address {
             Some(address) => frame.to = address,
-            // So revm ends a creation whose creator has used up its nonces.
+            // This is how revm ends a creation whose creator has reached the maximum
+            // nonce.
             None if frame.result == InstructionResult::Return => {
                 frame.result = InstructionResult::NonceOverflow;
             }

@@ -1,14 +1,14 @@
-//! Why a contract refused, in the words that it returned.
+//! Decodes the revert reason in a contract's return data.
 //!
 //! Sources: the Solidity documentation (Error(string) and Panic(uint256)); go-ethereum
-//! accounts/abi/abi.go (UnpackRevert) for the words of each code.
+//! accounts/abi/abi.go (UnpackRevert) for the message of each panic code.
 
 use alloy_primitives::U256;
 
 const ERROR: [u8; 4] = [0x08, 0xc3, 0x79, 0xa0];
 const PANIC: [u8; 4] = [0x4e, 0x48, 0x7b, 0x71];
 
-/// What Solidity's `require`, `revert` and `assert` say; nothing of other data.
+/// Returns the message of a Solidity Error or Panic, or `None` for other data.
 pub fn revert_reason(output: &[u8]) -> Option<String> {
     let (selector, arguments) = output.split_first_chunk::<4>()?;
     match *selector {
@@ -40,7 +40,7 @@ pub fn revert_reason(output: &[u8]) -> Option<String> {
     }
 }
 
-/// A number of the ABI that must be small, as a place or a length is.
+/// Reads an ABI word that must fit in `usize`, such as an offset or a length.
 fn word_at(arguments: &[u8], at: usize) -> Option<usize> {
     let word = arguments.get(at..at.checked_add(32)?)?;
     usize::try_from(U256::from_be_slice(word)).ok()

@@ -1,5 +1,4 @@
-//! What the runs of all tracers share: options, limits, and in geth's words why something
-//! failed.
+//! Options, limits and geth-style error messages that all tracers share.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +12,17 @@ use crate::database::Context;
 use crate::error::{Fault, Trouble};
 use crate::limit::TIMED_OUT;
 
-/// Words, memory and data of one answer, as in the reference.
+/// Maximum bytes of stack, memory and data in one response, as in the reference
+/// executor.
 pub const MAX_BYTES: usize = 100_000_000;
-/// What a trace says that would have more.
+/// The error message for a trace that exceeds `MAX_BYTES`.
 pub const TOO_LARGE: &str = "a trace of more than 100000000 bytes: disable stack or storage, or set the option limit";
-/// What a trace says that would have more steps.
+/// The error message for a trace that exceeds the step limit.
 pub const TOO_LONG: &str = "more than 500000 steps: set the option limit";
-/// What a whole block may take.
+/// The time limit for tracing a whole block.
 pub const TRACE_TIME: Duration = Duration::from_secs(30);
 
-/// Refuses to go on with a block that takes too long.
+/// Returns an error if the deadline for tracing a block has passed.
 pub fn in_time(until: Instant) -> Result<(), Trouble> {
     if Instant::now() < until {
         return Ok(());
@@ -31,7 +31,7 @@ pub fn in_time(until: Instant) -> Result<(), Trouble> {
     Err(Trouble::Usage(message))
 }
 
-/// An option that is true, false or not there.
+/// Reads an optional boolean tracer option.
 pub fn flag(options: &Value, name: &str) -> Result<Option<bool>, String> {
     match &options[name] {
         Value::Null => Ok(None),
@@ -40,13 +40,13 @@ pub fn flag(options: &Value, name: &str) -> Result<Option<bool>, String> {
     }
 }
 
-/// Ends a run whose trace would fill the machine.
+/// Aborts a run whose trace has grown too large.
 pub fn end(why: &str, interpreter: &mut Interpreter, context: &mut Context<'_>) {
     *context.error() = Err(ContextError::Custom(why.into()));
     interpreter.halt_fatal();
 }
 
-/// Why a frame or an instruction failed, in geth's words.
+/// Returns geth's error message for a failed frame or instruction.
 pub fn reason(result: InstructionResult) -> String {
     use InstructionResult as Is;
     let words = match result {
@@ -76,13 +76,13 @@ pub fn reason(result: InstructionResult) -> String {
     words.into()
 }
 
-/// Whether a run was ended since its trace would fill the machine.
+/// Returns whether a run was aborted because its trace grew too large.
 pub fn grew_too_long(reason: &str) -> bool {
     [TOO_LONG, TOO_LARGE].iter().any(|&end| reason.starts_with(end))
 }
 
-/// Why a run ended before its time: the trace was too long or took too long, or what the
-/// caller makes of any other reason.
+/// Converts the error of an aborted run. Size and time limits become usage errors,
+/// database errors stay faults, and `other` converts the rest.
 pub fn stopped(
     error: EVMError<Fault, InvalidTransaction>,
     other: &dyn Fn(String) -> Trouble,

@@ -25,15 +25,15 @@ use crate::database::Context;
 use crate::json::{Object, write_data};
 use crate::watch::Tracer;
 
-/// Steps of one trace, as in the reference.
+/// Maximum number of steps in one trace, as in the reference executor.
 const MAX_STEPS: usize = 500_000;
 const WORD_BYTES: usize = 32;
-/// What revm knows by name although Prague does not have it.
+/// Opcodes that revm can name but that do not exist in Prague.
 const LATER: [u8; 5] = [CLZ, SLOTNUM, DUPN, SWAPN, EXCHANGE];
 
-/// What is shown of a step, by geth's options.
+/// geth's options that select which parts of a step are logged.
 struct Shown {
-    /// Steps that it keeps; 0 for all.
+    /// The maximum number of steps to log, or 0 for no limit.
     limit: usize,
     has_stack: bool,
     has_memory: bool,
@@ -41,16 +41,16 @@ struct Shown {
     has_storage: bool,
 }
 
-/// Writes down what an instruction finds before it runs, and what it cost afterwards.
+/// Logs the machine state before each instruction, and the instruction's gas cost.
 pub struct StructLogger {
     shown: Shown,
     steps: usize,
     /// The steps so far, as JSON.
     out: Vec<u8>,
-    /// Words, memory and data in it.
+    /// The bytes of stack, memory and data logged so far.
     bytes: usize,
     depth: usize,
-    /// The gas before the instruction that runs, if it is shown.
+    /// The gas remaining before the current instruction, if that instruction is logged.
     running: Option<u64>,
     storage: HashMap<Address, BTreeMap<U256, U256>>,
 }
@@ -86,7 +86,7 @@ impl StructLogger {
         })
     }
 
-    /// The whole trace; ready for the next transaction of the same answer.
+    /// Returns the JSON trace and resets the logger for the request's next transaction.
     pub fn answer(&mut self, result: &ExecutionResult) -> String {
         let mut text = Vec::with_capacity(self.out.len() + 200);
         let mut object = Object::begin(&mut text);
@@ -153,7 +153,7 @@ impl StructLogger {
     }
 }
 
-/// The slot that an instruction reads or writes, and the word that is in it then.
+/// Returns the slot and the value that an SLOAD reads or an SSTORE writes.
 fn used_slot(
     interpreter: &Interpreter,
     context: &mut Context<'_>,
@@ -169,7 +169,8 @@ fn used_slot(
             let word = match account.storage.get(&slot) {
                 Some(held) => held.present_value,
                 None if account.is_created() => U256::ZERO,
-                // A fault shows when the instruction itself reads.
+                // A database fault is reported when the instruction itself reads the
+                // slot.
                 None => journal.database.storage(at, slot).unwrap_or_default(),
             };
             Some((slot, word))
@@ -178,7 +179,8 @@ fn used_slot(
     }
 }
 
-/// Code that is empty has no steps, as in geth; revm runs that of a creation.
+/// Returns whether the code is empty. geth logs no steps then, but revm runs empty
+/// initcode.
 fn is_empty(interpreter: &Interpreter) -> bool {
     interpreter.bytecode.bytecode_len() == 0
 }

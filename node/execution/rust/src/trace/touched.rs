@@ -1,9 +1,10 @@
-//! What one run touched: accounts and slots, before it and after it.
+//! Reports the accounts and slots that a run touched, with their old and new values.
 //!
-//! geth's prestateTracer and `eth_simulateV1` are made of this, in Python, so that both
-//! executors give the same. JSON: {"gas": spent before refunds, "accounts": {address:
-//! {"before": account, "after": account or null, "slots": {slot: [before, after]}}}}, an
-//! account being {"balance", "nonce", "code"} in hex; null is an account that is gone.
+//! Python builds geth's prestateTracer and `eth_simulateV1` from this report, so both
+//! executors give the same results. The JSON is {"gas": gas before refunds, "accounts":
+//! {address: {"before": account, "after": account or null, "slots": {slot: [before,
+//! after]}}}}. An account is {"balance", "nonce", "code"} in hex, or null if it was
+//! deleted.
 
 mod naming;
 
@@ -16,11 +17,11 @@ use serde_json::{Map, Value, json};
 use crate::error::Fault;
 pub use naming::{Naming, unread};
 
-/// The name that asks for this instead of a trace.
+/// The tracer name that selects this report.
 pub const NAME: &str = "touchTracer";
 
-/// Describes a finished run: what it named and what it changed. `before` reads the state
-/// that it began on.
+/// Returns the accounts and slots that a finished run referenced or changed. `before`
+/// is the state that it started from.
 pub fn touched<DB: Database>(
     before: &mut DB,
     ran: &ResultAndState,
@@ -49,7 +50,7 @@ pub fn touched<DB: Database>(
     Ok(json!({"gas": format!("{gas:#x}"), "accounts": accounts}))
 }
 
-/// The slots of an account that were named or changed.
+/// Returns the old and new values of an account's referenced or changed slots.
 fn slots(account: &Account, is_named: impl Fn(U256) -> bool) -> Map<String, Value> {
     let is_gone = account.is_selfdestructed();
     let pairs = account.storage.iter().filter_map(|(slot, value)| {

@@ -1,9 +1,9 @@
-//! Buckets: the lowest parts of a trie, a few leaves side by side in one allocation.
+//! Buckets, which store the leaves of a small subtrie in a single allocation.
 //!
-//! A sub-trie of at most `BUCKET_LEAVES` leaves is not kept as nodes. Its leaves lie in
-//! order with their hashes, and its branches follow from the keys. So a leaf takes about
-//! 110 bytes instead of 250, and an update copies one block of memory instead of visiting
-//! a dozen siblings.
+//! A subtrie of at most `BUCKET_LEAVES` leaves is not stored as nodes. Its leaves are
+//! sorted and stored with their hashes, and its branches are derived from the keys. A
+//! leaf then takes about 110 bytes instead of 250, and an update copies one block of
+//! memory instead of visiting a dozen siblings.
 
 use alloy_primitives::B256;
 use triomphe::ThinArc;
@@ -13,15 +13,16 @@ use super::rlp::{
     Children, Reference, branch_rlp, extension_rlp, leaf_rlp, nibble, nibbles,
 };
 
-/// Leaves of a bucket at most.
+/// Maximum number of leaves in a bucket.
 pub const BUCKET_LEAVES: usize = 24;
 
-/// One leaf: the whole key, its value, and how a parent names it where it hangs.
+/// A leaf with its full key, its value, and the reference by which its parent points to
+/// it.
 #[derive(Clone, Copy)]
 pub struct Entry<V> {
     pub key: B256,
     pub value: V,
-    /// The block that wrote it.
+    /// The number of the block that wrote this leaf.
     pub height: u32,
     pub reference: Reference,
     depth: u8,
@@ -32,12 +33,12 @@ impl<V> Entry<V> {
         Self { key, value, height, reference: Reference::NONE, depth: 0 }
     }
 
-    /// Nibbles of the key above the leaf.
+    /// Returns the number of key nibbles that lie above the leaf.
     pub fn depth(&self) -> usize {
         self.depth.into()
     }
 
-    /// The leaf has another name at another place.
+    /// Moves the leaf to another depth, which invalidates its reference.
     fn hang(&mut self, depth: usize) {
         if self.depth() != depth {
             self.depth = depth as u8;
@@ -46,15 +47,16 @@ impl<V> Entry<V> {
     }
 }
 
-/// The head of a bucket; its entries follow in the same allocation.
+/// The header of a bucket; its entries follow in the same allocation.
 pub struct Groups {
-    /// Children of the topmost branch that hold several leaves: nibble, reference.
+    /// The nibble and reference of each child of the top branch that has several
+    /// leaves.
     pub references: Box<[(u8, Reference)]>,
 }
 
 pub type Bucket<V> = ThinArc<Groups, Entry<V>>;
 
-/// The first nibble from which on two keys differ.
+/// Returns the index of the first nibble in which two keys differ.
 pub fn fork_of(a: &B256, b: &B256) -> usize {
     let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
     let mut differences =
@@ -63,10 +65,10 @@ pub fn fork_of(a: &B256, b: &B256) -> usize {
     found.map_or(64, |(at, bits)| 16 * at + bits.leading_zeros() as usize / 4)
 }
 
-/// The leaf of a key in a bucket that hangs at `depth`.
+/// Finds a key's leaf in a bucket at `depth`.
 ///
-/// Keys are hashes: the next two nibbles say about where it lies, which spares most of the
-/// memory that a search from an end or from the middle would touch.
+/// Keys are hashes, so the next two nibbles predict the leaf's position. This touches
+/// much less memory than a linear or binary search.
 pub fn find<'a, V>(
     leaves: &'a [Entry<V>],
     key: &B256,
@@ -82,7 +84,7 @@ pub fn find<'a, V>(
     found.filter(|leaf| leaf.key == *key)
 }
 
-/// Sorted leaves with the sorted changes of a block applied.
+/// Applies a block's sorted changes to sorted leaves.
 pub fn merge<V: Value>(
     mut old: &[Entry<V>],
     changes: &[Change<V>],
@@ -100,7 +102,7 @@ pub fn merge<V: Value>(
     merged
 }
 
-/// What an older bucket knows of the branches that changes leave as they are.
+/// An old bucket whose branch references can be reused where no change affects them.
 pub struct Reuse<'a, V: Value> {
     bucket: &'a Bucket<V>,
     changes: &'a [Change<V>],
@@ -111,7 +113,8 @@ impl<'a, V: Value> Reuse<'a, V> {
         Self { bucket, changes }
     }
 
-    /// The reference of the child of a nibble, if it is the same branch as before.
+    /// Returns the old reference of the child at nibble `part`, if that child is
+    /// unchanged.
     fn child(&self, fork: usize, part: u8) -> Option<Reference> {
         let (first, last) = (self.bucket.slice.first()?, self.bucket.slice.last()?);
         let is_touched =
@@ -124,7 +127,7 @@ impl<'a, V: Value> Reuse<'a, V> {
     }
 }
 
-/// The bucket of sorted leaves that hangs at `depth`, not yet named.
+/// Creates an unhashed bucket at `depth` from sorted leaves.
 pub fn make<V: Value>(
     mut leaves: Vec<Entry<V>>,
     depth: usize,
@@ -141,8 +144,8 @@ pub fn make<V: Value>(
     ThinArc::from_header_and_iter(head, leaves.into_iter())
 }
 
-/// The children of the topmost branch that hold several leaves, those named that stayed
-/// as they were.
+/// Lists the top branch's children that have several leaves, reusing unchanged
+/// references.
 fn several<V: Value>(
     leaves: &[Entry<V>],
     reuse: Option<&Reuse<'_, V>>,
@@ -161,8 +164,8 @@ fn several<V: Value>(
     references.into_boxed_slice()
 }
 
-/// How the branch at a fork names its children; `refer` is asked for those that hold
-/// several leaves.
+/// Returns the child references of the branch at nibble index `fork`. `refer` computes
+/// the reference of each child that has several leaves.
 pub fn children_of<V: Value>(
     leaves: &[Entry<V>],
     fork: usize,
@@ -179,7 +182,7 @@ pub fn children_of<V: Value>(
     children
 }
 
-/// The RLP of the node above several named leaves that hangs at `depth`.
+/// Appends the RLP of the node at `depth` that spans several hashed leaves.
 pub fn fork_rlp<V: Value>(leaves: &[Entry<V>], depth: usize, out: &mut Vec<u8>) {
     if let [first, .., last] = leaves {
         let fork = fork_of(&first.key, &last.key);
@@ -194,7 +197,7 @@ fn refer<V: Value>(leaves: &[Entry<V>], depth: usize) -> Reference {
     Reference::of(&rlp)
 }
 
-/// Leaves whose keys have the same nibble at a position.
+/// Groups leaves by the nibble at index `fork` of their keys.
 pub fn groups<V>(
     leaves: &[Entry<V>],
     fork: usize,
@@ -202,7 +205,7 @@ pub fn groups<V>(
     leaves.chunk_by(move |a, b| nibble(&a.key, fork) == nibble(&b.key, fork))
 }
 
-/// The nodes of a bucket towards a key, from `depth` on: `list` takes the RLP of each.
+/// Passes `list` the RLP of each node on the path to a key in a bucket at `depth`.
 pub fn walk<V: Value>(
     entries: &[Entry<V>],
     key: &B256,

@@ -1,10 +1,12 @@
-//! The records that the store holds of a trie, and which of them a checkpoint changes.
+//! The on-disk records of a trie, and the record changes that a checkpoint writes.
 //!
-//! A page record is its leaves in order; a directory record names its children. Hashes
-//! inside a page are not stored: loading makes them again and so checks the record.
+//! A page record lists its leaves in order, and a directory record lists its children.
+//! Hashes inside a page are not stored: loading recomputes them, which also verifies
+//! the record.
 //!
-//! Most pages only gain leaves, a few at a time. As long as these are few they are written
-//! as a patch beside the record: a tenth of the bytes when every page changes a little.
+//! Most pages only gain a few leaves at a time. While the new leaves are few, they are
+//! written as a separate patch, which takes a tenth of the bytes when every page
+//! changes a little.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,17 +24,18 @@ use crate::error::Fault;
 
 const PAGE: u8 = 1;
 const DIRECTORY: u8 = 2;
-/// A patch has at most one leaf for so many of its page's record.
+/// A patch may hold at most one leaf per this many leaves in its page's record.
 const PATCH_SHARE: u32 = 3;
 
-/// Appends how a parent outside the trie names its topmost node.
+/// Appends a link to a node: its kind, reference and leaf count.
 pub fn write_link<V: Value>(link: &Link<V>, out: &mut Vec<u8>) {
     out.push(if matches!(link.node, Node::Branch(_)) { DIRECTORY } else { PAGE });
     link.reference.write_disk(out);
     out.extend_from_slice(&link.count.to_be_bytes());
 }
 
-/// The node that `write_link` named; directories are read at once, pages when needed.
+/// Reads a link written by `write_link`. Directories load immediately, and pages on
+/// demand.
 pub fn read_link<V: Value>(
     space: &Space,
     path: &[u8],
@@ -111,8 +114,8 @@ impl<V: Value> Content for Link<V> {
         read_page(key, source, height)
     }
 
-    /// Its parts lie all over the memory and most live on in newer versions: fetching
-    /// their reference counts together spares a wait for each.
+    /// Prefetches the children's reference counts. They are scattered in memory, so
+    /// loading them together avoids a separate cache-miss stall for each.
     fn prepare_drop(&self) {
         if let Node::Branch(branch) = &self.node {
             fetch_counts(&branch.slice);
@@ -120,7 +123,7 @@ impl<V: Value> Content for Link<V> {
     }
 }
 
-/// Reads the sub-trie of a page from the store.
+/// Reads a page's subtrie from the store.
 fn read_page<V: Value>(
     key: &[u8],
     source: &Arc<dyn Source>,
@@ -130,7 +133,7 @@ fn read_page<V: Value>(
     let space = Space::new(source.clone(), owner);
     let record = source.load(key)?;
     let Some((&PAGE, record)) = record.split_first() else {
-        return Err(Fault::corrupt("a page is none"));
+        return Err(Fault::corrupt("a page record has the wrong type"));
     };
     let mut entries = Vec::with_capacity(PAGE_LEAVES as usize);
     read_leaves(path, record, source, height, &mut entries)?;
@@ -148,7 +151,7 @@ fn read_page<V: Value>(
     Ok((link.ok_or_else(|| Fault::corrupt("an empty page"))?, base))
 }
 
-/// Adds the leaves that `write_leaves` wrote of a page at a path.
+/// Appends to `entries` the leaves that `write_leaves` wrote for the page at `path`.
 fn read_leaves<V: Value>(
     path: &[u8],
     mut record: &[u8],
@@ -171,7 +174,8 @@ fn read_leaves<V: Value>(
     Ok(())
 }
 
-/// How many leaves a page at a path has that are newer than a block, or all, and they.
+/// Writes a page's leaves, or only those newer than block `after`, and returns their
+/// count.
 fn write_leaves<V: Value>(
     path: &[u8],
     content: &Link<V>,
@@ -191,7 +195,7 @@ fn write_leaves<V: Value>(
     Ok(count)
 }
 
-/// Puts and removes the records that lead from one version of a trie to another.
+/// Writes and removes the records that differ between two versions of a trie.
 pub fn write_changes<V: Value>(
     space: &Space,
     old: Option<&Link<V>>,
@@ -303,7 +307,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes a page whole, or a patch for the record that an older version of it has.
+    /// Writes a page in full, or as a patch to the stored record of an older version.
     fn put_page<V: Value>(
         &mut self,
         path: &[u8],
@@ -318,7 +322,8 @@ impl Writer<'_> {
         let mut record = Vec::with_capacity(1 + page.count as usize * 56);
         if let Some(base) = base {
             let gained = write_leaves(path, &content, Some(base.height), &mut record)?;
-            // Otherwise leaves of the record have changed, or are gone.
+            // The counts only add up if no leaf of the stored record was changed or
+            // removed.
             let has_all = base.count + gained == page.count;
             if has_all && gained <= base.count / PATCH_SHARE {
                 page.base.get_or_init(|| *base);
@@ -356,7 +361,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Goes on in the tries that the leaves of this one hold.
+    /// Writes the changes in the storage tries that the leaves of this trie hold.
     fn differ_below<V: Value>(
         &mut self,
         old: Option<&Link<V>>,

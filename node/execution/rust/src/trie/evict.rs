@@ -1,4 +1,4 @@
-//! Giving up pages when memory runs short: those that were read longest ago.
+//! Evicts the least recently used pages when memory runs short.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,7 +7,8 @@ use super::node::{Link, Node};
 use super::ports::{ErasedPage, Meter, Value};
 use crate::error::Fault;
 
-/// Adds the pages of a trie that are in memory, those of the tries below first.
+/// Collects a trie's in-memory pages, listing storage pages before their accounts'
+/// pages.
 pub fn collect<V: Value>(
     root: &Link<V>,
     pages: &mut Vec<Arc<dyn ErasedPage>>,
@@ -28,7 +29,8 @@ pub fn collect<V: Value>(
                     Ok(())
                 })?;
             }
-            // What a discarded block derived from this page supersedes nothing.
+            // Only a discarded block can have superseded a page of the latest state, so
+            // undo that.
             page.restore();
             if is_small {
                 pages.push(page.clone());
@@ -38,7 +40,7 @@ pub fn collect<V: Value>(
     }
 }
 
-/// Evicts in the order of the last use until pages take `target_bytes`.
+/// Evicts pages, least recently used first, until they take at most `target_bytes`.
 pub fn give_up(
     mut pages: Vec<Arc<dyn ErasedPage>>,
     meter: &Meter,

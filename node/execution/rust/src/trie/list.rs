@@ -1,7 +1,7 @@
-//! The root of a list: a block's transactions, or its receipts.
+//! Computes the trie root of a list, such as a block's transactions or receipts.
 //!
-//! The trie's keys are the RLP of the positions, none of which begins another. All leaves
-//! are hashed together, which is nearly all of the work.
+//! The keys are the RLP-encoded indices, so no key is a prefix of another. Hashing the
+//! leaves is nearly all of the work, and is done in one batch.
 //! Source: yellow paper, 4.3.2.
 
 use alloy_primitives::B256;
@@ -10,7 +10,7 @@ use alloy_rlp::{Encodable, Header};
 use super::rlp::{EMPTY_ROOT, Reference, branch_rlp, write_path};
 use crate::keccak::hash_all;
 
-/// The RLP of a position: its nibbles from the highest bits down, and how many they are.
+/// An RLP-encoded index as left-aligned nibbles, with the number of nibbles.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     bits: u64,
@@ -29,13 +29,13 @@ impl Key {
         (self.bits >> (60 - 4 * at)) as u8 & 15
     }
 
-    /// The first nibble from which on two keys differ.
+    /// Returns the index of the first nibble in which two keys differ.
     fn fork(&self, other: &Self) -> usize {
         (self.bits ^ other.bits).leading_zeros() as usize / 4
     }
 }
 
-/// The root of the trie of a list.
+/// Returns the trie root of a list.
 pub fn list_root<T: AsRef<[u8]>>(items: &[T]) -> B256 {
     let mut keys: Vec<(Key, usize)> =
         (0..items.len()).map(|position| (Key::of(position), position)).collect();

@@ -12,11 +12,12 @@ use super::ports::Value;
 use super::rlp::{Children, Reference, child_index, nibble, present};
 use crate::error::Fault;
 
-/// Leaves of a page at most: what is loaded, evicted and written as one.
+/// Maximum number of leaves in a page, which is the unit of loading, eviction and
+/// writing.
 pub const PAGE_LEAVES: u32 = 320;
 
-/// The head of a branch; the links to its children follow in the same allocation.
-/// A prefix that is not empty stands for the extension node above the branch.
+/// The header of a branch; the links to its children follow in the same allocation. A
+/// nonempty prefix represents an extension node above the branch.
 pub struct Head {
     pub mask: u16,
     pub prefix: Box<[u8]>,
@@ -24,22 +25,22 @@ pub struct Head {
 
 /// A node, shared between all versions of the trie that contain it.
 ///
-/// A sub-trie that fits a bucket is one, and no branch has fewer leaves than that: so a
-/// set of leaves has one form.
+/// Every subtrie that fits in a bucket is stored as one, so each set of leaves has
+/// exactly one representation.
 pub enum Node<V: Value> {
     Bucket(Bucket<V>),
     Branch(ThinArc<Head, Link<V>>),
     Page(StdArc<Page<Link<V>>>),
 }
 
-/// A node and what its parent must know of it. It is kept beside the pointer, because
-/// hashing a branch would otherwise fetch up to 16 nodes from all over the memory.
+/// A pointer to a node, with its leaf count and reference. Storing these in the parent
+/// lets a branch be hashed without loading up to 16 scattered child nodes.
 #[derive(Clone)]
 pub struct Link<V: Value> {
     pub node: Node<V>,
-    /// Leaves below and at the node.
+    /// The number of leaves in this subtrie.
     pub count: u32,
-    /// The reference of the extension, where the node is a branch with a prefix.
+    /// The node's reference, or that of its extension if it is a branch with a prefix.
     pub reference: Reference,
 }
 
@@ -54,13 +55,13 @@ impl<V: Value> Clone for Node<V> {
 }
 
 impl<V: Value> Link<V> {
-    /// A bucket, not yet named.
+    /// Creates an unhashed link to a bucket.
     pub fn bucket(bucket: Bucket<V>) -> Self {
         let count = bucket.slice.len() as u32;
         Self { node: Node::Bucket(bucket), count, reference: Reference::NONE }
     }
 
-    /// A branch from its children, not yet named.
+    /// Creates an unhashed branch from its children.
     pub fn branch(prefix: Box<[u8]>, mask: u16, children: Vec<Self>) -> Self {
         let count = children.iter().map(|child| child.count).sum();
         let head = Head { mask, prefix };
@@ -70,7 +71,7 @@ impl<V: Value> Link<V> {
         )
     }
 
-    /// The link to a branch, its leaves counted already.
+    /// Creates an unhashed link to a branch whose leaf count is known.
     pub fn from_parts(branch: ThinArc<Head, Self>, count: u32) -> Self {
         Self { node: Node::Branch(branch), count, reference: Reference::NONE }
     }
@@ -88,7 +89,7 @@ impl<V: Value> Link<V> {
         }
     }
 
-    /// The value of a key.
+    /// Looks up the value of a key.
     pub fn get(&self, key: &B256) -> Result<Option<V>, Fault> {
         self.get_at(key, 0)
     }
@@ -110,8 +111,9 @@ impl<V: Value> Link<V> {
         Ok(None)
     }
 
-    /// Keeps everything below in memory for as long as this version lives: called when
-    /// the newest state drops it, so that the store may drop it too.
+    /// Loads this subtrie and keeps it in memory while this version lives. This is
+    /// called when the latest state drops the subtrie, because the store may then
+    /// delete it.
     pub fn pin(&self) -> Result<(), Fault> {
         match &self.node {
             Node::Bucket(_) => Ok(()),
@@ -124,7 +126,7 @@ impl<V: Value> Link<V> {
         }
     }
 
-    /// Calls `visit` for each leaf in ascending order of keys; loads what is not here.
+    /// Calls `visit` for each leaf in ascending key order, loading pages as needed.
     pub fn for_each(
         &self,
         visit: &mut dyn FnMut(&B256, &V) -> Result<(), Fault>,
@@ -134,8 +136,9 @@ impl<V: Value> Link<V> {
         })
     }
 
-    /// Calls `visit` for each leaf from the key `start` on, in ascending order, until it
-    /// returns false. Returns whether it reached the end. The node hangs at `depth`.
+    /// Calls `visit` for each leaf from key `start` in ascending order, until it
+    /// returns false. Returns whether all leaves were visited. `depth` is this node's
+    /// depth.
     pub fn visit_from(
         &self,
         start: &B256,
@@ -186,7 +189,7 @@ impl<V: Value> Link<V> {
     }
 }
 
-/// Where a key's way goes on below a branch that hangs at `depth`, if it does.
+/// Returns the child, and its depth, to which a key leads from a branch at `depth`.
 pub fn step<'a, V: Value>(
     branch: &'a ThinArc<Head, Link<V>>,
     key: &B256,
@@ -203,9 +206,9 @@ pub fn step<'a, V: Value>(
     Some((&branch.slice[at].node, depth + 1))
 }
 
-/// Fetches the reference counts of nodes that are about to be cloned. A locked increment
-/// waits for its cache line and lets nothing pass; plain loads beforehand overlap, which
-/// halves the time of an update of a large trie.
+/// Prefetches the reference counts of nodes that are about to be cloned. Atomic
+/// increments stall on each cache miss, whereas plain loads overlap. This halves the
+/// time to update a large trie.
 pub fn fetch_counts<V: Value>(links: &[Link<V>]) {
     let count = |link: &Link<V>| match &link.node {
         Node::Bucket(bucket) => ThinArc::strong_count(bucket),
@@ -215,7 +218,7 @@ pub fn fetch_counts<V: Value>(links: &[Link<V>]) {
     std::hint::black_box(links.iter().map(count).fold(0, usize::wrapping_add));
 }
 
-/// The references of the children of a branch.
+/// Returns a branch's child references, indexed by nibble.
 pub fn references<V: Value>(mask: u16, children: &[Link<V>]) -> Children {
     let mut all = [None; 16];
     for (part, child) in present(mask).zip(children) {

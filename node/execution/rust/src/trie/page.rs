@@ -1,9 +1,9 @@
-//! Pages: the parts of a trie that the store reads and writes as one.
+//! Pages, the units in which the store reads and writes a trie.
 //!
-//! A sub-trie of at most `PAGE_LEAVES` leaves is one page; the branches above pages are
-//! directories and stay in memory. A page that the store holds may give up its content
-//! and gets it back at the next read. Its hash is checked then, so that a damaged file
-//! is noticed before anything is built on it.
+//! A subtrie of at most `PAGE_LEAVES` leaves is one page. The branches above pages are
+//! called directories and stay in memory. A saved page can be evicted and is reloaded
+//! on the next read. Its hash is then verified, so a damaged file is detected before
+//! any block is built on it.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -12,43 +12,45 @@ use super::ports::{ErasedPage, Source, Space};
 use super::rlp::Reference;
 use crate::error::Fault;
 
-/// Bytes of memory that one changed leaf leaves behind in the older version, about.
+/// Approximate bytes of memory that an older version retains for each changed leaf.
 const REPLACED_BYTES: usize = 400;
 
-/// What the record of a page holds; a patch beside it has the leaves of later blocks.
+/// The block height and leaf count of a page's stored record. Later leaves are in its
+/// patch.
 #[derive(Clone, Copy)]
 pub struct Base {
     pub height: u32,
     pub count: u32,
 }
 
-/// What a page contains: a sub-trie (`node`), which the store can give back (`disk`).
+/// The content of a page: a subtrie (`node`) that can be reloaded from the store
+/// (`disk`).
 pub trait Content: Clone + Send + Sync + 'static {
-    /// Bytes of memory of one leaf, about.
+    /// The approximate memory size of one leaf.
     const LEAF_BYTES: usize;
     /// Whether a leaf holds the root of a further trie.
     const HAS_TRIE: bool;
     fn reference(&self) -> Reference;
-    /// Leaves in it.
+    /// Returns the number of leaves.
     fn count(&self) -> u32;
-    /// Reads the record that the store holds under a key, written at a height.
+    /// Loads the record stored under `key`, which was written at block `height`.
     fn load(
         key: &[u8],
         source: &Arc<dyn Source>,
         height: u32,
     ) -> Result<(Self, Base), Fault>;
-    /// Makes dropping it cheaper, just before.
+    /// Prefetches data to speed up the drop that follows.
     fn prepare_drop(&self);
 }
 
-/// A sub-trie that is read and written as one.
+/// A subtrie that is read and written as a unit.
 pub struct Page<C: Content> {
     pub reference: Reference,
     pub count: u32,
     pub key: Box<[u8]>,
     content: Mutex<Option<C>>,
     weight: AtomicUsize,
-    /// Known once the store's record was written or read.
+    /// Set once the page's record has been written or read.
     pub base: OnceLock<Base>,
     is_saved: AtomicBool,
     is_superseded: AtomicBool,
@@ -57,7 +59,7 @@ pub struct Page<C: Content> {
 }
 
 impl<C: Content> Page<C> {
-    /// A page that the store does not hold yet.
+    /// Creates a page that has not been saved yet.
     pub fn new(space: &Space, path: &[u8], content: C) -> Arc<Self> {
         let (reference, count) = (content.reference(), content.count());
         let page = Self::make(reference, count, space.key(path), &space.source);
@@ -66,7 +68,7 @@ impl<C: Content> Page<C> {
         Arc::new(page)
     }
 
-    /// A page that the store holds under `key`.
+    /// Creates an unloaded page for the record stored under `key`.
     pub fn stored(
         reference: Reference,
         count: u32,
@@ -102,12 +104,12 @@ impl<C: Content> Page<C> {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The sub-trie, loaded when it is not here.
+    /// Returns the subtrie, loading it if necessary.
     pub fn content(&self) -> Result<C, Fault> {
         self.read(C::clone)
     }
 
-    /// The sub-trie if it is here: a use that never loads it.
+    /// Returns the subtrie if it is in memory, and marks the page as recently used.
     pub fn at_hand(&self) -> Option<C> {
         self.note_use();
         self.resident()
@@ -118,19 +120,20 @@ impl<C: Content> Page<C> {
         self.used.store(now, Ordering::Relaxed);
     }
 
-    /// Runs with the sub-trie, loaded when it is not here. For what is short: others wait.
+    /// Calls `run` with the subtrie, loading it if necessary. `run` must be quick,
+    /// because it holds the page's lock.
     pub fn read<T>(&self, run: impl FnOnce(&C) -> T) -> Result<T, Fault> {
         self.note_use();
         let mut content = self.lock();
         if let Some(content) = &*content {
             return Ok(run(content));
         }
-        // The lock is held while loading: a writer that replaces this page in the store
-        // has read it first, so what is loaded is this version.
+        // The lock is held while loading. A writer must read this page before replacing
+        // its record, so the record that is loaded here is still this version's.
         let height = self.base.get().map_or(0, |base| base.height);
         let (loaded, base) = C::load(&self.key, &self.source, height)?;
         if loaded.reference() != self.reference || loaded.count() != self.count {
-            return Err(Fault::corrupt("a page does not have the hash it should have"));
+            return Err(Fault::corrupt("a page does not match its hash"));
         }
         self.base.get_or_init(|| base);
         self.set_weight(self.count as usize * C::LEAF_BYTES);
@@ -138,7 +141,7 @@ impl<C: Content> Page<C> {
         Ok(run(content.insert(loaded)))
     }
 
-    /// Lets a new page's content be named, and takes its name.
+    /// Hashes a new page's content with `name`, and stores the resulting reference.
     pub fn name(
         &mut self,
         name: impl FnOnce(&mut C) -> Result<(), Fault>,
@@ -151,13 +154,14 @@ impl<C: Content> Page<C> {
         Ok(self.reference)
     }
 
-    /// The sub-trie if it is in memory.
+    /// Returns the subtrie if it is in memory.
     pub fn resident(&self) -> Option<C> {
         self.lock().clone()
     }
 
-    /// Notes that a newer version was made of this page: the store may soon hold that
-    /// one, so this content must stay while anything reads it.
+    /// Records that a newer version of this page exists. That version may soon
+    /// overwrite the stored record, so this content must stay in memory while it has
+    /// readers.
     pub fn supersede(self: &Arc<Self>, changes: usize, space: &Space) {
         if let Some(replaced) = &space.replaced {
             let page: Weak<dyn ErasedPage> = Arc::<Self>::downgrade(self);
@@ -166,7 +170,8 @@ impl<C: Content> Page<C> {
         self.keep(changes);
     }
 
-    /// Keeps the content until this version is gone; `changes` leaves of it are its own.
+    /// Keeps the content until this version is dropped. `changes` is the number of
+    /// leaves that it does not share with the newer version.
     pub fn keep(&self, changes: usize) {
         self.is_superseded.store(true, Ordering::Relaxed);
         self.set_weight(

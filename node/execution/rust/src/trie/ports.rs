@@ -1,4 +1,4 @@
-//! What the trie asks of others: of the values in its leaves, and of the store.
+//! The traits that the trie requires of its leaf values and of the store.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, Weak};
@@ -7,31 +7,32 @@ use alloy_primitives::B256;
 
 use crate::error::Fault;
 
-/// What a leaf holds.
+/// A value stored in a trie leaf.
 pub trait Value: Clone + PartialEq + Send + Sync + 'static {
     /// Appends the RLP that the trie commits to.
     fn write_rlp(&self, out: &mut Vec<u8>);
-    /// Appends the form that the store keeps.
+    /// Appends the on-disk encoding.
     fn write_disk(&self, out: &mut Vec<u8>);
-    /// Reads what `write_disk` made and moves `from` past it; `key` is the leaf's.
+    /// Reads a value written by `write_disk` and advances `from`. `key` is the leaf's
+    /// key.
     fn read_disk(
         key: &B256,
         from: &mut &[u8],
         source: &Arc<dyn Source>,
     ) -> Result<Self, Fault>;
-    /// Bytes of memory of one leaf, about.
+    /// The approximate memory size of one leaf.
     const LEAF_BYTES: usize;
     /// Whether a leaf holds the root of a further trie.
     const HAS_TRIE: bool;
-    /// Adds the pages of the trie that a leaf holds; false when that trie is so large that
-    /// the leaf's own page should stay.
+    /// Collects the pages of this leaf's nested trie. Returns false if that trie is so
+    /// large that the leaf's own page should not be evicted.
     fn pages_below(
         &self,
         _pages: &mut Vec<Arc<dyn ErasedPage>>,
     ) -> Result<bool, Fault> {
         Ok(true)
     }
-    /// Writes the changes of the trie that a leaf holds.
+    /// Writes the changes to this leaf's nested trie.
     fn write_below(
         _old: Option<&Self>,
         _new: Option<&Self>,
@@ -45,36 +46,36 @@ pub trait Value: Clone + PartialEq + Send + Sync + 'static {
 /// A key and its new value; `None` removes it.
 pub type Change<V> = (B256, Option<V>);
 
-/// Where records of the trie come from, and what is counted about them.
+/// The storage from which trie records are loaded.
 pub trait Source: Send + Sync {
-    /// The record of a page or directory. A missing one is a fault.
+    /// Loads the record of a page or directory. A missing record is a fault.
     fn load(&self, key: &[u8]) -> Result<Vec<u8>, Fault>;
-    /// The leaves that a page gained since its record was written.
+    /// Loads the leaves that a page gained after its record was written.
     fn load_patch(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Fault>;
     fn meter(&self) -> &Meter;
 }
 
-/// Memory that pages take, and the clock that ages them.
+/// Counters for page memory and page loads, and the logical clock used for eviction.
 #[derive(Default)]
 pub struct Meter {
     pub resident_bytes: AtomicUsize,
     pub loads: AtomicUsize,
-    /// Advances with every committed block.
+    /// A logical clock that advances with every committed block.
     pub clock: AtomicU32,
 }
 
-/// One trie among those of a store: the accounts, or the storage of one account.
+/// The context of one trie in a store: the account trie, or one account's storage trie.
 #[derive(Clone)]
 pub struct Space {
     pub source: Arc<dyn Source>,
     pub owner: Option<B256>,
     /// Whether large updates may use the thread pool.
     pub parallel: bool,
-    /// The block that an update makes, or that a checkpoint saves.
+    /// The number of the block that is being applied or saved.
     pub height: u32,
-    /// Where an update notes the pages of which it made newer ones.
+    /// The list in which an update records the pages that it replaced.
     pub replaced: Option<Arc<Mutex<Replaced>>>,
-    /// Whether what the trie does not hold may be another chain's (`crate::remote`).
+    /// Whether absent keys are read from an upstream chain (`crate::remote`).
     pub is_over_another: bool,
 }
 
@@ -93,7 +94,7 @@ impl Space {
         }
     }
 
-    /// The key in the store of what hangs at a path of nibbles.
+    /// Returns the store key of the node at a nibble path.
     pub fn key(&self, path: &[u8]) -> Box<[u8]> {
         let mut key = Vec::with_capacity(33 + path.len());
         match &self.owner {
@@ -107,7 +108,7 @@ impl Space {
         key.into_boxed_slice()
     }
 
-    /// The space and the path that a key names.
+    /// Splits a store key into the owning account, if any, and the nibble path.
     pub fn split(key: &[u8]) -> (Option<B256>, &[u8]) {
         match key.first() {
             Some(1) => (Some(B256::from_slice(&key[1..33])), &key[33..]),
@@ -116,28 +117,28 @@ impl Space {
     }
 }
 
-/// What receives the records of a checkpoint.
+/// The destination for the records of a checkpoint.
 pub trait Sink {
-    /// Also removes the patch there.
+    /// Writes a record and removes any patch with the same key.
     fn put(&mut self, key: &[u8], record: &[u8]) -> Result<(), Fault>;
-    /// Leaves that the page with this key gained since its record was put.
+    /// Writes the leaves that a page gained after its record was written.
     fn put_patch(&mut self, key: &[u8], patch: &[u8]) -> Result<(), Fault>;
     /// Removes the record and the patch.
     fn remove(&mut self, key: &[u8]) -> Result<(), Fault>;
-    /// To be marked as saved once everything is durable.
+    /// Registers a page to be marked as saved once the checkpoint is durable.
     fn written(&mut self, page: Arc<dyn ErasedPage>);
 }
 
-/// A page, whatever its leaves hold.
+/// A page whose leaf type has been erased.
 pub trait ErasedPage: Send + Sync {
-    /// Notes that the store holds it.
+    /// Marks the page as saved in the store.
     fn mark_saved(&self);
-    /// The block at which it was read last.
+    /// Returns the logical time at which the page was last read.
     fn used(&self) -> u32;
-    /// Gives up the content; false when the store could not give it back.
+    /// Frees the content, or returns false if it could not be reloaded from the store.
     fn evict(&self) -> bool;
-    /// Gives up the content of a page that nothing reads any more, though a checkpoint
-    /// still compares it by its identity; false when it has to be written first.
+    /// Frees the content of a page that has no readers, although a checkpoint still
+    /// compares the page by identity. Returns false if the page must be written first.
     fn release(&self) -> bool;
 }
 

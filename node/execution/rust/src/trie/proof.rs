@@ -1,4 +1,4 @@
-//! Proofs: the nodes on the way to a key, as `eth_getProof` gives them (EIP-1186).
+//! Merkle proofs in the format of `eth_getProof` (EIP-1186).
 
 use alloy_primitives::B256;
 
@@ -8,8 +8,8 @@ use super::ports::Value;
 use super::rlp::{Reference, branch_rlp, child_index, extension_rlp, nibble};
 use crate::error::Fault;
 
-/// RLP of the nodes from the root towards `key`, whether it is there or not. A node that
-/// its parent holds inline is not listed again, except at the root.
+/// Returns the RLP of the nodes from the root towards `key`, whether or not the key
+/// exists. Nodes that are inlined in their parent are not listed separately.
 pub fn prove<V: Value>(
     root: Option<&Link<V>>,
     key: &B256,

@@ -1,4 +1,4 @@
-//! How the trie names its nodes: keys as nibbles, RLP, and the references made of both.
+//! Trie encodings: keys as nibbles, nodes as RLP, and node references.
 //!
 //! Source: yellow paper, appendices C and D.
 
@@ -8,24 +8,25 @@ use super::ports::{Value, take};
 use crate::error::Fault;
 use crate::keccak;
 
-/// Nibbles of a key.
+/// The number of nibbles in a key.
 pub const KEY_NIBBLES: usize = 64;
-/// keccak of the RLP of nothing: the root of an empty trie.
+/// The root hash of an empty trie, which is the Keccak hash of the empty RLP string.
 pub const EMPTY_ROOT: B256 =
     b256!("0x56e81f171bcc55a6ff8345e692c0f86e5b48e01b996cadc001622fb5e363b421");
 
-/// How a parent names a node: its hash, or its RLP if that is below 32 bytes.
+/// A parent's reference to a node: the node's hash, or its RLP if shorter than 32
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reference {
     len: u8,
     bytes: [u8; 32],
 }
 
-/// The length of a reference that stands for a hash under way.
+/// The special length that marks a reference whose hash is still being computed.
 const AWAITED: u8 = 33;
 
 impl Reference {
-    /// The reference of a new node, until `seal` makes it.
+    /// The placeholder reference of a new node until `seal` hashes it.
     pub const NONE: Self = Self { len: 0, bytes: [0; 32] };
 
     pub fn of(rlp: &[u8]) -> Self {
@@ -41,14 +42,14 @@ impl Reference {
         Self { len: 32, bytes: hash.0 }
     }
 
-    /// Stands for the hash with a number among those that are being made.
+    /// Creates a placeholder for the hash at index `number` in the current batch.
     pub fn awaiting(number: usize) -> Self {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&(number as u64).to_le_bytes());
         Self { len: AWAITED, bytes }
     }
 
-    /// The number given to `awaiting`.
+    /// Returns the index that was passed to `awaiting`, if this is such a placeholder.
     pub fn awaited(&self) -> Option<usize> {
         let number = self.bytes.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
         number.filter(|_| self.len == AWAITED).map(|number| number as usize)
@@ -61,13 +62,13 @@ impl Reference {
     pub fn write(&self, out: &mut Vec<u8>) {
         if self.len == 32 {
             out.push(0xa0);
-            // A length that the compiler knows needs no call.
+            // A copy of constant length is inlined, which avoids a call to memcpy.
             return out.extend_from_slice(&self.bytes);
         }
         out.extend_from_slice(&self.bytes[..self.len as usize]);
     }
 
-    /// The root hash of a trie whose topmost node this is.
+    /// Returns the root hash of the trie that has this node as its root.
     pub fn root(&self) -> B256 {
         if self.len == 32 {
             return B256::new(self.bytes);
@@ -75,7 +76,7 @@ impl Reference {
         keccak::hash(&self.bytes[..self.len as usize])
     }
 
-    /// Whether the parent holds the node's RLP itself.
+    /// Returns whether the node's RLP is embedded in its parent.
     pub fn is_inline(&self) -> bool {
         self.len < 32
     }
@@ -96,29 +97,29 @@ impl Reference {
     }
 }
 
-/// The nibble of a key at a position.
+/// Returns the nibble at index `at` of a key.
 pub fn nibble(key: &B256, at: usize) -> u8 {
     let byte = key[at / 2];
     if at.is_multiple_of(2) { byte >> 4 } else { byte & 15 }
 }
 
-/// All nibbles of a key.
+/// Splits a key into nibbles.
 pub fn unpack(key: &B256) -> [u8; KEY_NIBBLES] {
     std::array::from_fn(|at| nibble(key, at))
 }
 
-/// The nibbles of a key from a position up to another.
+/// Returns the nibbles of a key in the range `from..to`.
 pub fn nibbles(key: &B256, from: usize, to: usize) -> Vec<u8> {
     (from..to).map(|at| nibble(key, at)).collect()
 }
 
-/// Where the child of a nibble is among the children present.
+/// Returns the index of a nibble's child among the children in `mask`.
 pub fn child_index(mask: u16, nibble: u8) -> Option<usize> {
     let bit = 1u16 << nibble;
     (mask & bit != 0).then(|| (mask & (bit - 1)).count_ones() as usize)
 }
 
-/// The nibbles of the children present, ascending.
+/// Returns the nibbles of the children in `mask`, in ascending order.
 pub fn present(mask: u16) -> impl ExactSizeIterator<Item = u8> {
     Present(mask)
 }
@@ -142,10 +143,10 @@ impl Iterator for Present {
 
 impl ExactSizeIterator for Present {}
 
-/// The RLP of a leaf that hangs at `depth`.
+/// Appends the RLP of a leaf at `depth`.
 pub fn leaf_rlp<V: Value>(key: &B256, value: &V, depth: usize, out: &mut Vec<u8>) {
     let start = begin_list(out);
-    // As `write_path`, by whole bytes: a key's nibbles end with one.
+    // This is `write_path` on whole bytes, since a leaf's path ends on a byte boundary.
     let rest = &key[depth.div_ceil(2)..];
     if !rest.is_empty() {
         out.push(0x81 + rest.len() as u8);
@@ -164,10 +165,10 @@ pub fn leaf_rlp<V: Value>(key: &B256, value: &V, depth: usize, out: &mut Vec<u8>
     end_item(out, start, 0xc0);
 }
 
-/// How a branch names its children, by nibble.
+/// A branch's child references, indexed by nibble.
 pub type Children = [Option<Reference>; 16];
 
-/// The RLP of a branch, or of the extension above it if there is a prefix.
+/// Appends the RLP of a branch, or of the extension above it if there is a prefix.
 pub fn branch_rlp(children: &Children, prefix: &[u8], out: &mut Vec<u8>) {
     if !prefix.is_empty() {
         let mut inner = Vec::new();
@@ -185,7 +186,7 @@ pub fn branch_rlp(children: &Children, prefix: &[u8], out: &mut Vec<u8>) {
     end_item(out, start, 0xc0);
 }
 
-/// The RLP of an extension.
+/// Appends the RLP of an extension node.
 pub fn extension_rlp(prefix: &[u8], below: &Reference, out: &mut Vec<u8>) {
     let start = begin_list(out);
     write_path(prefix.iter().copied(), false, out);
@@ -193,7 +194,7 @@ pub fn extension_rlp(prefix: &[u8], below: &Reference, out: &mut Vec<u8>) {
     end_item(out, start, 0xc0);
 }
 
-/// Bytes kept free before a payload until its length is known.
+/// Bytes reserved for an RLP length prefix until the payload's length is known.
 const HEAD_ROOM: usize = 3;
 
 fn begin_list(out: &mut Vec<u8>) -> usize {
@@ -201,7 +202,8 @@ fn begin_list(out: &mut Vec<u8>) -> usize {
     out.len()
 }
 
-/// Writes the head of the payload that begins at `start`, and closes the gap.
+/// Writes the length prefix of the payload at `start`, and removes unused reserved
+/// bytes.
 fn end_item(out: &mut Vec<u8>, start: usize, offset: u8) {
     let len = out.len() - start;
     let [high, low] = (len as u16).to_be_bytes();
@@ -218,7 +220,7 @@ fn end_item(out: &mut Vec<u8>, start: usize, offset: u8) {
     }
 }
 
-/// Hex-prefix encoding (yellow paper, appendix C) as an RLP string.
+/// Appends a path in hex-prefix encoding (yellow paper, appendix C) as an RLP string.
 pub fn write_path(
     path: impl ExactSizeIterator<Item = u8>,
     is_leaf: bool,

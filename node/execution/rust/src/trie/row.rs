@@ -1,7 +1,7 @@
-//! Reading several keys side by side.
+//! Looks up several keys in lockstep.
 //!
-//! A read of a large trie mostly waits for memory, once for every node on its way. Keys that
-//! are wanted together go down in step, so that the processor waits for all of them at once.
+//! A lookup in a large trie mostly waits for memory, once for each node on its path.
+//! Descending with several keys together lets those waits overlap.
 
 use alloy_primitives::B256;
 
@@ -9,11 +9,12 @@ use super::bucket;
 use super::node::{Link, Node, step};
 use super::ports::Value;
 
-/// Where a key's way has come to, and how deep that hangs; none once it has ended.
+/// The current node and depth of each lookup, or `None` once its key is known to be
+/// absent.
 type Ways<'a, V, const N: usize> = [Option<(&'a Node<V>, usize)>; N];
 
-/// The value of each key; none at all where a page of theirs is not in memory: whoever
-/// reads ahead may not need them all.
+/// Returns the value of each key, or `None` if a needed page is not in memory.
+/// Prefetching does not load pages, because the values may never be used.
 pub fn get_row<V: Value, const N: usize>(
     root: &Link<V>,
     keys: &[B256; N],
@@ -39,7 +40,7 @@ pub fn get_row<V: Value, const N: usize>(
     }))
 }
 
-/// Follows branches for as long as there are any.
+/// Advances every lookup until it is no longer at a branch.
 fn descend<'a, V: Value, const N: usize>(
     mut ways: Ways<'a, V, N>,
     keys: &[B256; N],

@@ -1,8 +1,8 @@
-//! Hashing new nodes: many at a time, from the leaves upwards.
+//! Hashes new nodes in batches, from the leaves upwards.
 //!
-//! `update` makes nodes that have no reference yet. Each round here asks for the hashes of
-//! all nodes whose children are named, and the next round writes them down: keccak takes
-//! four strings in hardly twice the time of one (`crate::keccak`).
+//! `update` creates nodes without references. Each round queues all nodes whose
+//! children are hashed, and the next round stores the results. Batching pays because
+//! Keccak hashes four inputs in less than twice the time of one (`crate::keccak`).
 
 use std::sync::Arc as StdArc;
 
@@ -16,11 +16,11 @@ use super::rlp::{Reference, branch_rlp, leaf_rlp, nibbles};
 use crate::error::Fault;
 use crate::keccak::hash_all;
 
-/// Room for the RLP of one round, as long as it is not a large one.
+/// Initial size of the RLP buffer, which is enough for a typical round.
 const USUAL_BYTES: usize = 16 << 10;
 
-/// Names every new node from `link` downwards, which hangs at `depth`. Nothing else may
-/// share them yet.
+/// Hashes every new node under `link`, which is at `depth`. They must not be shared
+/// yet.
 pub fn seal<V: Value>(link: &mut Link<V>, depth: usize) -> Result<(), Fault> {
     let mut batch = Batch { rlp: Vec::with_capacity(USUAL_BYTES), ..Batch::default() };
     while !batch.name(link, depth)? {
@@ -33,7 +33,7 @@ fn shared() -> Fault {
     Fault::new("a node without a hash is shared")
 }
 
-/// The RLP of nodes that are asked for, and the hashes of those asked for before.
+/// The RLP of the nodes queued in this round, and the hashes from the previous round.
 #[derive(Default)]
 struct Batch {
     rlp: Vec<u8>,
@@ -56,7 +56,8 @@ impl Batch {
         self.ends.clear();
     }
 
-    /// The reference of a node with this RLP: at once if that is short.
+    /// Queues a node's RLP for hashing and returns a placeholder, or inlines RLP that
+    /// is short.
     fn ask(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Reference {
         let start = self.rlp.len();
         write(&mut self.rlp);
@@ -69,7 +70,8 @@ impl Batch {
         Reference::awaiting(self.ends.len() - 1)
     }
 
-    /// Writes down what was asked for in the round before; whether the node has its name.
+    /// Replaces a placeholder with its hash, and returns whether the reference is now
+    /// known.
     fn settle(&self, reference: &mut Reference) -> bool {
         if let Some(number) = reference.awaited() {
             *reference = Reference::hash(self.hashes[number]);
@@ -77,7 +79,7 @@ impl Batch {
         reference.is_known()
     }
 
-    /// Brings a node one round further; whether it has its name.
+    /// Advances a node by one round, and returns whether its reference is now known.
     fn name<V: Value>(
         &mut self,
         link: &mut Link<V>,
@@ -96,7 +98,7 @@ impl Batch {
         Ok(link.reference.is_known())
     }
 
-    /// The reference of a node if all below it have theirs.
+    /// Queues a node for hashing if all of its children have references.
     fn refer<V: Value>(
         &mut self,
         node: &mut Node<V>,
@@ -141,8 +143,8 @@ impl Batch {
         }
     }
 
-    /// The reference of the node above named leaves; `several` are those of its children
-    /// that hold more than one.
+    /// Computes the reference of the node above hashed leaves. `several` lists its
+    /// children that have more than one leaf.
     fn refer_leaves<V: Value>(
         &mut self,
         leaves: &[Entry<V>],

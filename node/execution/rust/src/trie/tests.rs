@@ -1,4 +1,5 @@
-//! Roots against alloy-trie's builder and the public vectors; pages against a small store.
+//! Checks roots against alloy-trie and the public test vectors, and pages against a
+//! store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -91,7 +92,8 @@ impl Bench {
         self.seed
     }
 
-    /// Keys of several shapes: spread out, below one prefix, differing at the end only.
+    /// Returns a random key that is uniform, shares a prefix, or differs only near its
+    /// end.
     fn key(&mut self) -> B256 {
         let number = self.random();
         let mut key = keccak256((number % 5000).to_be_bytes());
@@ -258,7 +260,7 @@ fn saved_pages_give_way_and_come_back() {
     assert!(bench.memory.meter.loads.load(std::sync::atomic::Ordering::Relaxed) > 0);
 }
 
-/// A block that sets numbered leaves, or removes them, and is saved.
+/// Applies and saves a block that sets or removes numbered leaves.
 fn saved_block(
     bench: &mut Bench,
     old: Option<&Link<Slot>>,
@@ -299,7 +301,7 @@ fn a_page_that_only_gains_a_few_leaves_is_patched() {
         assert_eq!(patch_bytes(&bench), 0);
         let second = saved_block(&mut bench, Some(&first), set(100..105));
         assert_eq!(patch_bytes(&bench), 5 * 34);
-        // Read again in between, whether the process is the same or another.
+        // The patch keeps growing after the page is reloaded from the store.
         let third = {
             let again = bench.reopen(&second);
             saved_block(&mut bench, Some(&again), set(105..110))
@@ -416,7 +418,7 @@ fn proofs_verify_for_what_is_there_and_what_is_not() {
     }
 }
 
-/// `trie/*secure*.json` of ethereum/tests; keys are hashed, values are byte strings.
+/// Runs `trie/*secure*.json` from ethereum/tests, whose keys are hashed.
 #[test]
 fn the_public_vectors_of_secure_tries() {
     let folder =

@@ -1,8 +1,8 @@
-//! Applying a batch of changes: a new version that shares what did not change.
+//! Applies a batch of changes to produce a new version that shares all unchanged nodes.
 //!
-//! One pass from the root visits only what the sorted changes touch and makes each new
-//! node once, children first; `seal` hashes them. So the cost of a root follows the changes
-//! and the older version stays whole.
+//! A single pass from the root visits only the nodes that the sorted changes touch, and
+//! creates each new node once, children first; `seal` then hashes them. The cost is
+//! proportional to the changes, and the old version stays intact.
 
 use alloy_primitives::B256;
 use triomphe::ThinArc;
@@ -16,13 +16,15 @@ use super::seal::seal;
 use crate::error::Fault;
 use crate::parallel;
 
-/// Changes from which on each child of a branch is finished by itself: on the thread pool
-/// if there is one, and hashed before its nodes leave the processor's cache.
+/// With at least this many changes, each child of a branch is updated separately, on
+/// the thread pool if there is one, and is hashed while its nodes are still in the CPU
+/// cache.
 const APART_CHANGES: usize = 256;
 
 type Made<V> = Result<Option<Link<V>>, Fault>;
 
-/// The version of a trie after `changes`, which are sorted by key without duplicates.
+/// Returns the trie after `changes`, which must be sorted by key and have no
+/// duplicates.
 pub fn update<V: Value>(
     space: &Space,
     root: Option<&Link<V>>,
@@ -36,7 +38,7 @@ pub fn update<V: Value>(
     sealed(made.map(|link| to_page(space, link, &[])), 0)
 }
 
-/// The trie of sorted leaves that hangs at `depth`, without pages when it fits one.
+/// Builds a trie at `depth` from sorted leaves, without pages if it fits in one page.
 pub fn build<V: Value>(space: &Space, depth: usize, leaves: Vec<Entry<V>>) -> Made<V> {
     sealed(grow(space, depth, leaves)?, depth)
 }
@@ -93,7 +95,7 @@ fn descend<V: Value>(
     }
 }
 
-/// `None` when no change concerns the branch.
+/// Applies changes below a branch, or returns `None` if no change affects it.
 fn descend_branch<V: Value>(
     space: &Space,
     branch: &ThinArc<Head, Link<V>>,
@@ -109,7 +111,8 @@ fn descend_branch<V: Value>(
     let fork = depth + shared;
     let path = &unpack(key)[..fork];
     if shared < head.prefix.len() {
-        // A new key leaves the extension: the branch hangs lower, below a new one.
+        // A new key diverges from the extension, so a new branch is inserted above this
+        // one.
         let rest = head.prefix[shared + 1..].into();
         let lower = Link::branch(rest, head.mask, children.to_vec());
         let fork_of = (1 << head.prefix[shared], std::slice::from_ref(&lower));
@@ -120,7 +123,7 @@ fn descend_branch<V: Value>(
     replace(space, path, depth, branch, made).map(Some)
 }
 
-/// How much of an extension all inserted keys share.
+/// Returns the number of nibbles of an extension that all inserted keys share.
 fn shared_prefix<V>(prefix: &[u8], depth: usize, changes: &[Change<V>]) -> usize {
     let common = |key: &B256| {
         let matches = |at: &usize| nibble(key, depth + at) == prefix[*at];
@@ -130,7 +133,7 @@ fn shared_prefix<V>(prefix: &[u8], depth: usize, changes: &[Change<V>]) -> usize
     inserted.map(|(key, _)| common(key)).min().unwrap_or(prefix.len())
 }
 
-/// The changes below a prefix; those beside it remove what is not there.
+/// Returns the changes under a prefix. Any others only remove keys that do not exist.
 fn within<'a, V>(
     prefix: &[u8],
     depth: usize,
@@ -147,7 +150,7 @@ fn within<'a, V>(
 }
 
 type Children<V> = Vec<(u8, Link<V>)>;
-/// The children that changes concern, as they are afterwards.
+/// The new versions of the children that the changes affected.
 type Changed<V> = Vec<(u8, Option<Link<V>>)>;
 
 fn each_changed<V: Value>(
@@ -170,8 +173,8 @@ fn each_changed<V: Value>(
     groups(changes, fork).map(one).collect()
 }
 
-/// The branch with some children exchanged. Nearly always its form stays the same and
-/// its other children are copied straight into the new node.
+/// Returns the branch with some children replaced. Its shape rarely changes, so the
+/// other children are usually copied directly into the new node.
 fn replace<V: Value>(
     space: &Space,
     path: &[u8],
@@ -217,7 +220,7 @@ fn replace<V: Value>(
     Ok(Some(Link::from_parts(ThinArc::from_header_and_iter(head, links), count)))
 }
 
-/// A node of any form from the children of a fork, some of them exchanged.
+/// Rebuilds a node, whose shape may change, after some of its children were replaced.
 fn rejoin<V: Value>(
     space: &Space,
     path: &[u8],
@@ -236,10 +239,10 @@ fn rejoin<V: Value>(
     assemble(space, path, depth, kept.collect())
 }
 
-/// A node from the children of a fork, in its one canonical form.
+/// Builds the canonical node for a set of children.
 ///
-/// `path` leads from the root to the fork, `depth` is where the node hangs: the nibbles
-/// between are its extension.
+/// `path` leads from the root to the branching point, and `depth` is the node's depth.
+/// The nibbles between the two form its extension.
 fn assemble<V: Value>(
     space: &Space,
     path: &[u8],
@@ -276,7 +279,7 @@ fn assemble<V: Value>(
     Ok(Some(Link::branch(prefix.into(), mask, links)))
 }
 
-/// A fork with one child is no fork: the child takes its place.
+/// Replaces a branch that has only one child with that child.
 fn collapse<V: Value>(
     space: &Space,
     prefix: &[u8],
@@ -297,7 +300,7 @@ fn collapse<V: Value>(
     })
 }
 
-/// Adds the leaves of a node.
+/// Appends all leaves under a node.
 fn gather<V: Value>(
     space: &Space,
     link: &Link<V>,
@@ -315,7 +318,8 @@ fn gather<V: Value>(
     }
 }
 
-/// The content of a page that becomes part of another; anything else as it is.
+/// Unwraps a page that is being merged into another. Other nodes are returned
+/// unchanged.
 fn absorb<V: Value>(space: &Space, link: Link<V>) -> Result<Link<V>, Fault> {
     let Node::Page(page) = &link.node else {
         return Ok(link);
@@ -325,7 +329,7 @@ fn absorb<V: Value>(space: &Space, link: Link<V>) -> Result<Link<V>, Fault> {
     Ok(content)
 }
 
-/// Makes a page of what fits one and is none.
+/// Wraps a subtrie in a page if it fits and is not a page already.
 fn to_page<V: Value>(space: &Space, link: Link<V>, path: &[u8]) -> Link<V> {
     if link.count > PAGE_LEAVES || matches!(link.node, Node::Page(_)) {
         return link;
@@ -334,7 +338,7 @@ fn to_page<V: Value>(space: &Space, link: Link<V>, path: &[u8]) -> Link<V> {
     Link { node: Node::Page(Page::new(space, path, link)), count, reference }
 }
 
-/// Consecutive items whose keys have the same nibble at a position.
+/// Groups consecutive items by the nibble at index `at` of their keys.
 fn groups<T>(
     items: &[(B256, T)],
     at: usize,

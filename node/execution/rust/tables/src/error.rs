@@ -1,14 +1,14 @@
-//! Why the file gave nothing.
+//! Errors from accessing the state file.
 
 use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// Another process has it open.
+    /// Another process has the file open.
     InUse,
-    /// It was closed.
+    /// The file has been closed.
     Closed,
-    /// It could not be read or written; says why.
+    /// The file could not be read or written, for the given reason.
     Broken(String),
 }
 

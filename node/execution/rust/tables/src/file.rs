@@ -1,8 +1,8 @@
-//! The file of the state, opened anew now and then.
+//! The state file, which is reopened periodically to empty redb's cache.
 //!
-//! redb keeps every page that it wrote, as long as its cache has room, and only closing
-//! empties that. An idle chain would fill it with what nobody reads, about a kilobyte a
-//! block, and a smaller one would cost a busy chain a quarter of each checkpoint.
+//! redb caches every page that it writes, and only closing the file empties the cache.
+//! An idle chain would fill it with unused pages at about a kilobyte per block, while a
+//! smaller cache would cost a busy chain a quarter of each checkpoint's time.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,27 +15,27 @@ use redb::{Database, StorageBackend};
 use crate::Error;
 use crate::patience::Patient;
 
-/// What redb may cache of a file where nobody says more. A checkpoint that exceeds half of
-/// it is written in parts, and those are read again for their checksums.
+/// The default size of redb's cache. A checkpoint larger than half of the cache is
+/// written in parts, which are then read back to compute their checksums.
 const CACHE_BYTES: usize = 32 << 20;
-/// Blocks after which the file is opened anew, which takes some milliseconds.
+/// Number of blocks after which the file is reopened, which takes a few milliseconds.
 const REOPENED_BLOCKS: usize = 2_048;
 
 /// The database file that holds the state.
 #[derive(Default)]
 pub struct StateFile {
-    /// Empty once closed.
+    /// The open database, or `None` after closing.
     database: RwLock<Option<Database>>,
-    /// Where it is, and what may be cached of it; nowhere in memory.
+    /// The file's path and cache size, or `None` for an in-memory database.
     place: Option<(PathBuf, usize)>,
-    /// Written since it was opened.
+    /// The number of blocks written since the file was opened.
     blocks: AtomicUsize,
-    /// Whether writes wait for room on a full disk.
+    /// Whether writes wait for free space when the disk is full.
     is_patient: Arc<AtomicBool>,
 }
 
 impl StateFile {
-    /// Opens or makes the file in a folder.
+    /// Opens or creates the state file in a folder.
     pub fn open(folder: &Path, cache_bytes: usize) -> Result<Self, Error> {
         std::fs::create_dir_all(folder)?;
         let place = (folder.join("state.redb"), cache_bytes);
@@ -44,19 +44,19 @@ impl StateFile {
         Ok(Self { database, place: Some(place), ..file })
     }
 
-    /// The same over any backend; it stays open.
+    /// Opens a database on any backend. Such a database is never reopened.
     pub fn on(backend: impl StorageBackend) -> Result<Self, Error> {
         let file = Self::default();
         let made = database_on(backend, CACHE_BYTES, &file.is_patient)?;
         Ok(Self { database: RwLock::new(Some(made)), ..file })
     }
 
-    /// Whether writes wait for room on a full disk from now on; else it is an error.
+    /// Sets whether writes to a full disk wait for free space instead of failing.
     pub fn set_patient(&self, is_patient: bool) {
         self.is_patient.store(is_patient, Ordering::Relaxed);
     }
 
-    /// Releases the file.
+    /// Closes the file.
     pub fn close(&self) {
         let mut database =
             self.database.write().unwrap_or_else(PoisonError::into_inner);
@@ -71,7 +71,8 @@ impl StateFile {
         run(database.as_ref().ok_or(Error::Closed)?)
     }
 
-    /// Call it after each checkpoint, with the number of its blocks.
+    /// Counts the blocks of a finished checkpoint, and reopens the file when that is
+    /// due.
     pub fn note_written(&self, blocks: usize) -> Result<(), Error> {
         if self.blocks.fetch_add(blocks, Ordering::Relaxed) + blocks < REOPENED_BLOCKS {
             return Ok(());
@@ -80,7 +81,7 @@ impl StateFile {
         self.reopen()
     }
 
-    /// Readers wait meanwhile.
+    /// Closes and reopens the file, blocking readers in the meantime.
     fn reopen(&self) -> Result<(), Error> {
         let Some(place) = &self.place else { return Ok(()) };
         let mut database =
@@ -114,8 +115,8 @@ fn database_on(
     Ok(builder.create_with_backend(Patient::new(backend, is_patient.clone()))?)
 }
 
-/// Empties a file whose making was cut short: redb writes its mark last, and until then
-/// nothing can be in it.
+/// Truncates a file whose creation was interrupted. redb writes its magic number last,
+/// so a file without one holds no data.
 fn clear_unfinished(backend: &impl StorageBackend) -> std::io::Result<()> {
     let mut mark = [0; 9];
     if backend.len()? >= mark.len() as u64 {

@@ -1,8 +1,8 @@
-//! The file that states are kept in: redb, behind functions that are not generic.
+//! The state file: redb behind a non-generic interface.
 //!
-//! redb's tables are, and the compiler makes their code anew in each library that names
-//! their types. Here that happens once, while the libraries of the EVM are compiled, and not
-//! in the executor, for which all else waits.
+//! redb's tables are generic, so their code is compiled in each crate that names their
+//! types. This crate compiles it once, in parallel with the EVM libraries, which keeps
+//! it out of the executor crate on the build's critical path.
 
 #![deny(unsafe_code)]
 

@@ -1,8 +1,9 @@
-//! A full disk is waited for: redb takes no write again after one that failed.
+//! Retries writes while the disk is full, because redb refuses all writes after one
+//! fails.
 //!
-//! The thread that writes a checkpoint stands still until there is room, reads and commits
-//! go on. Opening does not wait, so that a node says why it does not start; nor does
-//! closing.
+//! The checkpoint thread blocks until there is space, while reads and commits continue.
+//! Opening does not wait, so that a node can report why it cannot start. Closing does
+//! not wait either.
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Bound;
@@ -15,7 +16,7 @@ use redb::{BackendError, StorageBackend};
 
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Methods about a range of the file, handed on as they are.
+/// Defines file range methods that delegate to the inner backend.
 macro_rules! hand_on {
     ($($name:ident -> $answer:ty),*) => {
         $(fn $name(
@@ -32,7 +33,7 @@ macro_rules! hand_on {
 #[derive(Debug)]
 pub struct Patient<B> {
     inner: B,
-    /// Whether to wait at present.
+    /// Whether writes currently wait for free space.
     waits: Arc<AtomicBool>,
 }
 

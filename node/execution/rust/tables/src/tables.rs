@@ -1,4 +1,4 @@
-//! What is in the file, and how it is read and written.
+//! The tables in the state file, and the functions that read and write them.
 
 use redb::{
     Key, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, TableDefinition, Value,
@@ -9,14 +9,15 @@ use crate::{Error, StateFile};
 
 type Bytes = &'static [u8];
 
-/// Records of tries.
+/// The page and directory records of all tries.
 const TRIE: TableDefinition<Bytes, Bytes> = TableDefinition::new("trie");
-/// What pages gained since their records were written, by the same keys.
+/// Leaves added to a page after its record was written, under the same key as the
+/// record.
 const PATCHES: TableDefinition<Bytes, Bytes> = TableDefinition::new("patches");
 const CODE: TableDefinition<Bytes, Bytes> = TableDefinition::new("code");
-/// What a block replaced, by its number.
+/// The undo record of each block, keyed by block number.
 const UNDO: TableDefinition<u64, Bytes> = TableDefinition::new("undo");
-/// Block hash by number, and back.
+/// Block hashes by number, and block numbers by hash.
 const DIGESTS: TableDefinition<u64, Bytes> = TableDefinition::new("digests");
 const NUMBERS: TableDefinition<Bytes, u64> = TableDefinition::new("numbers");
 /// The history index. Each key is 96 bits that identify an account or slot, followed by the
@@ -24,18 +25,19 @@ const NUMBERS: TableDefinition<Bytes, u64> = TableDefinition::new("numbers");
 const HISTORY: TableDefinition<u128, ()> = TableDefinition::new("history");
 const META: TableDefinition<&str, Bytes> = TableDefinition::new("meta");
 
-/// The tables of bytes by bytes.
+/// The tables whose keys and values are byte strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Records {
-    /// Pages of tries.
+    /// Trie pages and directories.
     Trie,
-    /// What pages gained since their records were written, by the same keys.
+    /// Leaves added to a page after its record was written, under the same key as the
+    /// record.
     Patches,
-    /// Contracts' code by its hash.
+    /// Contract bytecode, keyed by its hash.
     Code,
 }
 
-/// All tables in one transaction.
+/// All tables, opened in one write transaction.
 pub struct Tables<'a> {
     trie: Table<'a, Bytes, Bytes>,
     patches: Table<'a, Bytes, Bytes>,
@@ -89,7 +91,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Notes a block: its hash, and what it replaced.
+    /// Stores a block's hash and undo record.
     pub fn put_block(
         &mut self,
         number: u64,
@@ -139,7 +141,8 @@ fn is_first_below(table: &Table<u64, Bytes>, number: u64) -> Result<bool, Error>
 }
 
 impl StateFile {
-    /// Runs what changes the tables, and makes all of it durable at once, or nothing.
+    /// Runs `run` in one transaction, which is committed atomically only if `run`
+    /// succeeds.
     pub fn write<E: From<Error>>(
         &self,
         run: impl FnOnce(&mut Tables<'_>) -> Result<(), E>,
@@ -185,17 +188,17 @@ impl StateFile {
         self.get(META, name, <[u8]>::to_vec)
     }
 
-    /// What a block replaced.
+    /// Returns a block's undo record.
     pub fn undo(&self, number: u64) -> Result<Option<Vec<u8>>, Error> {
         self.get(UNDO, number, <[u8]>::to_vec)
     }
 
-    /// The lowest block that has an undo record.
+    /// Returns the lowest block number that has an undo record.
     pub fn first_undo(&self) -> Result<Option<u64>, Error> {
         self.read(UNDO, |table| Ok(table.first()?.map(|(number, _)| number.value())))
     }
 
-    /// The lowest key of the history index from `first` to `last`.
+    /// Returns the lowest key of the history index from `first` to `last`.
     pub fn next_history(&self, first: u128, last: u128) -> Result<Option<u128>, Error> {
         self.read(HISTORY, |table| {
             let found = table.range(first..=last)?.next().transpose()?;
@@ -203,7 +206,7 @@ impl StateFile {
         })
     }
 
-    /// The stored block hashes from `first` to `last`, with their numbers.
+    /// Returns the stored block hashes from `first` to `last`, with their numbers.
     pub fn digests(&self, first: u64, last: u64) -> Result<Vec<(u64, Vec<u8>)>, Error> {
         let found = self.read(DIGESTS, |table| {
             let mut found = Vec::new();
@@ -216,12 +219,12 @@ impl StateFile {
         Ok(found.unwrap_or_default())
     }
 
-    /// The number of the block with a hash.
+    /// Returns the number of the block with the given hash.
     pub fn number(&self, digest: &[u8]) -> Result<Option<u64>, Error> {
         self.get(NUMBERS, digest, |number| number)
     }
 
-    /// A value, or none if it or its whole table is missing.
+    /// Returns a value, or `None` if the key or the whole table is missing.
     fn get<K: Key, V: Value, T>(
         &self,
         table: TableDefinition<K, V>,

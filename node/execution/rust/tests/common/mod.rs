@@ -38,7 +38,7 @@ pub fn sender(number: u8) -> Address {
     Address::from_raw_public_key(&public[1..])
 }
 
-/// A signed call of EIP-1559.
+/// Signs and encodes an EIP-1559 transaction.
 pub fn signed(number: u8, tx: TxEip1559) -> Vec<u8> {
     let hash = tx.signature_hash();
     let message = Message::from_digest(hash.0);
@@ -77,7 +77,7 @@ pub fn genesis() -> Value {
     genesis_with(0)
 }
 
-/// A genesis whose contract holds slots 1,000 and on already.
+/// Returns a genesis whose contract has `slots` slots set, starting at slot 1,000.
 pub fn genesis_with(slots: u64) -> Value {
     let slot = |at: u64| (format!("0x{:x}", 1_000 + at), json!("0x7"));
     let storage: serde_json::Map<_, _> = (0..slots).map(slot).collect();
@@ -117,7 +117,7 @@ pub fn header_of(genesis: &Value) -> Vec<u8> {
     alloy_rlp::encode(header)
 }
 
-/// Checkpoints only when asked for.
+/// Returns settings under which checkpoints are only written on request.
 pub fn settings() -> Settings {
     Settings { checkpoint_blocks: 1_000_000, ..Settings::default() }
 }
@@ -168,7 +168,7 @@ impl Chain {
         self.engine.build(&self.header, self.env(), &raws, &limits).unwrap()
     }
 
-    /// Commits a block that must hold all of them.
+    /// Builds and commits a block, and asserts that it includes all the transactions.
     pub fn add(&mut self, raws: &[Vec<u8>]) -> B256 {
         let built = self.build(raws);
         assert_eq!(built.included.len(), raws.len(), "{:?}", built.refused);
@@ -183,7 +183,7 @@ impl Chain {
     }
 }
 
-/// Blocks that write, overwrite and clear slots, from a chain of its own.
+/// Returns blocks from a separate chain that write, overwrite and clear slots.
 pub fn sample_blocks(count: u64) -> Vec<Vec<u8>> {
     sample_blocks_on(&genesis(), count)
 }

@@ -1,8 +1,8 @@
-//! Which accounts and slots a run names, as geth's prestateTracer looks them up.
+//! Records the accounts and slots that a run references, as geth's prestateTracer does.
 //!
-//! What the machine loaded is not the same: it loads a slot before the instruction that
-//! wants it runs out of gas, and whoever stands behind a delegation, also one that the
-//! transaction itself made. Source: go-ethereum eth/tracers/native/prestate.go.
+//! This differs from what revm loads. revm loads a slot even if the instruction then
+//! runs out of gas, and it loads the targets of delegations, including those that the
+//! transaction itself created. Source: go-ethereum eth/tracers/native/prestate.go.
 
 use std::collections::BTreeSet;
 
@@ -26,14 +26,15 @@ pub fn unread(error: impl std::fmt::Display) -> Fault {
     Fault::new(format!("trace: {error}"))
 }
 
-/// What an instruction wants; it counts once the instruction has run.
+/// The account or slot that an instruction references. It is recorded after the
+/// instruction has run.
 enum Wanted {
     Account(Address),
     Called(Address),
     Slot(Address, U256),
 }
 
-/// Collects the accounts and slots that one run names.
+/// Collects the accounts and slots that one run references.
 #[derive(Default)]
 pub struct Naming {
     wanted: Option<Wanted>,
@@ -43,8 +44,8 @@ pub struct Naming {
 }
 
 impl Naming {
-    /// Ready for a transaction, of which it knows whom that names itself; `before` is the
-    /// state that it runs on.
+    /// Creates a collector that starts with the accounts that the transaction itself
+    /// references. `before` is the state that it runs on.
     pub fn of<DB: Database>(
         tx: &TxEnv,
         coinbase: Address,
@@ -66,8 +67,8 @@ impl Naming {
         })
     }
 
-    /// The accounts named, with those whose code ran for them; `after` is the state of
-    /// the run.
+    /// Returns the referenced accounts and the delegation targets of the called ones.
+    /// `after` is the state after the run.
     pub fn accounts(&self, after: &EvmState) -> BTreeSet<Address> {
         let delegates =
             self.called.iter().filter_map(|at| delegate(&after.get(at)?.info));
@@ -79,7 +80,7 @@ impl Naming {
     }
 }
 
-/// Whose code an account runs (EIP-7702).
+/// Returns the address to which an account delegates its code (EIP-7702), if any.
 fn delegate(info: &AccountInfo) -> Option<Address> {
     info.code.as_ref().and_then(|code| code.eip7702_address())
 }
