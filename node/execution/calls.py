@@ -1,8 +1,8 @@
-"""Calls on a state, as plain functions over a scratch state (`executor.Scratch`).
+"""Calls, gas estimates and access lists, implemented on `executor.Scratch`.
 
-Every executor's view inherits them from `BaseView`, so that both give the same gas
-estimates and access lists. Why a call reverted is decoded here, too. Sources: the
-Solidity documentation; go-ethereum accounts/abi/abi.go for the text of panic codes.
+Both executors' views inherit these from `BaseView`, so they give the same results. This
+module also decodes revert reasons. Sources: the Solidity documentation; go-ethereum
+accounts/abi/abi.go for the text of panic codes.
 """
 
 import time
@@ -32,7 +32,7 @@ NO_BLOCK = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
 
 
 class BaseView:
-    """What all views do in the same way, each time on a new scratch state."""
+    """The methods that all state views share. Each runs on a new scratch state."""
 
     def scratch(self, env: BlockEnv) -> Scratch:
         raise NotImplementedError
@@ -44,52 +44,55 @@ class BaseView:
         return scratch
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
-        """Run a call on top of this state; nothing is kept."""
+        """Run a call on this state and discard its changes."""
         return self._edited(env, overrides).run(call)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
-        """What a call of little gas returns in a block, and would with any more gas.
-        None if it fails, or if this executor cannot tell that in a millisecond or two.
+        """Return the output of a low-gas call if more gas could not change it.
+
+        Return None if the call fails, or if this executor cannot determine the output
+        within a millisecond or two.
         """
         return None
 
     def estimate_gas(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> int | CallResult:
-        """The smallest sufficient gas limit, or the result of the failing call."""
+        """Return the lowest sufficient gas limit, or the result if the call fails."""
         return estimate_gas(self._edited(env, overrides), call)
 
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
-        """What a call touches, with its result."""
+        """Return a call's result and the accounts and slots that it accesses."""
         return access_list(self._edited(env, overrides), call)
 
     def trace_call(
         self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
     ) -> Any:
-        """The tracer's JSON-like answer, as geth gives it. Raises TraceError."""
+        """Return a call's trace in geth's format. Raises TraceError."""
         result = self._edited(env, overrides).run(call, tracer)
         if result.trace is None:
             raise TraceError(result.error)
         return result.trace
 
     def root(self, overrides: Overrides) -> Hash32:
-        """The state root with overrides laid over this state; an account that they
-        leave without nonce, balance, code and storage is gone."""
+        """Return the state root after applying overrides. An account that they leave
+        without nonce, balance, code and storage is removed.
+        """
         return self._edited(NO_BLOCK, overrides).root()
 
 
 def timed_out(call: Call) -> CallResult:
-    """The result of a call that ran out of time."""
+    """Return the result of a call that exceeded its time limit."""
     return CallResult(b"", call.gas, f"{TIMED_OUT} {call.time_ms / 1_000:g} s")
 
 
 def estimate_gas(scratch: Scratch, call: Call) -> int | CallResult:
-    """The smallest gas limit that suffices, or the result of the failing call.
+    """Return the lowest sufficient gas limit, or the result if the call fails.
 
-    Most calls need what they spend before refunds, to the unit: that is tried first.
-    Then comes a search between what failed and what sufficed, as in geth.
+    Most calls need exactly the gas that they use before refunds, so that amount is
+    tried first. A binary search follows, as in geth.
     """
     until = time.monotonic() + call.time_ms / 1_000
     high = _highest_gas(scratch, call)
@@ -125,8 +128,10 @@ def _too_little(result: CallResult, gas: int) -> CallResult:
 
 
 def access_list(scratch: Scratch, call: Call) -> tuple[CallResult, AccessList]:
-    """What a call touches, with its result: found by running it until the list is
-    stable. Of a call that cannot begin or runs too long, what was found until then."""
+    """Return a call's result and access list, rerunning it until the list is stable.
+
+    If the call cannot start or times out, the list found so far is returned.
+    """
     until = time.monotonic() + call.time_ms / 1_000
     listed = call.access_list
     for _ in range(MAX_ACCESS_LIST_RUNS):
@@ -169,7 +174,7 @@ PANICS = {
 
 
 def revert_reason(output: bytes) -> str:
-    """What Solidity's `require`, `revert` and `assert` say; empty for other data."""
+    """Return the message of a Solidity Error or Panic, or "" for other data."""
     selector, arguments = output[:4], output[4:]
     if len(arguments) < WORD_BYTES:
         return ""

@@ -23,16 +23,16 @@ from chandlery.node.primitives.types import Hash32
 START = bytes(64)
 """The first cursor. A cursor is a hashed address followed by a hashed slot."""
 CHUNK_LEAVES = 20_000
-"""Accounts and slots per chunk, which then has about a megabyte."""
+"""Number of accounts and slots per chunk, which makes a chunk about a megabyte."""
 CODE_BYTES_PER_LEAF = 64
-"""Code counts towards the size of a chunk at this rate."""
+"""Code counts towards the size of a chunk as one leaf per this many bytes."""
 ANCESTORS = 257
 """An imported state needs the hashes of its block and the 256 before, for BLOCKHASH."""
 EXISTS = b"\x01"
 
 
 class ChunkInvalid(ValueError):
-    """A chunk does not have the format."""
+    """A chunk is malformed."""
 
     def __init__(self) -> None:
         super().__init__("a chunk of the state is malformed")
@@ -47,7 +47,7 @@ class Chunk(NamedTuple):
 
 
 class AccountRecord(NamedTuple):
-    """An account in a chunk, with (hashed slot, value) of the slots in that chunk."""
+    """An account, with the (hashed slot, value) pairs that are in the same chunk."""
 
     key: bytes
     nonce: int
@@ -58,10 +58,10 @@ class AccountRecord(NamedTuple):
 
 @runtime_checkable
 class Exportable(Protocol):
-    """A view of a node's executor."""
+    """A state view that can be exported in chunks."""
 
     def export(self, cursor: bytes, leaves: int) -> Chunk:
-        """About `leaves` accounts and slots, from the cursor on."""
+        """Export about `leaves` accounts and slots, starting at the cursor."""
         ...
 
 
@@ -69,12 +69,14 @@ class Importer(Protocol):
     """Writes untrusted chunks into a new state folder."""
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
-        """Raises ChunkInvalid and ExecutorFailed."""
+        """Import one chunk. Raises ChunkInvalid and ExecutorFailed."""
         ...
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        """Make the state that of a block, and return its root for the caller to check.
-        `digests` are the hashes of that block and its ancestors, newest first."""
+        """Save the imported state as that of a block, and return its root for checking.
+
+        `digests` are the hashes of the block and its ancestors, newest first.
+        """
         ...
 
     def close(self) -> None:
@@ -83,7 +85,7 @@ class Importer(Protocol):
 
 
 def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
-    """The `accounts` of a chunk."""
+    """Encode account records as the `accounts` field of a chunk."""
     parts = []
     for key, nonce, balance, code_hash, slots in records:
         parts += [key, EXISTS, _number(nonce), _number(balance), code_hash]
@@ -93,7 +95,7 @@ def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
 
 
 def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
-    """The inverse of `encode_accounts`. Raises ChunkInvalid."""
+    """Decode the `accounts` field of a chunk. Raises ChunkInvalid."""
     at = 0
 
     def take(size: int) -> bytes:

@@ -1,18 +1,19 @@
-"""The interface of an executor: bytes in, bytes out, one call per block.
+"""The executor interface, which exchanges encoded bytes and takes one call per block.
 
 The node decides headers, order and consensus; an executor turns a parent state and
-transactions into the next state. It keeps the state of committed blocks and, apart
-from it, up to MAX_PENDING_BLOCKS executed blocks that may still be discarded:
-`execute` never touches committed state. Both implementations give the same roots,
-receipts and errors. Calls block and may take long: the driver makes them off the loop,
-one at a time, except `view`, which any thread may use beside them.
+transactions into the next state. It keeps the state of committed blocks and,
+separately, up to MAX_PENDING_BLOCKS executed blocks that may still be discarded, so
+`execute` never changes committed state. Both implementations give the same roots,
+receipts and errors. Calls block and may be slow, so the driver makes them one at a time
+outside the event loop. Only `view` may be used concurrently, from any thread.
 
-Below header rules: an executor checks what a header says about execution (gas used,
-roots, bloom, and that extra data is the resulting validator set's hash) and leaves
-parent hash, timestamp, base fee, coinbase and prevRandao to `node.chain.header_rules`.
-System calls: EIP-4788 and 2935 before the transactions, 7002 and 7251 after them, each
-where the account exists; what 7002 and 7251 return is dropped (there is no beacon
-chain), so the requests hash is always that of the empty list.
+An executor checks the header fields that result from execution: gas used, roots, bloom,
+and the validator set hash in the extra data. `node.chain.header_rules` checks the
+parent hash, timestamp, base fee, coinbase and prevRandao.
+
+The system calls of EIP-4788 and 2935 run before the transactions and those of EIP-7002
+and 7251 after them, if their contracts exist. There is no beacon chain, so the requests
+that they return are dropped and the requests hash is that of an empty list.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,7 +33,7 @@ TOUCH_TRACER = "touchTracer"
 ACCESS_TRACER = "accessTracer"
 
 SYSTEM_ADDRESS = Address(b"\xff" * 19 + b"\xfe")
-"""Whose calls the system contracts obey."""
+"""The sender address of system calls."""
 BEACON_ROOTS = Address(bytes.fromhex("000f3df6d732807ef1319fb7b8bb8522d0beac02"))
 HISTORY = Address(bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935"))
 WITHDRAWALS = Address(bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002"))
@@ -40,13 +41,13 @@ CONSOLIDATIONS = Address(bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251
 
 
 class ErrorKind(StrEnum):
-    """Why a transaction cannot be in a block; the same in both executors."""
+    """The reason why a transaction cannot be included, shared by both executors."""
 
     MALFORMED = "malformed"  # not decodable, trailing bytes, wrong field sizes
-    BAD_SIGNATURE = "bad_signature"  # high s, no key, wrong v
+    BAD_SIGNATURE = "bad_signature"  # high s, invalid v, or no recoverable key
     WRONG_CHAIN = "wrong_chain"
     UNPROTECTED = "unprotected"  # a legacy transaction without a chain id
-    UNSUPPORTED_TYPE = "unsupported_type"  # unknown here, or on this kind of chain
+    UNSUPPORTED_TYPE = "unsupported_type"  # unknown, or not allowed on this chain
     NONCE_TOO_LOW = "nonce_too_low"
     NONCE_TOO_HIGH = "nonce_too_high"
     NONCE_MAX = "nonce_max"
@@ -55,24 +56,25 @@ class ErrorKind(StrEnum):
     PRIORITY_ABOVE_MAX = "priority_above_max"
     INTRINSIC_GAS = "intrinsic_gas"
     FLOOR_GAS = "floor_gas"  # EIP-7623
-    GAS_LIMIT = "gas_limit"  # above the block's
+    GAS_LIMIT = "gas_limit"  # above the block's or the per-transaction limit
     INITCODE_TOO_LARGE = "initcode_too_large"
     SENDER_HAS_CODE = "sender_has_code"  # EIP-3607
     EMPTY_AUTHORIZATIONS = "empty_authorizations"  # EIP-7702
-    BLOBS = "blobs"  # EIP-4844: none, too many, or of an unknown kind
+    BLOBS = "blobs"  # EIP-4844: no blobs, too many blobs, or an unknown hash version
     BLOB_FEE_TOO_LOW = "blob_fee_too_low"  # EIP-4844
     TOO_LARGE = "too_large"
     OVERFLOW = "overflow"
-    UNBUILDABLE = "unbuildable"  # takes a builder too long, or breaks its machine
+    UNBUILDABLE = "unbuildable"  # times out or crashes the EVM during a build
 
 
 @dataclass(frozen=True, slots=True)
 class TxError:
-    """A refused transaction; `hash` is the keccak of the raw bytes."""
+    """A rejected transaction; `hash` is the Keccak hash of its raw bytes."""
 
     hash: Hash32
     kind: StrEnum | None
-    """An ErrorKind if no block can have it; a pool's own; None if another node says."""
+    """An ErrorKind, a pool-specific kind, or None if another node reported the error.
+    """
     message: str
 
 
@@ -87,12 +89,12 @@ class BlockEnv:
     base_fee_per_gas: int
     prev_randao: Hash32
     extra_data: bytes = b""
-    """Filled by the builder: digest of the validator set in the resulting state."""
+    """The hash of the resulting validator set, which the builder fills in."""
     excess_blob_gas: int = 0
 
     @classmethod
     def of(cls, header: Header) -> "BlockEnv":
-        """That of a block which is made."""
+        """Return the environment of an existing block."""
         return cls(
             number=header.number,
             timestamp=header.timestamp,
@@ -107,7 +109,7 @@ class BlockEnv:
     def after(
         cls, parent: Header, rules: HeaderRules, *, timestamp: int, coinbase: Address
     ) -> "BlockEnv":
-        """That of the next block."""
+        """Return the environment of the block after `parent`."""
         number = parent.number + 1
         return cls(
             number=number,
@@ -131,12 +133,12 @@ class BuildLimits:
 
 @dataclass(frozen=True, slots=True)
 class Executed:
-    """What executing a block gave.
+    """The result of executing a block.
 
-    `receipts` are RLP consensus encodings (EIP-2718), one per transaction; `validators`
-    is the set in the resulting state, or None when the contract's storage is malformed
-    (the set stays); `gas_used` are per transaction, not cumulative; `created` the
-    address of the contract a transaction created, else empty.
+    `receipts` has one consensus encoding (EIP-2718) per transaction. `gas_used` is per
+    transaction, not cumulative. `created` has the address of the contract that each
+    transaction created, or empty bytes. `validators` is the set in the resulting state,
+    or None if its storage is malformed, in which case the set does not change.
     """
 
     digest: Hash32
@@ -146,7 +148,7 @@ class Executed:
     created: tuple[bytes, ...]
     validators: tuple[Address, ...] | None
     touched: tuple[tuple[Address, int, int], ...] = ()
-    """(sender, nonce, balance) after the block of every sender in it."""
+    """The address, nonce and balance of each sender after the block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,13 +158,13 @@ class BuiltBlock:
     block: bytes
     executed: Executed
     included: tuple[int, ...]
-    """Positions in the given list that the block holds."""
+    """The input indices of the included transactions."""
     refused: tuple[tuple[int, TxError], ...]
-    """Positions that can never be included as they are, and why."""
+    """The input indices of the rejected transactions, each with the reason."""
 
 
 class BlockInvalid(Exception):
-    """The block contradicts its execution; the message says where."""
+    """The block does not match its execution; the message names the mismatch."""
 
 
 class ExecutionTimeout(Exception):
@@ -170,8 +172,9 @@ class ExecutionTimeout(Exception):
 
 
 class TraceError(ValueError):
-    """There is no such tracer, the call cannot begin, or its trace grows too long; says
-    what to do."""
+    """A trace failed: the tracer is unknown, the call cannot start, or the trace is too
+    large.
+    """
 
 
 class UnknownState(KeyError):
@@ -179,8 +182,9 @@ class UnknownState(KeyError):
 
 
 class StateTooDistant(UnknownState):
-    """The state exists, but reconstructing its trie would take too long; the message
-    says so. An archive raises this only for proofs and state roots."""
+    """The state exists, but rebuilding its trie would take too long. An archive node
+    raises this only for proofs and state roots.
+    """
 
 
 class ExecutorFailed(Exception):
@@ -203,10 +207,11 @@ class Call:
     authorizations: tuple[bytes, ...] = ()
     """RLP of each EIP-7702 authorization [chain id, address, nonce, y parity, r, s]."""
     time_ms: int = CALL_TIME_MS
-    """How long it may run."""
+    """The call's time limit in milliseconds."""
     blob_hashes: tuple[Hash32, ...] = ()
     blob_fee: int = 0
-    """The most that a unit of blob gas may cost; 0 is free, and BLOBBASEFEE reads 0."""
+    """The maximum fee per blob gas. With 0, blobs are free and BLOBBASEFEE returns 0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,12 +225,13 @@ class AccountOverride:
     """Replaces the whole storage."""
     state_diff: Mapping[int, int] = field(default_factory=dict)
     precompile: Address | None = None
-    """The address whose precompile runs here, for calls; that of zero has none."""
+    """The address of the precompile that calls run here; the zero address means none.
+    """
 
 
 Overrides = Mapping[Address, AccountOverride]
 AccessList = tuple[tuple[Address, tuple[int, ...]], ...]
-"""Accounts with their slots."""
+"""An EIP-2930 access list of (address, slots) pairs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,14 +243,14 @@ class CallResult:
     error: str = ""
     logs: tuple[tuple[Address, tuple[Hash32, ...], bytes], ...] = ()
     gas_spent: int = 0
-    """Before refunds."""
+    """The gas used before refunds."""
     trace: Any = None
-    """The JSON-like answer of the tracer that looked on, as geth gives it."""
+    """The tracer's output in geth's format, if the call was traced."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccountProof:
-    """eth_getProof of one account: nodes from the root downwards, RLP each."""
+    """One account's `eth_getProof` result. Proofs list RLP nodes from the root down."""
 
     balance: int
     nonce: int
@@ -252,30 +258,30 @@ class AccountProof:
     storage_root: Hash32
     account_proof: tuple[bytes, ...]
     storage_proofs: tuple[tuple[int, int, tuple[bytes, ...]], ...]
-    """(slot, value, nodes) in the order asked."""
+    """A (slot, value, proof nodes) tuple for each requested slot, in request order."""
 
 
 class Scratch(Protocol):
-    """A state to write to and to throw away; the state below it never changes.
+    """A disposable, writable copy of a state. The underlying state never changes.
 
         scratch = view.scratch(env)
         scratch.edit({alice: AccountOverride(balance=10**18)})
         paid = scratch.run(call)
-        again = scratch.run(call)  # sees what the first one did
+        again = scratch.run(call)  # sees the first call's changes
 
-    eth_call, gas estimates, access lists, traces of calls and eth_simulateV1 are plain
-    functions over this. `env` is the block that calls see. A simulated block begins
-    with `begin_block` and ends with `end_block`; then `root` is its state root. Used by
-    one thread at a time.
+    eth_call, gas estimates, access lists, call traces and eth_simulateV1 are built on
+    this interface. `env` is the block that calls see. A simulated block starts with
+    `begin_block` and ends with `end_block`, after which `root` returns its state root.
+    Only one thread may use a scratch state at a time.
 
-    Over a forked or a proven chain a run may lack something of the origin. Then run on
-    a `copy`, fetch what was missing, and run on a new one: the copy that lacked nothing
-    takes the place of the original.
+    On a fork or a light client, a run may need upstream values that have not been
+    fetched. Run it on a `copy`, fetch the missing values and retry on a new copy. The
+    first copy that needed nothing more replaces the original.
     """
 
     @property
     def max_gas(self) -> int:
-        """How much gas a transaction may ask for in the block."""
+        """The maximum gas limit of a transaction in this block."""
         ...
 
     def balance(self, account: Address) -> int: ...
@@ -284,60 +290,62 @@ class Scratch(Protocol):
     def slot(self, account: Address, slot: int) -> int: ...
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """Change accounts. Precompiles that an earlier edit moved are back in place."""
+        """Apply overrides. Precompiles moved by an earlier edit are restored."""
         ...
 
     def run(self, call: "Call", tracer: "TracerConfig | None" = None) -> "CallResult":
-        """Run a call and keep what it changed. A call that cannot begin or takes too
-        long changes nothing: `error` says why, and there is no trace.
+        """Run a call and keep its state changes.
 
-        Raises TraceError for an unknown tracer, or a trace that grows too long.
+        A call that cannot start or times out changes nothing and has no trace; `error`
+        gives the reason. Raises TraceError for an unknown tracer or an oversized trace.
         """
         ...
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        """Go on in the next block, after its opening system calls. `parent` is the hash
-        of the block before it, which BLOCKHASH then knows."""
+        """Start the next block and run its opening system calls. `parent` is the hash
+        of the previous block, which BLOCKHASH can then return.
+        """
         ...
 
     def end_block(self) -> None:
-        """The system calls after a block's last transaction."""
+        """Run the system calls that follow a block's last transaction."""
         ...
 
     def root(self) -> Hash32:
-        """The state root now; zero over another chain's state."""
+        """Return the current state root, or zero on a fork."""
         ...
 
     def copy(self) -> "Scratch":
-        """Another one with the same content. Neither sees what the other does next."""
+        """Return an independent copy of this scratch state."""
         ...
 
 
 class StateView(Protocol):
-    """Reads of one block's state; safe beside the executor's other work."""
+    """A read-only view of one block's state, usable while the executor is running."""
 
     def balance(self, account: Address) -> int: ...
     def nonce(self, account: Address) -> int: ...
     def code(self, account: Address) -> bytes: ...
     def slot(self, account: Address, slot: int) -> int: ...
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
-        """(nonce, balance) of many accounts in one call."""
+        """Return the nonce and balance of each account."""
         ...
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof: ...
 
     def scratch(self, env: BlockEnv) -> Scratch:
-        """This state to write to, in the given block."""
+        """Return a writable copy of this state in the given block environment."""
         ...
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> "tuple[BuiltBlock, StateView]":
-        """A block as `Executor.build` makes it, and the state after it. The executor
-        keeps neither."""
+        """Build a block like `Executor.build`, and also return a view of the new state.
+        The executor keeps neither.
+        """
         ...
 
-    # These are written once, over `scratch`: see `node.execution.calls.BaseView`.
+    # `node.execution.calls.BaseView` implements the next five methods using `scratch`.
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult: ...
     def estimate_gas(
@@ -354,22 +362,20 @@ class StateView(Protocol):
     def trace_block(
         self, block: bytes, tracer: "TracerConfig", only: int | None = None
     ) -> list[Any]:
-        """Trace the block that follows this state: one answer a transaction, or that of
-        one alone, by its position.
-
-        Raises TraceError.
+        """Return a trace of each transaction in the block that follows this state, or
+        only of the one at index `only`. Raises TraceError.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class TracerConfig:
-    """`name` is "" (struct logger), "callTracer", TOUCH_TRACER or ACCESS_TRACER;
-    options as in geth.
+    """A tracer's name and its geth-style options.
 
-    The last two are our own. The first is what prestateTracer is made of: every account
-    and slot that the run named, before it and after it. The other gives the access list
-    that the run would have had use for.
+    `name` is "" (the struct logger), "callTracer", TOUCH_TRACER or ACCESS_TRACER. The
+    last two are specific to chandlery. TOUCH_TRACER reports the old and new values of
+    every referenced account and slot, from which prestateTracer is built. ACCESS_TRACER
+    reports the run's access list.
     """
 
     name: str = ""
@@ -383,35 +389,36 @@ class Executor(Protocol):
 
     @property
     def newest_fork(self) -> Hardfork:
-        """The last one that a running chain may go on to (`node.chain.changes`)."""
+        """The newest hard fork to which this executor can upgrade a running chain."""
         ...
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """(height, digest) of the newest durable committed state; after a crash it
-        may be older than the block log, and the node replays the rest."""
+        """The height and hash of the latest state on disk. After a crash it may be
+        behind the block log, and the node replays the difference.
+        """
         ...
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """Decode, check what needs no state, and recover the senders; in order."""
+        """Decode each transaction, run its stateless checks and recover its sender."""
         ...
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Execute what fits, skipping what is invalid, and seal a header on it.
+        """Build a block from the valid transactions that fit.
 
-        A transaction is judged by the state that it would run on. One without room in
-        the block does not run: it is refused only for what no state mends (its form,
-        its signature, a gas limit above the block's), else passed over.
+        Each transaction is validated against the state that it would run on. One that
+        does not fit is skipped, and is only rejected for errors that do not depend on
+        state: its encoding, its signature, or a gas limit above the block's.
         """
         ...
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute on its parent's committed state. Raises BlockInvalid, UnknownState.
+        """Execute a block on its parent's committed state, unless it is already
+        pending.
 
-        Idempotent: a block that is held as executed or built is not run again. Raises
-        ExecutionTimeout when it takes longer than `time_ms`.
+        Raises BlockInvalid, UnknownState, or ExecutionTimeout after `time_ms`.
         """
         ...
 
@@ -420,15 +427,15 @@ class Executor(Protocol):
         ...
 
     def discard(self, digest: Hash32) -> None:
-        """Forget an executed block; unknown digests are ignored."""
+        """Discard an executed block. An unknown hash is ignored."""
         ...
 
     def view(self, digest: Hash32) -> StateView:
-        """Reads at a committed block. Raises UnknownState."""
+        """Return a view of a committed block's state. Raises UnknownState."""
         ...
 
     def close(self) -> None:
-        """Flush what is committed and release the files."""
+        """Write all committed state to disk and close the files."""
         ...
 
 
@@ -436,22 +443,22 @@ class Executor(Protocol):
 class StateSettings:
     """Settings of an executor and its state, from node.toml.
 
-    The native executor supports all of them. py-evm supports `window_blocks` and
-    `archive` only in its answers: it refuses states that the native one would have
-    pruned, but keeps their nodes on disk. It uses one thread and has no memory limit.
+    The native executor supports all of them. py-evm only emulates `window_blocks` and
+    `archive`: it refuses states that the native executor would have pruned, but keeps
+    their nodes on disk. It uses one thread and has no memory limit.
     """
 
     archive: bool = True
-    """Keep what is needed to read every state."""
+    """Whether every historical state stays readable."""
     window_blocks: int = 128
-    """Without an archive, states of so many newest blocks stay readable."""
+    """Number of recent block states that stay readable when `archive` is off."""
     checkpoint_blocks: int = 128
-    """After a crash at most about so many blocks are executed again."""
+    """Blocks between checkpoints, and so roughly the number replayed after a crash."""
     memory_bytes: int = 1 << 30
-    """Above it, parts of the state that were not used lately leave the memory."""
+    """The memory budget, above which the least recently used state is evicted."""
     threads: int = 0
-    """For signatures and large tries; 0 stands for one a core."""
+    """Threads for signature recovery and large trie updates; 0 means one per core."""
 
     def is_readable(self, height: int, newest: int) -> bool:
-        """Whether the state after block `height` is still answered for."""
+        """Return whether the state after block `height` can still be queried."""
         return self.archive or newest - height < self.window_blocks

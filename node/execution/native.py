@@ -1,9 +1,8 @@
-"""The native executor: `chandlery_native` (Rust) behind the executor's interface.
+"""Adapts the Rust package `chandlery_native` to the executor interface.
 
-This module only converts types; the work is done in Rust without the interpreter's
-lock. The package is built from `node/execution/rust`; without it, nodes use py-evm.
-Numbers of a call that exceed their field (gas 64 bits, gas price 128) are refused with
-ValueError.
+This module only converts types; the work is done in Rust without the GIL. The package
+is built from `node/execution/rust`, and nodes use py-evm if it is missing. A call whose
+gas exceeds 64 bits or whose gas price exceeds 128 bits is refused with ValueError.
 """
 
 import json
@@ -58,8 +57,8 @@ REWIND_WAIT_S = 10.0
 _REWINDING = threading.Lock()
 """An archive rebuilds one old trie at a time, because each may take 300 MB."""
 
-# A trace has two levels of JSON for each of up to 1,024 calls in one another; Python
-# reads half of that by itself. py-evm lets it go deeper still.
+# A call trace nests two levels of JSON for each of up to 1,024 call frames, which
+# exceeds Python's default recursion limit. py-evm raises the limit further still.
 sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
 
 
@@ -75,9 +74,9 @@ class NativeExecutor:
         genesis: Genesis,
         settings: StateSettings | None = None,
     ) -> None:
-        """Open the state in a directory, or begin it; None keeps it in memory.
+        """Open or create the state in a directory, or in memory if it is None.
 
-        Raises ExecutorFailed: the directory is another chain's, in use, or damaged.
+        Raises ExecutorFailed if the directory is in use, damaged or of another chain.
         """
         chosen = settings or StateSettings()
         try:
@@ -106,38 +105,38 @@ class NativeExecutor:
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """The newest block that would survive a crash now."""
+        """The height and hash of the latest block whose state is on disk."""
         height, digest = self._native.durable
         return height, digest
 
     @property
     def committed(self) -> tuple[int, Hash32]:
-        """(height, digest) of the newest committed block."""
+        """The height and hash of the latest committed block."""
         height, digest = self._native.committed
         return height, digest
 
     @property
     def memory(self) -> tuple[int, int]:
-        """(bytes of the state in memory, pages read from disk so far)."""
+        """The bytes of state in memory and the number of pages loaded from disk."""
         resident_bytes, loads = self._native.memory
         return resident_bytes, loads
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         found = self._native.recover(raws)
-        make = tuple.__new__  # as `TxInfo._make` does, in a third of its time
+        make = tuple.__new__  # three times as fast as `TxInfo._make`
         return [make(TxInfo, item) if len(item) > 3 else _error(item) for item in found]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Gas bounds how long one transaction runs; the time limit ends
-        the block after the transaction that passed it."""
+        """Build a block, stopping after the transaction that exceeds the time limit."""
         asked = _to_build(parent, env, raws, limits)
         return _built(_told(lambda: self._native.build(*asked)))
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """The time is looked at between transactions, and within those
-        that may use more gas than a second takes."""
+        """Execute a block. The time limit is checked between transactions, and within
+        those that have a very high gas limit.
+        """
         try:
             return _executed(self._native.execute(block, time_ms))
         except chandlery_native.Invalid as error:
@@ -150,7 +149,7 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def commit(self, digest: Hash32) -> None:
-        """Raises UnknownState for a block that is not held."""
+        """Commit an executed block. Raises UnknownState for an unknown hash."""
         try:
             self._native.commit(digest)
         except chandlery_native.Unknown as error:
@@ -162,9 +161,12 @@ class NativeExecutor:
         self._native.discard(digest)
 
     def view(self, digest: Hash32) -> "NativeView":
-        """An archive reads old values through its history index. Everything else
-        rewinds the trie, in time proportional to the changes since that block, and may
-        raise StateTooDistant."""
+        """Return a view of a committed block's state.
+
+        An archive node reads old values through its history index. All other reads of
+        old state rewind the trie, in time proportional to the changes since that block,
+        and may raise StateTooDistant.
+        """
         # Dev executors and older builds of the package have no index.
         opener = getattr(self._native, "indexed_view", self._native.view)
         found = self._open_view(opener, digest)
@@ -191,7 +193,7 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def flush(self) -> None:
-        """Make everything committed durable. Raises ExecutorFailed."""
+        """Write all committed state to disk. Raises ExecutorFailed."""
         try:
             self._native.flush()
         except chandlery_native.Broken as error:
@@ -220,23 +222,23 @@ class NativeView(BaseView):
         return Chunk(*_told(lambda: self._with_trie().export(cursor, leaves)))
 
     def balance(self, account: Address) -> int:
-        """In wei."""
+        """Return the account's balance in wei."""
         return int(self._native.balance(account))
 
     def nonce(self, account: Address) -> int:
-        """The next nonce of the account."""
+        """Return the account's next nonce."""
         return int(self._native.nonce(account))
 
     def code(self, account: Address) -> bytes:
-        """Empty when there is none."""
+        """Return the account's code, which may be empty."""
         return bytes(self._native.code(account))
 
     def slot(self, account: Address, slot: int) -> int:
-        """A word of storage."""
+        """Return the value of a storage slot."""
         return int(self._native.slot(account, slot))
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
-        """(nonce, balance) of each."""
+        """Return the nonce and balance of each account."""
         found: list[tuple[int, int]] = self._native.accounts(accounts)
         return found
 
@@ -265,7 +267,8 @@ class NativeView(BaseView):
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
         scratch = self._native.scratch(_env(env))
-        if not hasattr(scratch, "access_list"):  # of an older build of the package
+        # Older builds of the package lack this method.
+        if not hasattr(scratch, "access_list"):
             return super().access_list(call, env, overrides)
         if overrides:
             scratch.edit(native_overrides(overrides))
@@ -277,7 +280,7 @@ class NativeView(BaseView):
     def trace_block(
         self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """Raises TraceError and BlockInvalid."""
+        """Trace a block's transactions. Raises TraceError and BlockInvalid."""
         try:
             texts = self._native.trace_block(block, only, _tracer(tracer))
         except chandlery_native.Usage as error:
@@ -297,19 +300,19 @@ class NativeScratch:
         self._rewound = rewound
 
     def balance(self, account: Address) -> int:
-        """In wei."""
+        """Return the account's balance in wei."""
         return int(self._native.balance(account))
 
     def nonce(self, account: Address) -> int:
-        """The next nonce of the account."""
+        """Return the account's next nonce."""
         return int(self._native.nonce(account))
 
     def code(self, account: Address) -> bytes:
-        """Empty when there is none."""
+        """Return the account's code, which may be empty."""
         return bytes(self._native.code(account))
 
     def slot(self, account: Address, slot: int) -> int:
-        """A word of storage."""
+        """Return the value of a storage slot."""
         return int(self._native.slot(account, slot))
 
     @property
@@ -382,7 +385,7 @@ def _env(env: BlockEnv | Header) -> tuple[Any, ...]:
         env.base_fee_per_gas,
         env.prev_randao,
     )
-    # Builds of the package that know no blobs do for all other chains.
+    # Zero excess blob gas is omitted, so that older builds without blobs keep working.
     return (fields, env.excess_blob_gas) if env.excess_blob_gas else fields
 
 
@@ -394,7 +397,7 @@ def _to_build(
 
 
 def _told(build: Callable[[], T]) -> T:
-    """The result of a native call, with its errors translated."""
+    """Make a native call and convert its exceptions to the executor's."""
     try:
         return build()
     except chandlery_native.Unknown as error:
@@ -455,7 +458,7 @@ def _result(item: tuple[Any, ...]) -> CallResult:
 
 
 def native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
-    """Overrides of accounts as the native package takes them."""
+    """Convert state overrides to the tuples that the native package expects."""
     return [
         (
             at,
@@ -479,7 +482,7 @@ class NativeDevExecutor(NativeExecutor):
     layers."""
 
     def __init__(self, genesis: Genesis, has_gas_cap: bool = True) -> None:
-        """Begin in memory. Raises ExecutorFailed."""
+        """Create the genesis state in memory. Raises ExecutorFailed."""
         encoded = json.dumps({**genesis.to_json(), "txGasCap": has_gas_cap}).encode()
         header = genesis.header.encoded
         try:
@@ -507,8 +510,9 @@ class NativeDevExecutor(NativeExecutor):
         return int(self._native.mark())
 
     def rewind(self, mark: int) -> None:
-        """Free for the newest thousand states; further back the time
-        follows what was changed since."""
+        """Roll back to a snapshot id. This is free for the newest 1,024 states at most;
+        for older ones the time is proportional to the changes since.
+        """
         try:
             self._native.rewind(mark)
         except chandlery_native.Broken as error:
@@ -516,7 +520,7 @@ class NativeDevExecutor(NativeExecutor):
 
     @property
     def held(self) -> tuple[int, int, int]:
-        """How many layers, names of hashes, and codes there are."""
+        """The number of state layers, hash preimages and bytecodes in memory."""
         layers, names, codes = self._native.held
         return layers, names, codes
 
@@ -535,7 +539,7 @@ class NativeDevExecutor(NativeExecutor):
 
 
 class ForkedNativeExecutor(NativeDevExecutor):
-    """The native `ForkedExecutor`: a dev chain's, over the state of another chain."""
+    """The native `ForkedExecutor`, which layers a dev chain over an upstream state."""
 
     def __init__(
         self,
@@ -544,7 +548,7 @@ class ForkedNativeExecutor(NativeDevExecutor):
         number_ahead: int = 0,
         has_gas_cap: bool = True,
     ) -> None:
-        """Begin in memory. Raises ExecutorFailed."""
+        """Create an empty fork state in memory. Raises ExecutorFailed."""
         self.number_ahead = number_ahead
         more = {"number_ahead": number_ahead} if number_ahead else {}
         document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}

@@ -1,12 +1,12 @@
 """The reference executor, in pure Python, based on py-evm.
 
-State lives in `reference.store`, which keeps every node: as an archive every committed
-state stays readable, otherwise those before the window are refused and stay on disk.
-`head` trails the last commit by at most FLUSH_BLOCKS blocks, which the node replays
-after a crash. A block that was built or executed waits as its new trie nodes until it
-is committed or discarded; several may, all on one parent. Transactions are
-decoded and their senders recovered once, whether `recover`, `build` or `execute`
-sees them first. Makes no use of threads; views may be read from any.
+`reference.store` keeps every trie node. On an archive node every committed state stays
+readable; otherwise states older than the window are refused but stay on disk. `head`
+trails the last commit by at most FLUSH_BLOCKS blocks, which the node replays after a
+crash. A built or executed block is held as its new trie nodes until it is committed or
+discarded, and several such blocks can share a parent. Decoded transactions and their
+senders are cached across `recover`, `build` and `execute`. The executor starts no
+threads, and any thread may read its views.
 """
 
 import time
@@ -80,12 +80,13 @@ from chandlery.node.primitives.types import Address, Hash32
 
 CACHED_TRANSACTIONS = 20_000
 MAX_CACHED_BYTES = 4_096
-"""The largest that is cached: anybody may send large ones, which are seldom read
-again."""
+"""Maximum size of a cached transaction. Anyone can send large transactions, and they
+are seldom read again.
+"""
 
 
 class PyEvmExecutor:
-    """The `Executor` on py-evm: the reference, which needs no Rust."""
+    """The reference `Executor`, which runs on py-evm and needs no Rust."""
 
     name = "pyevm"
     newest_fork = Hardfork.OSAKA
@@ -97,7 +98,7 @@ class PyEvmExecutor:
         store: StateStore | None = None,
         settings: StateSettings | None = None,
     ) -> None:
-        """Open the state in a directory, or begin it. Raises ExecutorFailed."""
+        """Open or create the state in a directory. Raises ExecutorFailed."""
         self._settings = settings or StateSettings()
         self._chain_id = genesis.chain_id
         self._continued = genesis.continued
@@ -122,8 +123,9 @@ class PyEvmExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """One transaction may run for `limits.time_ms`, or is refused: a
-        build ends within twice that."""
+        """Build a block. A transaction that runs longer than `limits.time_ms` is
+        rejected, so a build ends within twice that time.
+        """
         head = self._readable(parent.digest)
         built, waiting = self._build(head, parent, env, raws, limits)
         self._keep(waiting)
@@ -137,7 +139,7 @@ class PyEvmExecutor:
         raws: Sequence[bytes],
         limits: BuildLimits,
     ) -> tuple[BuiltBlock, Uncommitted]:
-        """A block on the state of `head`, which is not kept."""
+        """Build a block on the state of `head` without adding it to the pending ones."""
         execution = self._begin_block(head, env)
         included: list[int] = []
         refused: list[tuple[int, TxError]] = []
@@ -152,7 +154,7 @@ class PyEvmExecutor:
                 execution.validate_for_block(admitted)
                 gas = execution.total_gas + admitted.tx.gas_limit
                 fits = gas <= limits.gas and execution.has_room(admitted)
-                # One without room waits for a later block, whose state judges it.
+                # A transaction that does not fit is validated in a later block.
                 if fits and len(raw) <= room:
                     execution.validate(admitted)
                     execution.try_run(raw, admitted, budget_s)
@@ -178,7 +180,7 @@ class PyEvmExecutor:
         if held is not None:
             if (
                 held.block.transactions != decoded.transactions
-            ):  # the digest binds only the header
+            ):  # the block hash covers only the header
                 raise BlockInvalid("the transactions are not those of the header")
             return held.executed
         head = self._readable(header.parent_hash)
@@ -196,7 +198,7 @@ class PyEvmExecutor:
         return executed
 
     def commit(self, digest: Hash32) -> None:
-        """Raises UnknownState for a block that is not held."""
+        """Commit an executed block. Raises UnknownState for an unknown hash."""
         entry = self._pending.get(digest)
         if entry is None:
             self._at(digest)
@@ -211,7 +213,7 @@ class PyEvmExecutor:
         self._pending.clear()
 
     def _add(self, entry: Uncommitted) -> None:
-        """Give the store the state after a block."""
+        """Add a block's state to the store."""
         self._store.add(entry.head, entry.sealed.nodes, dict(entry.sealed.codes))
 
     def discard(self, digest: Hash32) -> None:
@@ -225,8 +227,6 @@ class PyEvmExecutor:
 
     def close(self) -> None:
         self._store.close()
-
-    # -- inside
 
     def _begin(self, genesis: Genesis) -> None:
         sealed = genesis_state(self._store, genesis.alloc)
@@ -244,7 +244,7 @@ class PyEvmExecutor:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
     def _readable(self, digest: Hash32) -> StoredHead:
-        """A committed state within the window. Raises UnknownState."""
+        """Look up a committed state within the window. Raises UnknownState."""
         head = self._at(digest)
         newest = self._store.newest or head
         is_kept = self._settings.is_readable(head.height, newest.height)
@@ -268,8 +268,9 @@ class PyEvmExecutor:
         return admitted
 
     def _admit_to(self, execution: BlockExecution, raw: bytes) -> Admitted:
-        """As `_admit`, by the rules of a block: a later fork may refuse more than the
-        first one did. Raises TransactionError."""
+        """Admit a transaction under a block's hard fork, which may reject more than the
+        genesis fork does. Raises TransactionError.
+        """
         admitted, rules = self._admit(raw), execution.context.rules
         if rules != self._store.rules:
             validate_stateless(admitted.tx, rules)
@@ -302,7 +303,7 @@ class PyEvmExecutor:
     def _keep(self, entry: Uncommitted) -> None:
         newest = self._store.newest
         if newest is not None and entry.head.height <= newest.height:
-            return  # executed again below the head: nothing to commit
+            return  # A block at or below the head cannot be committed again.
         while len(self._pending) >= MAX_PENDING_BLOCKS:
             del self._pending[next(iter(self._pending))]
         self._pending[entry.head.digest] = entry
@@ -311,7 +312,7 @@ class PyEvmExecutor:
 def genesis_state(
     store: StateStore, alloc: Mapping[Address, GenesisAccount]
 ) -> StoreAdditions:
-    """The first state, from nothing."""
+    """Build the genesis state from its allocation."""
     world = WorldState(store, EMPTY_TRIE_ROOT)
     for at, account in alloc.items():
         world.set(at, Account(account.nonce, account.balance))
@@ -354,12 +355,12 @@ def _seal_header(parent: Header, env: BlockEnv, roots: Roots, blob_gas: int) -> 
 
 
 Name = tuple[Address, int | None]
-"""An address, or a slot of it."""
+"""An (address, None) pair for an account, or an (address, slot) pair for a slot."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Layer:
-    """A state, and what its making added to the store."""
+    """A state, and the nodes, bytecodes and names that it added to the store."""
 
     head: StoredHead
     nodes: tuple[bytes, ...]
@@ -368,12 +369,12 @@ class _Layer:
 
 
 class MemoryStore(StateStore):
-    """The store of a dev chain, without a disk.
+    """The in-memory store of a dev chain.
 
-    Every commit and edit is a layer that records the nodes, codes and names it added.
-    Rolling back removes layers, so that snapshots are free and thousands of resets
-    leave nothing behind. Addresses and slots are stored by name too, because the trie
-    only contains their hashes, and dumps need them.
+    Every commit and edit is a layer that records the nodes, bytecodes and names that it
+    added. A rollback removes layers, so snapshots are free and resets leak no memory.
+    The names are plain addresses and slot numbers, which dumps need because the trie
+    only contains their hashes.
     """
 
     def __init__(self) -> None:
@@ -386,7 +387,7 @@ class MemoryStore(StateStore):
 
     @property
     def durable(self) -> StoredHead | None:
-        """The newest head: nothing outlives the process, nothing is behind."""
+        """The same as `newest`, because this store has no disk to lag behind."""
         return self.newest
 
     @property
@@ -395,32 +396,32 @@ class MemoryStore(StateStore):
         return self._layers[-1].head if self._layers else None
 
     def node(self, digest: bytes) -> Node:
-        """The node of a hash. Raises UnknownState for one that was undone."""
+        """Return a trie node by hash. Raises UnknownState if it was rolled back."""
         try:
             return self._all_nodes[digest]
         except KeyError:
             raise UnknownState("the state was reverted meanwhile") from None
 
     def code(self, digest: bytes) -> bytes:
-        """The code of a hash. Raises KeyError."""
+        """Return bytecode by its hash. Raises KeyError."""
         return b"" if digest == EMPTY_CODE_HASH else self._all_codes[digest]
 
     def at_digest(self, digest: Hash32) -> StoredHead:
-        """The head of a committed block. Raises KeyError."""
+        """Return the record of a committed block by hash. Raises KeyError."""
         return self._heads[self._heights[digest]]
 
     def digest_at(self, height: int) -> Hash32:
-        """The block hash at a height. Raises KeyError."""
+        """Return the block hash at a height. Raises KeyError."""
         return self._heads[height].digest
 
     def rules_at(self, root: Hash32, height: int) -> Rules:
-        """The genesis' rules: a dev chain keeps its hard fork."""
+        """Return the genesis rules, since a dev chain never changes its hard fork."""
         return self.rules
 
     def add(
         self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
     ) -> None:
-        """Commit a block's, or an edit's, new nodes and code."""
+        """Commit the new trie nodes and bytecode of a block or an edit."""
         self.add_named(head, nodes, codes, iter(()))
 
     def add_named(
@@ -430,7 +431,7 @@ class MemoryStore(StateStore):
         codes: Mapping[bytes, bytes],
         names: Iterator[Name],
     ) -> None:
-        """The same, with the addresses and slots that changed."""
+        """Commit like `add`, and also record the changed addresses and slots."""
         layer = _Layer(
             head,
             tuple(at for at in nodes if at not in self._all_nodes),
@@ -453,17 +454,17 @@ class MemoryStore(StateStore):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """How many layers, names, codes and nodes there are."""
+        """The number of layers, names, bytecodes and trie nodes in memory."""
         parts = (self._layers, self.names, self._all_codes, self._all_nodes)
         layers, names, codes, nodes = map(len, parts)
         return layers, names, codes, nodes
 
     def depth(self) -> int:
-        """How many layers there are."""
+        """Return the number of layers."""
         return len(self._layers)
 
     def cut(self, depth: int) -> None:
-        """Take off all layers but the first `depth`."""
+        """Remove all layers except the first `depth`."""
         if not 0 < depth <= len(self._layers):
             raise ExecutorFailed(f"no state {depth} to go back to")
         for layer in reversed(self._layers[depth:]):
@@ -481,14 +482,14 @@ class MemoryStore(StateStore):
         self._heights[newest.digest] = newest.height
 
     def flush(self) -> None:
-        """Nothing to write."""
+        """Do nothing, because this store has no disk."""
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because this store has no open files."""
 
 
 class ForkedStore(MemoryStore):
-    """The same over another chain's state."""
+    """An in-memory store that is layered over an upstream chain's state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -502,19 +503,19 @@ class ForkedStore(MemoryStore):
         return self.world(root).find(at)
 
     def code(self, digest: bytes) -> bytes:
-        """The code of a hash. Raises KeyError."""
+        """Return local or upstream bytecode by its hash. Raises KeyError."""
         found = self.remote.codes.get(digest)
         return super().code(digest) if found is None else found
 
     def digest_at(self, height: int) -> Hash32:
-        """The block hash at a height. Raises KeyError."""
+        """Return the local or upstream block hash at a height. Raises KeyError."""
         if height < min(self._heads):
             return Hash32(self.remote.digest(height))
         return super().digest_at(height)
 
 
 class PyEvmDevExecutor(PyEvmExecutor):
-    """The `DevExecutor` on py-evm: its states are in memory, and can be edited."""
+    """The py-evm `DevExecutor`, whose states are in memory and can be edited."""
 
     can_skip = True
 
@@ -555,7 +556,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """How many layers, names, codes and nodes there are."""
+        """The number of layers, names, bytecodes and trie nodes in memory."""
         return self._memory.held
 
     def dump(self) -> dict[Address, GenesisAccount]:
@@ -580,8 +581,6 @@ class PyEvmDevExecutor(PyEvmExecutor):
     def set_chain_id(self, chain_id: int) -> None:
         self._chain_id = chain_id
         self._admitted.clear()
-
-    # -- inside
 
     def _add(self, entry: Uncommitted) -> None:
         sealed, names = entry.sealed, _changed(entry.world)
@@ -618,7 +617,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
 
 class ForkedPyEvmExecutor(PyEvmDevExecutor):
-    """The `ForkedExecutor` on py-evm: a dev chain's, over the state of another."""
+    """The py-evm `ForkedExecutor`, which layers a dev chain over an upstream state."""
 
     def __init__(
         self,
@@ -645,7 +644,7 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
 
 
 def _changed(world: WorldState) -> Iterator[Name]:
-    """The accounts and slots that differ from the state below."""
+    """Yield the accounts and slots that differ from the world's base state."""
     for at, account in world.accounts.items():
         if account != world.base.get(at):
             yield at, None

@@ -1,7 +1,7 @@
 """Selects an executor: native if installed, otherwise py-evm.
 
 Each is imported only when selected, so that neither needs the other's dependencies.
-What the native package does besides executing is here as well.
+This module also exposes the native package's helper functions.
 """
 
 import logging
@@ -24,7 +24,7 @@ KINDS = ("auto", "native", "pyevm")
 NATIVE_DISTRIBUTION = "chandlery_native"
 DAMAGE = (
     *("corrupted", "malformed", "not a database", "not a redb database"),
-    "failed to fill whole buffer",  # the file ends too soon
+    "failed to fill whole buffer",  # the file is truncated
 )
 
 OWN_NUMBER = (
@@ -36,7 +36,7 @@ log = logging.getLogger("chandlery")
 
 
 class ExecutorUnavailable(Exception):
-    """The executor that was asked for is not installed; says how to get it."""
+    """The requested executor is not installed; the message says how to get it."""
 
     exit_code = 2
 
@@ -48,10 +48,10 @@ def open_executor(
     verify_with: str = "",
     settings: StateSettings | None = None,
 ) -> Executor:
-    """Open the state in a directory of its own for each kind.
+    """Open an executor whose state is in a subdirectory named after its kind.
 
-    `kind` is one of KINDS, `verify_with` empty or a kind that runs beside it. Raises
-    ExecutorUnavailable and ExecutorFailed.
+    `kind` is one of KINDS. `verify_with` optionally names a second kind that checks
+    every result. Raises ExecutorUnavailable and ExecutorFailed.
     """
     chosen = choose(kind)
     settings = settings or StateSettings()
@@ -71,8 +71,9 @@ def open_executor(
 
 
 def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
-    """Start a state that `open_executor` then finds in the same directory. Raises
-    ExecutorUnavailable and ExecutorFailed."""
+    """Return an importer for a state that `open_executor` can later open from the same
+    directory. Raises ExecutorUnavailable and ExecutorFailed.
+    """
     chosen = choose(kind)
     if chosen == "native":
         from chandlery.node.execution.native import NativeImporter
@@ -86,8 +87,9 @@ def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
 def open_dev_executor(
     kind: str, genesis: Genesis, has_gas_cap: bool = True
 ) -> DevExecutor:
-    """An in-memory executor for a dev chain; `has_gas_cap` says whether EIP-7825
-    applies from osaka on. Raises ExecutorUnavailable."""
+    """Return an in-memory executor for a dev chain. `has_gas_cap` sets whether EIP-7825
+    applies from Osaka on. Raises ExecutorUnavailable.
+    """
     if choose(kind) == "native":
         from chandlery.node.execution.native import NativeDevExecutor
 
@@ -105,9 +107,11 @@ def open_forked_executor(
     number_ahead: int = 0,
     has_gas_cap: bool = True,
 ) -> ForkedExecutor:
-    """The same for a fork. `genesis` gives the rules; `first` stands in for the block
-    that was forked, with its hash. `number_ahead` is that of ForkedExecutor. Raises
-    ExecutorUnavailable."""
+    """Return an in-memory executor for a fork of another chain.
+
+    `genesis` supplies the rules, and `first` represents the forked block and has its
+    hash. For `number_ahead`, see ForkedExecutor. Raises ExecutorUnavailable.
+    """
     if number_ahead and choose(kind) == "native" and _counts_own_blocks():
         if kind == "auto":
             kind = "pyevm"
@@ -127,7 +131,7 @@ def open_forked_executor(
 
 
 def choose(kind: str) -> str:
-    """The kind that "auto" stands for here. Raises ExecutorUnavailable."""
+    """Resolve "auto" and check that the kind is usable. Raises ExecutorUnavailable."""
     if kind not in KINDS:
         raise ExecutorUnavailable(
             f"unknown executor {kind!r}: choose one of {', '.join(KINDS)}"
@@ -153,14 +157,14 @@ def choose(kind: str) -> str:
 
 
 def _is_outdated() -> bool:
-    """Whether the native executor is of a build from before this version's needs."""
+    """Return whether the installed native executor is too old for this release."""
     import chandlery_native
 
     return not hasattr(chandlery_native, "Scratch")
 
 
 def _counts_own_blocks() -> bool:
-    """Whether the native executor is of a build that knows no `number_ahead`."""
+    """Return whether the installed native executor lacks `number_ahead` support."""
     import chandlery_native
 
     takes = chandlery_native.DevExecutor.__text_signature__ or ""
@@ -168,7 +172,7 @@ def _counts_own_blocks() -> bool:
 
 
 def slowness(kind: str) -> str:
-    """What to tell whoever left the choice to us and has the slow one; else empty."""
+    """Return a hint about speed if "auto" selected py-evm, and "" otherwise."""
     if kind != "auto" or choose(kind) == "native":
         return ""
     return f"plain Python; for one many times faster, {how_to_get_native()}"
@@ -177,7 +181,7 @@ def slowness(kind: str) -> str:
 def _open(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
-    """Open a state; a damaged one is put aside and computed again from the blocks."""
+    """Open a state. A damaged one is renamed, and the node rebuilds it from blocks."""
     try:
         return _open_as_it_is(kind, directory, genesis, settings)
     except BaseException as error:
@@ -197,8 +201,9 @@ def _open(
 
 
 def _is_damage(error: BaseException) -> bool:
-    """What a store says of its file's content, as opposed to its disk. The native one
-    may also meet a page that it holds impossible, which is a panic in Rust."""
+    """Return whether an error means a corrupt state file rather than a disk failure. In
+    the native executor, a corrupt page can also cause a Rust panic.
+    """
     if type(error).__name__ == "PanicException":
         return True
     said = str(error).lower()
@@ -234,8 +239,9 @@ def select_crypto(wanted: str) -> None:
 
 
 def cpu_s() -> dict[str, float]:
-    """CPU seconds of all threads of the native package since the process began:
-    recover, execute, roots, commit, checkpoint; empty where it is not loaded."""
+    """Return the native package's CPU seconds per phase (recover, execute, roots,
+    commit, checkpoint) over all threads, or {} if the package is not loaded.
+    """
     native = sys.modules.get("chandlery_native")
     if native is None:
         return {}
@@ -243,7 +249,7 @@ def cpu_s() -> dict[str, float]:
 
 
 def list_root(items: Sequence[bytes]) -> Hash32:
-    """The root of a block's transactions or receipts, natively if that is loaded."""
+    """Return the trie root of transactions or receipts, using Rust if it is loaded."""
     native = sys.modules.get("chandlery_native")
     return Hash32(getattr(native, "list_root", trie.list_root)(items))
 
@@ -251,15 +257,15 @@ def list_root(items: Sequence[bytes]) -> Hash32:
 def encoded_receipts(
     block: Block, receipts: Sequence[bytes], senders: Sequence[Address]
 ) -> bytes | None:
-    """A JSON list, as `eth_getBlockReceipts` answers; None without the native package,
-    and for a block with blobs: then callers use `node.rpc.formats`.
+    """Encode a block's receipts as the JSON result of `eth_getBlockReceipts`.
 
-    Clients ask for the receipts of every block, and encoding them in Python costs as
-    much as executing the orders. Runs without the interpreter's lock. Raises ValueError
-    for what no block holds.
+    Clients request the receipts of every block, and encoding them in Python costs as
+    much as executing the orders, so this runs in Rust without the GIL. It returns None
+    without the native package or for a block with blobs; callers then use
+    `node.rpc.formats`. Raises ValueError for malformed input.
     """
     native = sys.modules.get("chandlery_native")
-    if not hasattr(native, "receipts_json"):  # not installed, or an earlier one
+    if not hasattr(native, "receipts_json"):  # not installed, or an older build
         return None
     header = block.header
     if header.blob_gas_used:

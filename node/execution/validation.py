@@ -1,11 +1,11 @@
 """Validates transactions before execution, for both executors.
 
-One place for both executors, because py-evm misses EIP-3607, the EIP-7623 floor and
-priority fees above the maximum. The order of the checks is part of the contract: with
-several faults both executors name the same one.
+These checks replace py-evm's, which miss EIP-3607, the EIP-7623 floor and priority fees
+above the maximum. The native executor runs the same checks in the same order, so both
+report the same error for a transaction that has several.
 
-1. Form: size, envelope, canonical RLP, field widths (nonce, gas limit and chain id of
-   64 bits, fees of 128, all else of 256), a recipient where EIP-4844 or 7702 wants one.
+1. Encoding: size, envelope, canonical RLP, field widths (nonce, gas limit and chain id of
+   64 bits, fees of 128, all else of 256), a recipient where EIP-4844 or 7702 needs one.
 2. Without state: chain id, form of the signature, blobs, authorizations present, nonce,
    fees, initcode size, overflow, intrinsic gas, floor gas, then the sender.
 3. With state: gas limit and base fee of the block, code at the sender, nonce, funds.
@@ -57,7 +57,7 @@ GAS_ACCESS_SLOT = 1_900
 GAS_AUTHORIZATION = 25_000
 
 BLOB_VERSION = 1
-"""First byte of a blob's hash: it is that of a KZG commitment."""
+"""The version byte that starts a blob's hash and denotes a KZG commitment."""
 
 DELEGATION_PREFIX = b"\xef\x01\x00"
 DELEGATION_BYTES = 23
@@ -68,11 +68,12 @@ PRAGUE = Rules()
 TRANSIENT_KINDS = frozenset(
     {ErrorKind.NONCE_TOO_HIGH, ErrorKind.FEE_TOO_LOW, ErrorKind.BLOB_FEE_TOO_LOW}
 )
-"""Faults that time may mend: `build` passes over them without refusing."""
+"""Errors that may resolve later, so `build` skips the transaction without rejecting it.
+"""
 
 
 class TransactionError(ValueError):
-    """A transaction breaks a rule; `kind` is what the network calls it."""
+    """A transaction is invalid; `kind` classifies the error."""
 
     def __init__(self, kind: ErrorKind, message: str) -> None:
         super().__init__(message)
@@ -81,16 +82,16 @@ class TransactionError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """A transaction whose form is right, and who sent it; recovered only once."""
+    """A transaction that passed the stateless checks, with its recovered sender."""
 
     tx: Transaction
     sender: Address
     is_impersonated: bool = False
-    """From an impersonated account of a dev chain, which may be a contract."""
+    """Whether a dev chain impersonates the sender, which may then be a contract."""
 
     @property
     def info(self) -> TxInfo:
-        """What the pool keeps of it."""
+        """The summary of this transaction that the pool stores."""
         tx = self.tx
         return TxInfo(
             hash=tx.hash,
@@ -106,7 +107,7 @@ class Admitted:
 def admit(
     raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: Rules = PRAGUE
 ) -> Admitted:
-    """Decode, check what needs no state, recover who sent. Raises TransactionError."""
+    """Decode and check a transaction and recover its sender. Raises TransactionError."""
     tx = _decode(raw, rules.has_blobs)
     _validate_signature(tx, chain_id, allow_unprotected)
     validate_stateless(tx, rules)
@@ -114,7 +115,7 @@ def admit(
 
 
 def validate_stateless(tx: Transaction, rules: Rules = PRAGUE) -> None:
-    """The rules beyond the signature. Raises TransactionError."""
+    """Run the stateless checks other than the signature's. Raises TransactionError."""
     if tx.type == SET_CODE and rules.fork < Hardfork.PRAGUE:
         raise TransactionError(
             ErrorKind.UNSUPPORTED_TYPE,
@@ -168,7 +169,7 @@ def _validate_blobs(tx: Transaction, rules: Rules) -> None:
 
 
 def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
-    """Why no transaction can have these blobs, in geth's words; empty if one can."""
+    """Return geth's error message for an invalid list of blobs, or "" if it is valid."""
     count, most = len(hashes), rules.max_blobs_at_once
     if not count:
         return "blob transaction missing blob hashes"
@@ -183,7 +184,7 @@ def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
 def validate_for_block(
     tx: Transaction, base_fee: int, gas_limit: int, blob_base_fee: int = 1
 ) -> None:
-    """The rules that need the block but not the state. Raises TransactionError."""
+    """Check the rules that need the block but not the state. Raises TransactionError."""
     if tx.gas_limit > gas_limit:
         raise TransactionError(
             ErrorKind.GAS_LIMIT,
@@ -208,8 +209,9 @@ def validate_stateful(
     gas_limit: int,
     blob_base_fee: int = 1,
 ) -> None:
-    """The rules of the block, and those that need the sender's (nonce, balance, code).
-    Raises TransactionError."""
+    """Check a transaction against the block and the sender's (nonce, balance, code).
+    Raises TransactionError.
+    """
     validate_for_block(tx, base_fee, gas_limit, blob_base_fee)
     nonce, balance, code = account
     if code and not is_delegation(code):
@@ -232,7 +234,7 @@ def validate_stateful(
 
 
 def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
-    """Gas a transaction costs before it runs, initcode words included."""
+    """Return the gas charged before a transaction runs, including initcode costs."""
     gas = GAS_TRANSACTION + GAS_TOKEN * _tokens(tx.data)
     if not tx.to:
         gas += GAS_CREATE
@@ -244,7 +246,7 @@ def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE.fork) -> int:
 
 
 def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
-    """The least gas a transaction with this data pays (EIP-7623)."""
+    """Return the minimum gas that a transaction with this data pays (EIP-7623)."""
     return (
         0
         if fork < Hardfork.PRAGUE
@@ -253,17 +255,17 @@ def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
 
 
 def is_delegation(code: bytes) -> bool:
-    """Whether the code is an EIP-7702 delegation, which may send transactions."""
+    """Return whether code is an EIP-7702 delegation, whose account may still send."""
     return len(code) == DELEGATION_BYTES and code.startswith(DELEGATION_PREFIX)
 
 
 def max_cost(tx: Transaction) -> int:
-    """What the sender must own, in wei."""
+    """Return the balance in wei that the sender needs for this transaction."""
     return tx.value + tx.gas_limit * tx.max_fee + tx.blob_gas * tx.blob_fee
 
 
 def error_of(raw: bytes, error: TransactionError) -> TxError:
-    """The refusal of a raw transaction."""
+    """Convert a validation error to the `TxError` for a raw transaction."""
     return TxError(keccak256(raw), error.kind, str(error))
 
 

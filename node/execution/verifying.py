@@ -1,9 +1,9 @@
 """Runs two executors side by side, and halts the node on the first difference.
 
-The first one answers; the second executes every block again, including own ones, and
-decodes every transaction again. Views are those of the first. After a crash the two may
-be at different heights: `head` is the lower one, and during replay, a block that one of
-them has committed is executed only by the other.
+Results and views come from the first executor. The second re-executes every block,
+including those that this node built, and decodes every transaction again. After a crash
+the two may be at different heights: `head` is the lower one, and during replay a block
+that one of them has committed is executed only by the other.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Hash32
 
 VERIFYING_FACTOR = 2
-"""How much longer than a build its verification may take."""
+"""Verifying a built block may take this multiple of the build's time limit."""
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class ExecutorsDisagree(ExecutorFailed):
 
 
 class VerifyingExecutor:
-    """An `Executor` that answers by the first of two, and checks it by the second."""
+    """An `Executor` that checks one executor's results against another's."""
 
     def __init__(self, first: Executor, second: Executor) -> None:
         self._first = first
@@ -54,7 +54,7 @@ class VerifyingExecutor:
         return min(self._first.head, self._second.head)
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        """Raises ExecutorsDisagree."""
+        """Check transactions with both executors. Raises ExecutorsDisagree."""
         answers = self._first.recover(raws)
         others = self._second.recover(raws)
         for raw, ours, theirs in zip(raws, answers, others, strict=True):
@@ -65,8 +65,11 @@ class VerifyingExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Raises ExecutorsDisagree, and ExecutionTimeout for a block that
-        takes the second one much longer than a build may: offer it less."""
+        """Build a block with the first executor and verify it with the second.
+
+        Raises ExecutorsDisagree, or ExecutionTimeout if verification is too slow, in
+        which case the caller should retry with fewer transactions.
+        """
         built = self._first.build(parent, env, raws, limits)
         time_ms = VERIFYING_FACTOR * limits.time_ms
         theirs = _outcome(lambda: self._second.execute(built.block, time_ms))
@@ -74,7 +77,7 @@ class VerifyingExecutor:
         return built
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Each executor has the whole time. Raises ExecutorsDisagree."""
+        """Execute a block with both, giving each `time_ms`. Raises ExecutorsDisagree."""
         number = _number_of(block)
         if number <= self._heights[0]:
             return self._second.execute(block, time_ms)
@@ -95,11 +98,11 @@ class VerifyingExecutor:
         self._second.discard(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        """The first executor's view."""
+        """Return the first executor's view."""
         return self._first.view(digest)
 
     def close(self) -> None:
-        """Close both."""
+        """Close both executors."""
         self._first.close()
         self._second.close()
 
@@ -138,7 +141,7 @@ def _without_message(answer: TxInfo | TxError) -> object:
 
 
 def _difference(ours: Executed, theirs: Executed) -> tuple[str, str]:
-    """The first field that differs, as each has it."""
+    """Describe the first field that differs, once for each executor."""
     for item in fields(Executed):
         a, b = getattr(ours, item.name), getattr(theirs, item.name)
         if a == b:

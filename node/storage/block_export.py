@@ -1,4 +1,4 @@
-"""Reads a block log for a snapshot, also while a node in another process writes it."""
+"""Reads a block log for a snapshot, even while a running node writes to it."""
 
 import zlib
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ RECORDS = "SELECT header, block, certificate, receipts FROM blocks WHERE height"
 
 
 class BlockExport:
-    """One read transaction: blocks that are pruned meanwhile stay visible to it."""
+    """A read transaction on the block log, which still sees blocks pruned meanwhile."""
 
     def __init__(self, path: Path, connection: Connection, genesis: Genesis) -> None:
         self._path = path
@@ -46,13 +46,14 @@ class BlockExport:
         self._first: bytes = first[0] if first else b""
 
     def has(self, height: int, digest: Hash32) -> bool:
-        """Whether the log has this block."""
+        """Return whether the log contains this block."""
         query = "SELECT 1 FROM blocks WHERE height = ? AND digest = ?"
         return bool(self._connection.execute(query, (height, digest)).fetchall())
 
     def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
-        """The blocks from `first` to `last`, preceded by those that link them to the
-        genesis: block 1 and the changes of the validator set."""
+        """Yield the blocks from `first` to `last`, preceded by those that link them to
+        the genesis: block 1 and the blocks that changed the validator set.
+        """
         continued = [record.height for record in self._genesis.continued]
         links = {1, *continued, *set_changes(self._digest_after, first)}
         for height in sorted(links):
@@ -61,7 +62,7 @@ class BlockExport:
         yield from self.between(first, last)
 
     def between(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
-        """The stored blocks in a range, about a megabyte at a time."""
+        """Yield the stored blocks in a range, in batches of about a megabyte."""
         batch: list[BlockRecord] = []
         size = 0
         query = f"{RECORDS} BETWEEN ? AND ? ORDER BY height"

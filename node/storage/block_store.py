@@ -37,16 +37,16 @@ BUSY_TIMEOUT_S = 5.0
 
 
 class FileDamaged(StorageFailed):
-    """The content of a file is wrong, as opposed to a failure of the disk."""
+    """A file's content is corrupt, as opposed to the disk having failed."""
 
 
 def connect(path: Path, synchronous: str) -> sqlite3.Connection:
-    """Open a database in WAL mode; `synchronous` is FULL where a commit is a promise.
-    May be used from several threads (SQLite serializes), writes by one at a time.
+    """Open a database in WAL mode. Use `synchronous` FULL if commits must be durable.
 
-    A full disk is distinguished from other failures: the transaction was rolled back,
-    and the caller can retry once there is space. After any other write error it is
-    unknown what reached the disk, so nothing is retried.
+    Several threads may use the connection, but only one may write at a time. A full
+    disk is distinguished from other failures: the transaction was rolled back, and the
+    caller can retry once there is space. After any other write error it is unknown what
+    reached the disk, so nothing is retried.
     """
     with translated(path), ExitStack() as opened:
         connection = sqlite3.connect(
@@ -58,23 +58,26 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
         opened.enter_context(closing(connection))
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA synchronous = {synchronous}")
-        # Debian's build writes zeros over each body that is deleted; none is secret.
+        # Debian's build overwrites deleted rows with zeros, which public data does not
+        # need.
         connection.execute("PRAGMA secure_delete = OFF")
         opened.pop_all()
         return connection
 
 
 class Reader:
-    """Reads from any thread, one statement at a time per connection.
+    """Runs queries from any thread, one statement at a time per connection.
 
-    Statements that overlap share the oldest one's view of the file: a block that was
-    stored meanwhile would not be found. Source: sqlite.org/isolation.html. The thread
-    that opens the reader, which runs the event loop, has its own connection, so that it
-    never waits for another thread's long read.
+    Overlapping statements on a connection share the oldest one's snapshot and would
+    miss a block stored meanwhile (sqlite.org/isolation.html). The thread that opens the
+    reader runs the event loop and has its own connection, so it never waits for another
+    thread's long read.
     """
 
     def __init__(self, path: Path, synchronous: str) -> None:
-        """`synchronous` as the writer's: whoever closes last writes the log back."""
+        """Open the file. `synchronous` must match the writer's setting, because the
+        last connection to close checkpoints the WAL.
+        """
         self._path = path
         self._owner = get_ident()
         with ExitStack() as opened:
@@ -85,21 +88,22 @@ class Reader:
             opened.pop_all()
 
     def rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
-        """All that the query finds. Raises StorageFailed."""
+        """Return all rows of a query. Raises StorageFailed."""
         connection, lock = self._own if get_ident() == self._owner else self._shared
         with translated(self._path), lock:
             return connection.execute(query, arguments).fetchall()
 
     def close(self) -> None:
-        """Close the connections, after the statements in progress."""
+        """Close the connections once their current statements have finished."""
         for connection, lock in (self._own, self._shared):
             with lock:
                 connection.close()
 
 
 def check_length(connection: sqlite3.Connection, path: Path) -> None:
-    """Raises StorageFailed for a file that was cut, which SQLite notices only where it
-    reads."""
+    """Raise StorageFailed if the file is truncated. SQLite would only notice that when
+    it reads a missing page.
+    """
     with translated(path):
         is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
@@ -110,7 +114,7 @@ def check_length(connection: sqlite3.Connection, path: Path) -> None:
 
 @contextmanager
 def transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
-    """All or nothing; rolled back on any error. Raises StorageFailed, DiskFull."""
+    """Run a transaction, rolling back on any error. Raises StorageFailed, DiskFull."""
     with translated(path):
         connection.execute("BEGIN IMMEDIATE")
         try:
@@ -141,12 +145,12 @@ def translated(path: Path) -> Iterator[None]:
 
 
 def damaged(path: Path, error: object) -> StorageFailed:
-    """The error for a file of `blocks/` whose content is wrong."""
+    """Return the error for a corrupt file in `blocks/`."""
     return FileDamaged(f"{path} is damaged ({error}); {remedy(path)}")
 
 
 def remedy(path: Path) -> str:
-    """What to do without a file of `blocks/`."""
+    """Return advice on how to recover from the loss of a file in `blocks/`."""
     node = quote(str(path.parent.parent))
     return (
         f"`chandlery recover {node} --blocks` lets the node join again with an empty "
@@ -157,7 +161,9 @@ def remedy(path: Path) -> str:
 SCHEMA_VERSION = 1
 MAX_STAGED_BLOCKS = 256
 REMOVED_AT_ONCE = 2_000
-"""Rows of earlier heights; releases before kept one for each block."""
+"""Maximum number of old `blooms` rows deleted per flush. Earlier releases stored one
+row per block.
+"""
 INDEX_SCHEMA = """
 -- Only its newest height is of use: how far the index reaches.
 CREATE TABLE blooms (height INTEGER PRIMARY KEY, bloom BLOB NOT NULL);
@@ -174,8 +180,10 @@ places (height, before, count, at) AS (
 INSERT OR IGNORE INTO transactions
 SELECT substr(?, 32 * (before + at) + 1, 32), height, at FROM places ORDER BY 1, 2, 3
 """
-"""Takes the hashes of all blocks, joined. One statement, since after each its thread
-waits for the interpreter's lock; sorted, so that no page is written twice."""
+"""Indexes the concatenated transaction hashes of several blocks. It is one statement
+because each statement has to reacquire the GIL, and it sorts the rows so that no page
+is written twice.
+"""
 
 
 class TransactionIndex:
@@ -183,8 +191,8 @@ class TransactionIndex:
 
     It is a second SQLite file with synchronous=NORMAL: a crash of the machine may lose
     its newest commits, and the node then indexes those blocks again on start. Staged
-    blocks are found in memory at once, so that a block can be announced before its
-    index is written, in bulk and in the background.
+    blocks can be looked up in memory immediately, so a block can be announced before
+    its index entries are written in a background batch.
     """
 
     def __init__(self, path: Path) -> None:
@@ -203,7 +211,7 @@ class TransactionIndex:
             self._open()
 
     def stage(self, header: Header, hashes: tuple[Hash32, ...]) -> None:
-        """Add a block's transactions; the caller flushes soon."""
+        """Index a block's transactions in memory until the next `flush`."""
         height = header.number
         with self._lock:
             if len(self._staged) >= MAX_STAGED_BLOCKS:
@@ -216,7 +224,7 @@ class TransactionIndex:
             self._locations.update(zip(hashes, places, strict=True))
 
     def flush(self) -> None:
-        """Write what is staged. Raises StorageFailed, DiskFull."""
+        """Write the staged blocks to disk. Raises StorageFailed, DiskFull."""
         with self._lock:
             staged = sorted(self._staged.items())
         if not staged:
@@ -245,7 +253,7 @@ class TransactionIndex:
         return len(self._staged)
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        """(height, position) of a final transaction."""
+        """Return the block height and index of a finalized transaction, if known."""
         with self._lock:
             found = self._locations.get(transaction_hash)
         if found is not None:
@@ -279,7 +287,7 @@ class TransactionIndex:
         with translated(self._path), ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
             check_length(self._writer, self._path)
-            self._writer.execute("PRAGMA temp_store = MEMORY")  # to sort in
+            self._writer.execute("PRAGMA temp_store = MEMORY")  # sort in memory
             if self._writer.execute("PRAGMA user_version").fetchone()[0] == 0:
                 self._writer.executescript(INDEX_SCHEMA)
                 self._writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
@@ -293,23 +301,23 @@ class TransactionIndex:
 
 
 PACKED = b"\x01"
-"""Before a compressed header; the list that a plain one is begins with 0xf9."""
+"""The prefix of a compressed header. An uncompressed header starts with 0xf9."""
 LEVEL = 9
 WINDOW_BITS = -11
-"""Two headers fit into 2 KiB; negative: without zlib's own checksum."""
+"""A 2 KiB window, which fits two headers. The negative sign omits zlib's checksum."""
 MEMORY_LEVEL = 4
 
 
 def pack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
-    """(header, block) as stored, without what is in the store already; `first` is the
-    first block's header, empty before.
+    """Return the stored form of a header and its block.
 
         stored = pack(header, block, first)     # two columns of a row
         header, block = unpack(*stored, first)  # the encodings, byte for byte
 
-    Headers are compressed against that of the chain's first block: what is left of an
-    empty block's 640 bytes are its hashes, 142 bytes. The block is stored without its
-    header. The first block itself, and all rows of layout 1, have both as they are.
+    `first` is the header of block 1, or empty if that is not stored yet. It serves as
+    the compression dictionary, which shrinks an empty block's 640 bytes to 142, mostly
+    hashes. The block is stored without its header. Block 1 itself and all rows of
+    layout 1 are stored unchanged.
     """
     rest = block.partition(header)[2]
     if not first or rlp.encode_list((header, rest)) != block:
@@ -321,14 +329,14 @@ def pack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
 
 
 def unpack_header(stored: bytes, first: bytes) -> bytes:
-    """The header's encoding. Raises zlib.error."""
+    """Return a header's RLP from its stored form. Raises zlib.error."""
     if stored[:1] != PACKED:
         return stored
     return zlib.decompressobj(WINDOW_BITS, first).decompress(stored[1:])
 
 
 def unpack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
-    """(header, block) from what is stored. Raises zlib.error."""
+    """Return the RLP of a header and its block from storage. Raises zlib.error."""
     if header[:1] != PACKED:
         return header, block
     whole = unpack_header(header, first)
@@ -336,7 +344,7 @@ def unpack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
 
 
 def unpack_receipts(stored: bytes) -> tuple[bytes, ...]:
-    """A block's receipts from what is stored. Raises zlib.error and RlpError."""
+    """Decode a block's stored receipts. Raises zlib.error and RlpError."""
     items = rlp.to_list(rlp.decode(zlib.decompress(stored))) if stored else ()
     return tuple(rlp.to_bytes(item) for item in items)
 
@@ -346,7 +354,7 @@ LOOKUPS_FILE = "index.db"
 IDENTITY_BYTES = 16
 MAX_EVIDENCE = 1_000
 CACHED_RECEIPTS = 16
-"""Blocks whose receipts are kept decoded."""
+"""Number of blocks whose decoded receipts are cached."""
 # Receipts are mostly zero bytes (blooms): a fast level shrinks them about tenfold.
 # ISA-L writes zlib's format, in a fifth of zlib's time.
 RECEIPTS_COMPRESSION = 1
@@ -372,7 +380,9 @@ DROP_BODIES = """
 CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
 BEGIN DELETE FROM bodies WHERE height <= new.height; END
 """
-"""Of the writer's connection, not of the file. Most blocks are then one statement."""
+"""A temporary trigger on the writer's connection that deletes obsolete prepared blocks,
+so that appending a block usually takes a single statement.
+"""
 HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
@@ -398,7 +408,7 @@ class SqliteBlockStore:
             self.genesis_hash = Hash32(self._meta("genesis"))
             self.oldest = self._height_in_meta("oldest")
             self.deleted_below = self._height_in_meta("deleted_below")
-            """Pruning has yet to delete the blocks from here up to `oldest`."""
+            """Blocks from this height up to `oldest` are pruned but not yet deleted."""
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
             self._lookups = opened.enter_context(closing(lookups))
             # Clients request the receipts of a block one by one.
@@ -408,11 +418,11 @@ class SqliteBlockStore:
             self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
             held = self._reader.rows("SELECT digest, height FROM bodies")
             self._bodies: dict[bytes, int] = dict(held)
-            """Heights of the prepared blocks that are held, by digest."""
+            """The height of each stored prepared block, keyed by block hash."""
             self.signers = self._read_signers()
-            """All who were validators after some block."""
+            """Every address that has been a validator after some block."""
             self._named: ValidatorSet | None = None
-            """The set that was stored last."""
+            """The validator set that was stored most recently."""
             with translated(self._path):
                 self._writer.execute(DROP_BODIES)
             self._opened = opened.pop_all()
@@ -495,13 +505,13 @@ class SqliteBlockStore:
         self._identity = identity
 
     def set_oldest(self, height: int) -> None:
-        """Declare the blocks below a height pruned. Raises StorageFailed."""
+        """Mark the blocks below a height as pruned. Raises StorageFailed."""
         with translated(self._path):
             self._writer.execute(SET_META, ("oldest", height))
         self.oldest = height
 
     def unindex(self, hashes: Sequence[Hash32]) -> None:
-        """Remove transactions from the index; not concurrently with `flush`."""
+        """Remove transactions from the index. This must not overlap with `flush`."""
         if hashes:
             self._lookups.remove(hashes)
 
@@ -542,17 +552,17 @@ class SqliteBlockStore:
 
     def header_at(self, height: int) -> Header | None:
         if self._head is None or height > self._head.height:
-            return None  # consensus asks for each vote whether its height is final
+            return None  # Consensus checks this for every vote, so avoid a query.
         row = self._row("SELECT header FROM blocks WHERE height = ?", height)
         return self._header(row[0]) if row else None
 
     def header_up_to(self, height: int) -> Header | None:
-        """The newest stored header at or below a height."""
+        """Return the newest stored header at or below a height."""
         row = self._row(HEADER_UP_TO, height)
         return self._header(row[0]) if row else None
 
     def heights_with_transactions(self, first: int, last: int) -> list[int]:
-        """The stored blocks in a range that are not empty, ascending."""
+        """Return the heights of the nonempty blocks in a range, in ascending order."""
         query = "SELECT height FROM blocks WHERE height BETWEEN ? AND ? AND "
         rows = self._reader.rows(f"{query} length(receipts) ORDER BY 1", first, last)
         return [height for (height,) in rows]
@@ -568,7 +578,8 @@ class SqliteBlockStore:
         among = "WHERE height >= ? ORDER BY height LIMIT ?"
         query = f"SELECT length(block) FROM blocks {among}"
         sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
-        count = min(count, 1 + sum(size <= max_bytes for size in sizes))  # at most
+        # an upper bound
+        count = min(count, 1 + sum(size <= max_bytes for size in sizes))
         found: list[StoredBlock] = []
         size = 0
         for row in self._reader.rows(f"{STORED} {among}", first, count):
@@ -612,7 +623,7 @@ class SqliteBlockStore:
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
         """Store a prepared block that is not final yet. Raises StorageFailed."""
-        with translated(self._path):  # one statement is a transaction by itself
+        with translated(self._path):  # a single statement is its own transaction
             self._writer.execute(
                 "INSERT OR IGNORE INTO bodies VALUES (?, ?, ?)", (digest, height, block)
             )
@@ -625,7 +636,7 @@ class SqliteBlockStore:
         return row[0] if row else None
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Store evidence once, at most MAX_EVIDENCE. Raises StorageFailed."""
+        """Store new evidence, up to MAX_EVIDENCE entries. Raises StorageFailed."""
         content = codec.encode_evidence(evidence)
         with transaction(self._writer, self._path):
             self._writer.execute(
@@ -685,7 +696,7 @@ class SqliteBlockStore:
 
     @contextmanager
     def _damage(self) -> Iterator[None]:
-        """What cannot be decoded was changed on the disk."""
+        """Report decoding errors as corruption of the file."""
         try:
             yield
         except (zlib.error, rlp.RlpError) as error:

@@ -2,13 +2,13 @@
 
     nodeN/{node.toml, key.json, tls/, safety.log, blocks/, state/, logs/, VERSION, LOCK}
 
-`create` creates it once; nothing else creates a safety log but `recover`. `open` locks
-it for the lifetime of the process, refuses formats newer than this program, and
-migrates older ones, one version at a time.
+`create` sets the directory up once, and `recover` is the only other way to create a
+safety log. `open` locks the directory for the lifetime of the process, refuses formats
+newer than this program, and migrates older ones, one version at a time.
 
-Where a validator's log was lost with its disk, a file `returning` lies in its place:
-the node follows until it knows from the others what the log cannot have held
-(`node.app.restarts`).
+If a validator's safety log was lost, a marker file named `returning` replaces it. The
+node then follows the chain without signing until its peers show that it has passed
+every height at which it may have signed (`node.app.restarts`).
 
 A restore builds its files in `blocks.restoring` and commits by renaming that folder to
 `blocks.restored`. `open` completes a committed restore that was interrupted.
@@ -44,12 +44,12 @@ from chandlery.node.storage.system import SYSTEM_FILES
 
 
 def _keep(_: Path) -> None:
-    """What is there stays readable beside what is new."""
+    """Migrate nothing, because the new layout can read the old data as it is."""
 
 
 VERSION = 2
-# From version n to n + 1. A migration must be repeatable after a crash. Layout 2 has
-# rows of blocks that programs of layout 1 cannot read (`block_encoding`).
+# Each migration upgrades layout n to n + 1 and must be repeatable after a crash. Layout
+# 2 has compressed rows that older programs cannot read (`block_store.pack`).
 MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _keep}
 
 
@@ -63,7 +63,7 @@ STAGING = "blocks.restoring"
 COMMITTED = "blocks.restored"
 REPLACED = ("blocks", "state")
 DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
-"""What it lists was signed, but it may lack later signatures."""
+"""The safety log set aside by a restore. It may lack the most recent signatures."""
 
 
 class DirectoryInUse(Exception):
@@ -87,10 +87,10 @@ class StateDirectory:
         validator: Address,
         is_returning: bool = False,
     ) -> None:
-        """Create VERSION, an empty block store and its safety log, durably.
+        """Durably create VERSION, an empty block store and its safety log.
 
-        `is_returning`: the key signed before, and its log is lost. Raises StorageFailed
-        if any of the files exists already.
+        Set `is_returning` if the key has signed before and its log is lost. Raises
+        StorageFailed if any of the files already exists.
         """
         if (path / "blocks").exists():
             raise StorageFailed(f"{path} is a node's directory already")
@@ -112,7 +112,7 @@ class StateDirectory:
         version: int = VERSION,
         migrations: Mapping[int, Callable[[Path], None]] = MIGRATIONS,
     ) -> "StateDirectory":
-        """Lock and migrate. Raises StorageFailed, DirectoryInUse."""
+        """Lock and migrate the directory. Raises StorageFailed, DirectoryInUse."""
         found = _read_version(path)
         if found > version:
             raise StorageFailed(
@@ -154,13 +154,13 @@ class StateDirectory:
         _complete_restore(self.path)
 
     def distrust_safety_log(self) -> None:
-        """Put the safety log aside; the validator then starts as after losing it."""
+        """Set the safety log aside, so that the validator starts as if it were lost."""
         _distrust_safety_log(self.path)
 
     def signed_before_restore(
         self, genesis_hash: Hash32, validator: Address
     ) -> SafetyState:
-        """What the safety log held that a restore put aside, if it is readable."""
+        """Return the state of the safety log that a restore set aside, if readable."""
         path = self.path / DISTRUSTED_LOG
         with suppress(FileNotFoundError, SafetyLogCorrupt):
             found = scan(path.read_bytes(), str(path))
@@ -170,8 +170,9 @@ class StateDirectory:
         return SafetyState()
 
     def follow_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
-        """Take on another genesis file, as long as there is neither a block nor a
-        signature. Raises StorageFailed."""
+        """Switch to another genesis, unless the node has stored a block or signed a
+        message. Raises StorageFailed.
+        """
         with closing(SqliteBlockStore(self.path / "blocks")) as store:
             former, identity = store.genesis_hash, store.identity
             if former == genesis_hash or store.head() is not None:
@@ -190,10 +191,11 @@ class StateDirectory:
     def open_stores(
         self, genesis_hash: Hash32, validator: Address
     ) -> tuple[SqliteBlockStore, FileSafetyLog]:
-        """The block store and the safety log of this node; close both.
+        """Open this node's block store and safety log; the caller closes both.
 
-        Raises StorageFailed (4), SafetyLogCorrupt (3). A missing or foreign safety log
-        is not an error: its `refusal` says so, and the node follows without signing.
+        Raises StorageFailed (exit code 4) or SafetyLogCorrupt (3). A missing or foreign
+        safety log is not an error: its `refusal` gives the reason, and the node follows
+        the chain without signing.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         binding = Binding(store.identity, validator, genesis_hash)
@@ -206,11 +208,11 @@ class StateDirectory:
     def recover(
         self, genesis_hash: Hash32, validator: Address, above: int | None, stamp: str
     ) -> tuple[int, Path | None]:
-        """Create a new safety log that forbids signing up to `above`.
+        """Create a new safety log that forbids signing up to height `above`.
 
-        By default up to the height after the newest stored block, for which the
-        validator may have signed. Never below the newest block. The old log is renamed
-        with the suffix `stamp`. Signatures that are known from before a restore are
+        The default is the height after the newest stored block, at which the validator
+        may have signed. The limit is never below the newest block. The old log is
+        renamed with the suffix `stamp`, and signatures known from before a restore are
         carried over. Returns the height and the old log's path. Raises StorageFailed.
         """
         path = self.path / SAFETY_LOG
@@ -225,7 +227,7 @@ class StateDirectory:
             binding = Binding(store.identity, validator, genesis_hash)
             known = self.signed_before_restore(genesis_hash, validator)
             height = max(height, known.sign_above)
-            # An empty log forbids nothing, so it gets its name only when complete.
+            # An empty log forbids nothing, so the log is renamed only when complete.
             fresh = path.with_name(f"{path.name}.new")
             fresh.unlink(missing_ok=True)
             FileSafetyLog.create(fresh, binding)
@@ -240,16 +242,17 @@ class StateDirectory:
         return height, kept
 
     def begin_again(self, genesis_hash: Hash32, validator: Address) -> Path | None:
-        """Put the blocks aside and begin with none; returns where they are now.
+        """Move the blocks aside, create an empty store, and return the old blocks'
+        path.
 
-        The safety log stays, and the store takes on its identity. Where it is lost or
-        damaged too, the validator is returning.
+        The safety log is kept, and the new store adopts its identity. If the log is
+        also lost or damaged, the validator is marked as `returning`.
         """
         kept = self.path / "blocks.damaged"
         if (self.path / "blocks").exists():
             shutil.rmtree(kept, ignore_errors=True)
             (self.path / "blocks").rename(kept)
-        # Ahead of the new blocks; it is computed again with them.
+        # The state is ahead of the empty store, so it must be rebuilt as well.
         shutil.rmtree(self.path / "state", ignore_errors=True)
         (self.path / "state").mkdir()
         identity = self._identity_of_log(genesis_hash, validator)
@@ -262,7 +265,9 @@ class StateDirectory:
     def _identity_of_log(
         self, genesis_hash: Hash32, validator: Address
     ) -> bytes | None:
-        """None without a safety log of this validator; another one is put aside."""
+        """Return the identity in this validator's safety log, or None if there is no
+        such log. A foreign or corrupt log is renamed.
+        """
         log = self.path / SAFETY_LOG
         try:
             found = scan(log.read_bytes(), str(log)).binding
@@ -276,20 +281,21 @@ class StateDirectory:
         return None
 
     def close(self) -> None:
-        """Release the lock. What root made meanwhile goes to the folder's owner."""
+        """Release the lock, and give files created by root to the folder's owner."""
         give_to_owner(self.path)
         os.close(self._lock)
 
 
 def is_returning(path: Path) -> bool:
-    """Whether a node's safety log is lost, and made anew once that is safe."""
+    """Return whether a node has lost its safety log and is waiting to recreate it."""
     return (path / RETURNING).exists()
 
 
 @contextmanager
 def staging_folder(directory: Path) -> Iterator[Path]:
-    """An empty folder in which to build a restore. It is removed afterwards, along with
-    any parents that were created for it and are empty. Raises DirectoryInUse."""
+    """Yield an empty folder in which to build a restore. It is removed afterwards,
+    along with any empty parents that were created for it. Raises DirectoryInUse.
+    """
     folder = directory / STAGING
     created = [path for path in folder.parents if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
@@ -342,7 +348,7 @@ def _sync(path: Path) -> None:
 
 
 def check_not_in_use(directory: Path) -> None:
-    """Raise DirectoryInUse if a node runs there; changes no file."""
+    """Raise DirectoryInUse if a node is running in the directory."""
     with suppress(FileNotFoundError):
         os.close(_lock(directory / "LOCK", os.O_RDONLY))
 
@@ -375,7 +381,8 @@ def _read_version(path: Path) -> int:
         text = ""
     if not text.strip():
         if (path / "blocks" / BLOCKS_FILE).exists() or (path / STAGING).exists():
-            return 1  # the number is lost: every migration may be repeated
+            # VERSION was lost. Migrations are repeatable, so start from layout 1.
+            return 1
         raise StorageFailed(
             f"{path} is not a node's directory (no VERSION); make one with "
             "`chandlery init`"
@@ -401,21 +408,20 @@ MAX_REASON_BYTES = 4_096
 
 
 class Halted(Exception):
-    """The node stopped for safety, and nobody has looked at it yet."""
+    """The node halted for safety, and its operator has not cleared the halt yet."""
 
     exit_code = 3
 
 
 def halt(directory: Path, reason: str) -> None:
-    """Leave a mark in the folder of a node that stopped because going on would be
-    unsafe; a full disk keeps nobody from ending.
+    """Write the HALTED marker for a node that stopped for safety, ignoring I/O errors.
 
-        halt(directory, reason)     # when it ends
-        check_not_halted(directory) # when it starts: raises Halted
+        halt(directory, reason)     # on exit
+        check_not_halted(directory) # on start: raises Halted
 
-    systemd can be told which exit codes not to restart; Docker and Kubernetes start
-    every container again, and the node would take part again at once. Who has
-    understood why it stopped removes the file.
+    systemd can be configured not to restart after certain exit codes, but Docker and
+    Kubernetes would restart the node, and it would rejoin consensus immediately. The
+    operator removes the file after investigating the cause.
     """
     at = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     with suppress(OSError):
@@ -423,52 +429,53 @@ def halt(directory: Path, reason: str) -> None:
 
 
 def check_not_halted(directory: Path) -> None:
-    """Raises Halted with the reason."""
+    """Raise Halted with the recorded reason if the HALTED marker exists."""
     path = directory / HALTED
     try:
         said = path.read_bytes()[:MAX_REASON_BYTES].decode(errors="replace").strip()
     except FileNotFoundError:
         return
     raise Halted(
-        f"this node stopped because going on would be unsafe ({said}). When you know "
-        f"why, and it is mended, remove {path} and start again"
+        f"this node stopped because continuing would be unsafe ({said}). Once you "
+        f"have found and fixed the cause, remove {path} and start again"
     )
 
 
 READ_ONLY = ("node.toml", "genesis.json", "key.json", "password", "shop.json", "tls")
-"""What a node reads; its operator may keep these for somebody else."""
+"""Files that a node only reads, so another user may own them."""
 WRITTEN = (
     *("LOCK", "VERSION", SAFETY_LOG, RETURNING, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
-"""What it writes, also as NAME.new. It runs without all else in its folder: the public
-port's certificate, `lost+found`, what an editor or a service left."""
+"""Files that a node writes, also as NAME.new. Access to files in neither list is not
+checked, such as the public port's certificate, `lost+found` or editor backups.
+"""
 
 
 class FilesOfAnother(Exception):
-    """The user who runs the node may not use a file of it; says how to mend that.
+    """The node's user cannot access one of its files; the message gives the fix.
 
-    The exit code is one after which services start again: it runs once that is done.
+    Services restart after this exit code, so the node starts once the file is fixed.
     """
 
     exit_code = 4
 
 
 def give_to_owner(directory: Path) -> None:
-    """Root gives the files that it made to the owner of the folder; nobody else can.
+    """If running as root, give root-owned files to the owner of the directory.
 
-        give_to_owner(directory)      # root: what it made goes to the folder's owner
-        check_access(directory)       # others: raises FilesOfAnother at once
+        give_to_owner(directory)      # as root: changes the owner of new files
+        check_access(directory)       # as another user: raises FilesOfAnother
 
-    One command with `sudo`, or a folder copied out of a container, leaves files that
-    the node's own user cannot write.
+    A single command run with `sudo`, or a folder copied out of a container, would
+    otherwise leave files that the node's own user cannot write.
     """
     if os.geteuid() != 0:
         return
     with suppress(OSError):
         owner = directory.stat()
         for path in _files(directory) if owner.st_uid else ():
-            with suppress(OSError):  # gone meanwhile
+            with suppress(OSError):  # the file may have been deleted
                 found = path.lstat()
                 is_linked = found.st_nlink > 1 and not path.is_dir()
                 if found.st_uid == 0 and not is_linked:
@@ -476,13 +483,13 @@ def give_to_owner(directory: Path) -> None:
 
 
 def check_access(directory: Path) -> None:
-    """Raises FilesOfAnother, naming a file and the command."""
+    """Raise FilesOfAnother if another user's file is not accessible to the node."""
     own = os.geteuid()
     for path in _files(directory) if own else ():
         try:
             owner = path.stat().st_uid
         except OSError:
-            continue  # gone meanwhile, or a link that leads nowhere
+            continue  # deleted meanwhile, or a dangling symlink
         if owner != own and not os.access(path, _needed(path, directory)):
             raise FilesOfAnother(
                 f"{path} belongs to {_name(owner)}, and {_name(own)}, who runs this "
@@ -492,14 +499,14 @@ def check_access(directory: Path) -> None:
 
 
 def _files(directory: Path) -> Iterator[Path]:
-    """The folder and all below it."""
+    """Yield the directory and everything in it, recursively."""
     yield directory
     for folder, names, files in os.walk(directory):
         yield from (Path(folder, name) for name in (*names, *files))
 
 
 def _needed(path: Path, directory: Path) -> int:
-    """The rights that a node needs, as `os.access` names them."""
+    """Return the `os.access` permissions that a node needs for a path."""
     inside = path.relative_to(directory).parts
     if not inside or inside[0].removesuffix(".new") in WRITTEN:
         return os.R_OK | os.W_OK

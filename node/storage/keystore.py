@@ -1,7 +1,7 @@
 """A node's key on disk: Web3 Secret Storage v3 (scrypt), readable only by its owner.
 
 A key or password file that others can read is refused, and the node does not start. The
-password comes from CHANDLERY_PASSWORD or from the file `password` beside the key.
+password comes from CHANDLERY_PASSWORD or from the file `password` next to the key.
 """
 
 import json
@@ -17,8 +17,8 @@ from chandlery.common.passwords import from_environment, from_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address
 
-# The standard's light parameter (8 MiB): nodes of a local network start in a second.
-# Keys that protect value use the standard one: `chandlery keys new`.
+# The light scrypt cost (8 MiB) lets the nodes of a local network start in a second.
+# `chandlery keys new` uses the standard cost, for keys that protect value.
 LIGHT_SCRYPT_N = 8_192
 STRONG_SCRYPT_N = 262_144
 KEY_FILE = "key.json"
@@ -26,7 +26,7 @@ PASSWORD_FILE = "password"
 
 
 class KeyFileError(Exception):
-    """The key cannot be used; says why and what to do."""
+    """The key cannot be used; the message gives the cause and the remedy."""
 
     exit_code = 3
 
@@ -58,7 +58,7 @@ def create_node_key(
 
 
 def load_node_key(directory: Path) -> PrivateKey:
-    """The key of a node directory. Raises KeyFileError."""
+    """Load the key of a node directory. Raises KeyFileError."""
     path = directory / KEY_FILE
     _must_exist(path)
     try:
@@ -71,8 +71,9 @@ def load_node_key(directory: Path) -> PrivateKey:
 
 
 def node_address(directory: Path) -> Address:
-    """The address stated in the key file; the key is decrypted only if there is none,
-    as in files of some other tools. Raises KeyFileError."""
+    """Return the address in the key file. The key is only decrypted if the file states
+    no address, as in the files of some other tools. Raises KeyFileError.
+    """
     path = directory / KEY_FILE
     _must_exist(path)
     try:
@@ -83,7 +84,7 @@ def node_address(directory: Path) -> Address:
 
 
 def load_key(path: Path, password_path: Path | None = None) -> PrivateKey:
-    """The key of a key file. Raises KeyFileError with what to do next."""
+    """Load and decrypt a key file. Raises KeyFileError."""
 
     def passwords() -> Iterator[bytes]:
         given = from_environment()

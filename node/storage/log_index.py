@@ -46,9 +46,9 @@ ANY_LOG = 0
 """The key under which every block with a log is listed."""
 STEP_BLOCKS = 5_000
 STEP_ENTRIES = 100_000
-"""One transaction indexes at most about this many blocks and entries."""
+"""Approximate limits on the blocks and entries that one transaction indexes."""
 PAGE = 64
-"""Heights that a query reads per key at a time."""
+"""Number of heights that a query reads per key at a time."""
 
 
 class LogIndex:
@@ -82,7 +82,8 @@ class LogIndex:
             if len(entries) >= STEP_ENTRIES:
                 last = height
                 break
-        # An idle chain does not write for every few empty blocks.
+        # Progress over empty blocks is saved rarely, so that an idle chain seldom
+        # writes.
         if entries or last - self._saved >= STEP_BLOCKS:
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
             self._write(insert, entries, last)
@@ -90,7 +91,7 @@ class LogIndex:
         return last < head.height or self._is_damaged
 
     def remove(self, entries: list[int]) -> None:
-        """Delete the `entries_of` pruned blocks. Raises StorageFailed."""
+        """Delete index rows of pruned blocks (see `entries_of`). Raises StorageFailed."""
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
             self._write(delete, entries, self.height)
@@ -102,9 +103,10 @@ class LogIndex:
         first: int,
         last: int,
     ) -> Iterator[int]:
-        """The blocks from `first` to `last` that may have a log from one of the
-        addresses, with one of the topics at each position; ascending. An empty
-        collection matches anything."""
+        """Yield the heights from `first` to `last`, in ascending order, that may have a
+        log from one of the addresses with one of the topics at each position. An empty
+        collection matches anything.
+        """
         groups = [
             {crc32(item, position) & KEY_MASK for item in group}
             for position, group in enumerate((addresses, *topics))
@@ -131,9 +133,11 @@ class LogIndex:
     def _page(
         self, groups: list[set[int]], first: int, last: int
     ) -> tuple[list[int], int]:
-        """The first blocks that are listed under a key of every group, and the height
-        up to which that list is complete. The rarest group leads, so that a frequent
-        address or event costs one page per query and not one row per block."""
+        """Return the first heights that match a key in every group, and the height up
+        to which that list is complete. The rarest group is scanned and the others are
+        probed, so a frequent address or event costs one page rather than one row per
+        block.
+        """
         pages = [self._listed(keys, first, last) for keys in groups]
         heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
         query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
@@ -144,7 +148,7 @@ class LogIndex:
         return sorted(heights), reached
 
     def _listed(self, keys: set[int], first: int, last: int) -> tuple[set[int], int]:
-        """The first PAGE blocks under any of the keys, and the height they reach."""
+        """Return the first PAGE heights under any key, and the last height covered."""
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
         heights: set[int] = set()
         for key in keys:
@@ -157,8 +161,9 @@ class LogIndex:
         return heights, last
 
     def _write(self, statement: str, entries: list[int], height: int) -> None:
-        """One statement for all entries, because each statement has to reacquire the
-        GIL. They are sorted so that no page is written twice."""
+        """Write all entries in one statement, because each statement has to reacquire
+        the GIL. They are sorted so that no page is written twice.
+        """
         progress = "INSERT OR REPLACE INTO progress VALUES (?, ?)"
         try:
             with transaction(self._writer, self._path):
@@ -191,10 +196,10 @@ class LogIndex:
 
 
 def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
-    """The index rows of a block.
+    """Return the index rows for a block's receipts.
 
-    The receipts come from an executor, so they are walked without validation, which
-    is several times faster than decoding them.
+    The receipts come from an executor, so they are scanned without validation, which is
+    several times faster than decoding them.
     """
     keys = set()
     for raw in receipts:
@@ -212,7 +217,7 @@ def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
 
 
 def _payload(raw: bytes, at: int) -> tuple[int, int]:
-    """The start and end of the payload of the RLP item at an offset."""
+    """Return the start and end of the payload of the RLP item at an offset."""
     first = raw[at]
     if first < 0x80:
         return at, at + 1

@@ -98,7 +98,7 @@ class MemoryBlockStore:
             self._locations[transaction_hash] = (height, position)
 
     def flush(self) -> None:
-        """Nothing waits."""
+        """Do nothing, because blocks are indexed as soon as they are staged."""
 
     def staged_blocks(self) -> int:
         return 0
@@ -130,7 +130,7 @@ class MemoryBlockStore:
         return iter(tuple(self._evidence))
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because this store has no open files."""
 
     def _final(self, height: int) -> FinalBlock | None:
         if 1 <= height <= len(self._finals):
@@ -161,11 +161,11 @@ class MemorySafetyLog:
             self._state = state_of(scanned.payloads)
 
     def load(self) -> SafetyState:
-        """The log's state; `can_sign` is False if it belongs to another node."""
+        """Return the log's state; `can_sign` is False if it belongs to another node."""
         return self._state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:
-        """Durable on return."""
+        """Append records to the log."""
         if not records:
             return
         self._check()
@@ -181,14 +181,14 @@ class MemorySafetyLog:
         self._state = SafetyState(kept, self._state.sign_above)
 
     def forbid(self, height: int) -> None:
-        """Never sign for this height or below."""
+        """Forbid signing at this height or below."""
         self._check()
         if height > self._state.sign_above:
             self._write([forbidden(height)])
             self._state = SafetyState(self._state.records, height)
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because this log has no open file."""
 
     def _check(self) -> None:
         if not self._state.can_sign:

@@ -45,7 +45,7 @@ FRAME_BYTES = 8
 HEADER_BYTES = len(MAGIC) + 16 + 20 + 32 + CHECKSUM_BYTES
 MAX_PAYLOAD_BYTES = 1_000_000
 SECTOR_BYTES = 512
-"""What a disk writes all or nothing."""
+"""The size of a sector, which a disk writes atomically."""
 
 
 class SafetyLogCorrupt(Exception):
@@ -65,7 +65,7 @@ class Binding:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """A log that was read; bytes after `length` are an interrupted append."""
+    """A parsed log. Any bytes after `length` are from an interrupted append."""
 
     binding: Binding
     payloads: tuple[bytes, ...]
@@ -74,14 +74,14 @@ class Scanned:
 
 
 def encode_header(binding: Binding) -> tuple[bytes, bytes]:
-    """(header, its checksum, to which the first record is chained)."""
+    """Return the header and its checksum, to which the first record is chained."""
     body = MAGIC + binding.identity + binding.validator + binding.genesis_hash
     checksum = _checksum(body)
     return body + checksum, checksum
 
 
 def encode_records(payloads: Iterable[bytes], checksum: bytes) -> tuple[bytes, bytes]:
-    """(records, checksum of the last), chained to the previous checksum."""
+    """Return the encoded records, chained to `checksum`, and the last checksum."""
     parts = []
     for payload in payloads:
         size = len(payload).to_bytes(4, "big")
@@ -115,7 +115,7 @@ def scan(data: bytes, name: str) -> Scanned:
 
 
 def _payload_size(data: bytes, at: int, checksum: bytes, name: str) -> int:
-    """The length of the record at `at`, or -1 if its frame was never written."""
+    """Return the length of the record at `at`, or -1 if its frame was never written."""
     frame = data[at : at + FRAME_BYTES]
     written = len(data.rstrip(b"\0"))
     if len(frame) < FRAME_BYTES or written <= at:
@@ -129,7 +129,7 @@ def _payload_size(data: bytes, at: int, checksum: bytes, name: str) -> int:
 
 
 def _is_unwritten(data: bytes, end: int, expected: bytes) -> bool:
-    """True if the record that should end there was never completely written."""
+    """Return whether the record that should end at `end` was only partly written."""
     written, start = len(data.rstrip(b"\0")), end - CHECKSUM_BYTES
     if written <= start:
         return True
@@ -138,7 +138,7 @@ def _is_unwritten(data: bytes, end: int, expected: bytes) -> bool:
 
 
 def _sector_after(at: int) -> int:
-    """The first sector boundary at or after a position."""
+    """Return the first sector boundary at or after a position."""
     return -(-at // SECTOR_BYTES) * SECTOR_BYTES
 
 
@@ -182,11 +182,11 @@ class FileSafetyLog:
         files: Files = SYSTEM_FILES,
         compact_bytes: int = COMPACT_BYTES,
     ) -> None:
-        """Read the log at `path`; an interrupted append is cut off. Raises
-        SafetyLogCorrupt.
+        """Read the log at `path` and truncate an interrupted append.
 
-        A missing or foreign log is left unchanged; `load` then says that it cannot
-        sign. Above `compact_bytes` older heights are dropped.
+        A missing or foreign log is left unchanged, and `load` then reports that it
+        cannot sign. Once the file exceeds `compact_bytes`, older heights are dropped.
+        Raises SafetyLogCorrupt.
         """
         self._path = path
         self._compact_bytes = compact_bytes
@@ -220,11 +220,13 @@ class FileSafetyLog:
             files.sync_folder(path.parent)
 
     def load(self) -> SafetyState:
-        """The log's state; `can_sign` is False if it is missing or foreign."""
+        """Return the log's state; `can_sign` is False if it is missing or foreign."""
         return self._state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:
-        """Durable on return. Raises DiskFull (nothing was appended), StorageFailed."""
+        """Durably append records. Raises StorageFailed, or DiskFull if nothing was
+        appended and the call can be retried.
+        """
         if not records:
             return
         payloads = [SIGNED + codec.encode_safety_record(record) for record in records]
@@ -243,8 +245,9 @@ class FileSafetyLog:
             self._state = SafetyState(self._state.records, height)
 
     def begin_anew(self, height: int) -> None:
-        """Forget what a quorum had prepared at this height: it exists no more, and its
-        block cannot become final. What was signed stays known."""
+        """Drop the prepared block at this height after a recovery from a lost quorum,
+        since it can no longer be finalized. The record of what was signed is kept.
+        """
         signed = [r for r in self._state.records if r.height == height]
         if not signed:
             return
@@ -271,7 +274,7 @@ class FileSafetyLog:
         return scan(data, str(self._path))
 
     def _refusal_of(self, scanned: Scanned | None) -> str:
-        """Why the node must not sign with this log; empty if it may."""
+        """Return why the node must not sign with this log, or "" if it may."""
         if scanned is None:
             return f"{self._path} is missing"
         if scanned.binding != self._binding:
@@ -322,8 +325,7 @@ class FileSafetyLog:
 
 
 def state_of(payloads: Sequence[bytes]) -> SafetyState:
-    """The state described by a log's records: those of the newest height, and all
-    bans."""
+    """Return a log's state: the records of its newest height and its signing ban."""
     sign_above, records = 0, list[SafetyRecord]()
     for payload in payloads:
         kind, content = payload[:1], payload[1:]
@@ -337,7 +339,7 @@ def state_of(payloads: Sequence[bytes]) -> SafetyState:
 
 
 def forbidden(height: int) -> bytes:
-    """The payload that bans signing up to a height."""
+    """Return the payload that forbids signing up to a height."""
     return FORBIDDEN + height.to_bytes(8, "big")
 
 

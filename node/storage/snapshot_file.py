@@ -57,7 +57,7 @@ class StatePart(NamedTuple):
 
 
 class BlockRecord(NamedTuple):
-    """A block as encoded; `validators` are the joined addresses of the next set."""
+    """An encoded block; `validators` holds the next set's concatenated addresses."""
 
     block: bytes
     certificate: bytes
@@ -132,11 +132,11 @@ class SnapshotReader:
 
     @property
     def percent(self) -> int:
-        """How much of the file has been read."""
+        """The percentage of the file that has been read."""
         return 100 * self._file.tell() // self._length
 
     def parts(self) -> Iterator[Part]:
-        """The frames after the manifest. Raises SnapshotInvalid."""
+        """Yield the frames after the manifest. Raises SnapshotInvalid."""
         while self._file.tell() < self._length:
             try:
                 yield _part(*self._read())

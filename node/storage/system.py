@@ -1,4 +1,4 @@
-"""This machine for the driver: clock, worker threads, files whose content lasts."""
+"""The real clock, worker threads and durable file operations that the driver uses."""
 
 import asyncio
 import contextlib
@@ -18,11 +18,11 @@ T = TypeVar("T")
 _Call: TypeAlias = (
     "tuple[Callable[[], Any], asyncio.AbstractEventLoop, asyncio.Future[Any]]"
 )
-"""Work, and the loop and future that wait for it."""
+"""A function to run, with the event loop and the future that await its result."""
 
 
 class SystemClock:
-    """`node.driver.ports.Clock` of this machine."""
+    """The `node.driver.ports.Clock` that reads the system clock."""
 
     def monotonic_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
@@ -40,10 +40,10 @@ def name_thread(name: str) -> None:
 
 
 class ThreadOffload:
-    """One worker thread, which runs the calls given to it in order.
+    """A worker thread that runs submitted calls in order.
 
-    A block takes several of them, so they cost half of what those of a
-    ThreadPoolExecutor do.
+    Each block needs several calls, and a call here has half the overhead of one through
+    a ThreadPoolExecutor.
     """
 
     def __init__(self, name: str) -> None:
@@ -63,7 +63,7 @@ class ThreadOffload:
         return result
 
     def close(self) -> None:
-        """Wait for the work that was started."""
+        """Finish the submitted work and stop the thread."""
         self._is_closed = True
         self._calls.put(None)
         self._worker.join()
@@ -77,14 +77,15 @@ class ThreadOffload:
             found, error = _outcome(work)
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
                 loop.call_soon_threadsafe(_settle, result, found, error)
-            del call, work, loop, result, found, error  # not until the next one
+            # Release these references now rather than when the next call arrives.
+            del call, work, loop, result, found, error
 
 
 def _outcome(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
-    """Return what the work returns or raises."""
+    """Run the work and return (result, None) or (None, exception)."""
     try:
         return work(), None
-    except BaseException as raised:  # belongs to whoever awaits it
+    except BaseException as raised:  # re-raised in the awaiting task
         return None, raised
 
 
@@ -100,7 +101,7 @@ def _settle(
 
 
 def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
-    """One thread per lane, and the function that stops them."""
+    """Start one thread per lane, and return the lanes and a function to stop them."""
     names = ("executor", "disk", "admission", "background")
     threads = [ThreadOffload(name) for name in names]
 
@@ -121,23 +122,23 @@ class Files(Protocol):
     """
 
     def read(self, path: Path) -> bytes:
-        """The whole file. Raises FileNotFoundError."""
+        """Read a whole file. Raises FileNotFoundError."""
         ...
 
     def open(self, path: Path, flags: int) -> int:
-        """A descriptor; new files are readable only by their owner."""
+        """Open a file and return its descriptor. New files are private to their owner."""
         ...
 
     def pwrite(self, file: int, data: bytes | memoryview, at: int) -> int:
-        """Returns the number of bytes written."""
+        """Write at an offset and return the number of bytes written."""
         ...
 
     def truncate(self, file: int, length: int) -> None:
-        """Cut the file to this length."""
+        """Truncate the file to this length."""
         ...
 
     def sync(self, file: int) -> None:
-        """The content is durable on return."""
+        """Flush the file's content to disk."""
         ...
 
     def close(self, file: int) -> None: ...
@@ -151,12 +152,12 @@ class Files(Protocol):
         ...
 
     def sync_folder(self, folder: Path) -> None:
-        """Created, renamed and removed names are durable on return."""
+        """Flush a folder to disk, making its creations, renames and removals durable."""
         ...
 
 
 class SystemFiles:
-    """The files of this machine."""
+    """The `Files` implementation that uses the operating system."""
 
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
@@ -171,7 +172,7 @@ class SystemFiles:
         os.ftruncate(file, length)
 
     def sync(self, file: int) -> None:
-        if sys.platform == "darwin":  # fsync only reaches the drive's cache there
+        if sys.platform == "darwin":  # on macOS, fsync only reaches the drive's cache
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
         else:
             os.fdatasync(file)

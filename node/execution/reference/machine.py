@@ -40,13 +40,14 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_ANCESTORS = 256
 MAX_WORD = 2**256 - 1
-"""More ether than there can be, but for a dev chain: there SELFDESTRUCT wraps around, a
-transfer fails, and what is paid for gas is lost, as on the other executor."""
+"""The largest balance, which only a dev chain can reach. Beyond it, SELFDESTRUCT wraps
+around, transfers fail and gas fees are lost, as in the native executor.
+"""
 
 
 @dataclass(slots=True)
 class BlockContext:
-    """What opcodes ask of the block, under py-evm's names."""
+    """The block fields that opcodes read, named as in py-evm."""
 
     coinbase: Address
     timestamp: int
@@ -56,28 +57,28 @@ class BlockContext:
     mix_hash: Hash32
     chain_id: int
     ancestor: Callable[[int], bytes]
-    """The block hash at a height; empty when it is not known."""
+    """Returns the block hash at a height, or empty bytes if it is unknown."""
     difficulty: int = 0
     excess_blob_gas: int = 0
     rules: Rules = PRAGUE
     has_free_blobs: bool = False
-    """For calls that offer nothing for theirs: BLOBBASEFEE reads 0."""
+    """Whether BLOBBASEFEE returns 0, which is used for calls that offer no blob fee."""
 
 
 class ReferenceState(PragueState):
-    """One block's `WorldState` in the making, as py-evm's opcodes ask for it.
+    """Adapts a `WorldState` to the state interface that py-evm's opcodes use.
 
-    The checks of types and lengths in py-evm's own classes are omitted, because all
-    callers are py-evm itself and `node.execution.validation`.
+    py-evm's type and length checks are omitted, because the only callers are py-evm
+    itself and `node.execution.validation`.
     """
 
     def __init__(self, world: WorldState, context: BlockContext) -> None:
         self.world = world
         self.execution_context = context
         self.deadline = inf
-        """Where `time.monotonic` ends a call (`machine.TimeLimit`)."""
+        """The `time.monotonic` value at which execution raises `TimeLimit`."""
         self.precompile_at: Mapping[Address, Address] = {}
-        """Whose precompile runs at an address, where it is not the address's own."""
+        """Maps an address to the precompile that a state override moved there."""
         self.opcodes = opcodes_of(context.rules)
         self.precompiles = precompiles_of(context.rules.fork)
 
@@ -152,7 +153,7 @@ class ReferenceState(PragueState):
         self.world.delete(address)
 
     def has_code_or_nonce(self, address: Address) -> bool:
-        """Whether a creation would collide: storage counts as well (EIP-7610)."""
+        """Return whether a creation would collide. Storage counts too (EIP-7610)."""
         account = self.world.get(address)
         return (
             account.nonce != 0
@@ -170,7 +171,7 @@ class ReferenceState(PragueState):
     def account_is_empty(self, address: Address) -> bool:
         return self.world.get(address).is_empty
 
-    # -- what a transaction has accessed (EIP-2929)
+    # -- warm addresses and slots (EIP-2929)
 
     def is_address_warm(self, address: Address) -> bool:
         return address in self.world.warm or address in self.precompiles
@@ -195,26 +196,26 @@ class ReferenceState(PragueState):
         self.world.revert(snapshot)
 
     def commit(self, snapshot: int) -> None:
-        """Nothing to do: what is not reverted stays."""
+        """Do nothing, because changes persist unless they are reverted."""
 
 
 STEPS_PER_CLOCK_READ = 1_000
 RESERVED = b"\xef"
-"""What no new code begins with (EIP-3541)."""
+"""The byte with which newly deployed code must not begin (EIP-3541)."""
 GAS_MEMORY_WORD = 3
 MEMORY_QUADRATIC = 512
 
 
-# 1,024 frames deep, each of up to sixteen Python calls when it creates and is traced.
-# They are calls of Python by Python, which take little room on the machine's own stack.
+# The EVM nests up to 1,024 frames, and a traced creation takes up to sixteen Python
+# calls per frame. Python-to-Python calls use little of the C stack.
 RECURSION_LIMIT = 20_000
 
 
 class DeepRecursion:
-    """Lets Python recurse as deep as the EVM does, while at least one thread is inside.
+    """Raises Python's recursion limit for the EVM while any thread is in this context.
 
-    The limit is the interpreter's: others may set it, as Hypothesis does for each test,
-    and find their own again afterwards.
+    The limit is global, and other code such as Hypothesis also sets it, so the previous
+    value is restored when the last thread leaves.
     """
 
     def __init__(self) -> None:
@@ -244,11 +245,11 @@ class CodeTooLarge(VMError):
 
 
 class TimeLimit(Exception):
-    """A call ran longer than it may."""
+    """A call exceeded its time limit."""
 
 
 class ReferenceComputation(PragueComputation):
-    """One frame."""
+    """One EVM call frame."""
 
     def __init__(
         self,
@@ -269,7 +270,7 @@ class ReferenceComputation(PragueComputation):
         self._memory = Memory()
         meter = self._gas_meter = GasMeter(message.gas)
         stack = self._stack = Stack()
-        # py-evm calls these as methods; bound here they cost one call less.
+        # py-evm calls these as methods. Binding them here saves one call each time.
         self.consume_gas = meter.consume_gas
         self.return_gas = meter.return_gas
         self.refund_gas = meter.refund_gas
@@ -408,7 +409,7 @@ class ReferenceComputation(PragueComputation):
         return frame
 
     def check_time(self, precompile: Address) -> None:
-        """Raises TimeLimit for a precompile that the deadline leaves no time for."""
+        """Raise TimeLimit if a precompile is not expected to finish by the deadline."""
         deadline = self.state.deadline
         if deadline != inf:
             needed = seconds_of(precompile, self.msg.data, self.msg.gas)

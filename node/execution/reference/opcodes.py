@@ -1,18 +1,18 @@
-"""What the EVM of the reference executor is made of: frames, opcodes, precompiles.
+"""The frames, opcodes and precompiles of the reference executor's EVM.
 
-They are py-evm's, those of each hard fork, but faster: a stack holds only integers,
-code is analysed once for jump targets and padded with STOPs, and stack operations and
-jumps, three quarters of all steps, work on the lists directly. CREATE and CREATE2 check
-the size of initcode first (EIP-3860). py-evm's MODEXP returns 0 if the base has no
-bytes, also for 0 ** 0, which is 1: that is mended.
+They are faster versions of py-evm's for each hard fork. The stack holds only integers,
+and code is scanned once for jump targets and padded with STOPs. Stack operations and
+jumps, which are three quarters of all steps, access the lists directly. CREATE and
+CREATE2 check the initcode size first (EIP-3860). MODEXP with an empty base is fixed:
+py-evm returns 0 even for 0 ** 0, which is 1.
 
-py-evm knows no fork after prague. For osaka there are the opcode CLZ, the precompile
-P256VERIFY, and other prices and a limit of MODEXP (EIP-7823, 7883, 7939, 7951).
+py-evm supports no fork after Prague, so this module adds Osaka: the CLZ opcode, the
+P256VERIFY precompile, and MODEXP's new prices and limit (EIP-7823, 7883, 7939, 7951).
 
-In pure Python precompiles are slow, and a pairing cannot be interrupted. Builders,
-calls and proposals have deadlines, so one that would exceed them is not started: there
-are estimates for a slow core. A block that a quorum has committed is executed whatever
-it costs.
+Precompiles are slow in pure Python, and a pairing cannot be interrupted. Builds, calls
+and proposals have deadlines, so a precompile is not started if its estimated time on a
+slow core would exceed the deadline. A block that a quorum has committed is executed
+however long it takes.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -70,10 +70,10 @@ PADDING = bytes(33)
 
 
 class Message:
-    """A message call: what a frame is asked to do, under py-evm's names.
+    """The parameters of a message call, named as in py-evm.
 
-    py-evm's own class checks the type and length of every field; these come from a
-    validated transaction or from py-evm's opcodes.
+    py-evm's class checks the type and length of every field. That is unnecessary here,
+    because the fields come from a validated transaction or from py-evm's opcodes.
     """
 
     __slots__ = (
@@ -101,7 +101,7 @@ class Message:
         data: bytes,
         code: bytes,
     ) -> None:
-        """A call from the outside; `to` is empty for a creation."""
+        """Create a top-level call; `to` is empty for a contract creation."""
         self.gas = gas
         self.to = to
         self.sender = sender
@@ -112,19 +112,19 @@ class Message:
         self.is_create = not to
         self.storage_address = to
         self.code_address = to
-        """Where a precompile is looked for: never behind a delegation (EIP-7702)."""
+        """The address for precompile lookup, which ignores delegations (EIP-7702)."""
         self.should_transfer_value = True
         self.is_static = False
         self.refund = 0
 
     @property
     def data_as_bytes(self) -> bytes:
-        """The data."""
+        """The call data."""
         return self.data
 
 
 class FrameCode:
-    """The code of a frame and where it stands; under py-evm's names."""
+    """A frame's code and program counter, with py-evm's interface."""
 
     __slots__ = ("padded", "program_counter", "raw", "targets")
 
@@ -144,23 +144,23 @@ class FrameCode:
             yield padded[at]
 
     def read(self, size: int) -> bytes:
-        """The next bytes, fewer at the end of the code."""
+        """Read up to `size` bytes and advance the program counter."""
         start = self.program_counter
         self.program_counter = end = start + size
         return self.raw[start:end]
 
     def peek(self) -> int:
-        """The next opcode; STOP beyond the end."""
+        """Return the next opcode, or STOP past the end of the code."""
         at = self.program_counter
         return self.raw[at] if at < len(self.raw) else 0
 
     def is_valid_opcode(self, position: int) -> bool:
-        """Asked by JUMP and JUMPI, of positions that hold a JUMPDEST."""
+        """Return whether a position is a valid target for JUMP and JUMPI."""
         return position in self.targets
 
     @contextmanager
     def seek(self, program_counter: int) -> Iterator["FrameCode"]:
-        """Read from elsewhere for a while (CODECOPY)."""
+        """Temporarily move the program counter, as CODECOPY does."""
         kept = self.program_counter
         self.program_counter = program_counter
         yield self
@@ -169,7 +169,7 @@ class FrameCode:
 
 @lru_cache(CACHED_CODES)
 def analyse(code: bytes) -> tuple[bytes, frozenset[int]]:
-    """(code padded with STOP, positions a jump may go to)."""
+    """Return the code padded with STOPs, and its valid jump targets."""
     targets = []
     at = 0
     while at < len(code):
@@ -183,7 +183,7 @@ def analyse(code: bytes) -> tuple[bytes, frozenset[int]]:
 
 
 class GasMeter:
-    """Gas of one frame; under py-evm's names."""
+    """The gas accounting of one frame, with py-evm's interface."""
 
     __slots__ = ("gas_refunded", "gas_remaining", "start_gas")
 
@@ -193,22 +193,22 @@ class GasMeter:
         self.gas_refunded = 0
 
     def consume_gas(self, amount: int, reason: str) -> None:
-        """Raises OutOfGas."""
+        """Charge gas, or raise OutOfGas."""
         if amount > self.gas_remaining:
             raise OutOfGas(reason)
         self.gas_remaining -= amount
 
     def return_gas(self, amount: int) -> None:
-        """Take back what a child left."""
+        """Give back the gas that a child frame did not use."""
         self.gas_remaining += amount
 
     def refund_gas(self, amount: int) -> None:
-        """May be negative (EIP-2200)."""
+        """Add to the refund counter. The amount may be negative (EIP-2200)."""
         self.gas_refunded += amount
 
 
 class Stack:
-    """At most 1,024 integers; under py-evm's names."""
+    """The EVM stack of at most 1,024 integers, with py-evm's interface."""
 
     __slots__ = ("values",)
 
@@ -216,28 +216,28 @@ class Stack:
         self.values: list[int] = []
 
     def push_int(self, value: int) -> None:
-        """Raises FullStack."""
+        """Push an integer. Raises FullStack."""
         if len(self.values) >= STACK_LIMIT:
             raise FullStack("the stack is full")
         self.values.append(value)
 
     def push_bytes(self, value: bytes) -> None:
-        """Raises FullStack."""
+        """Push big-endian bytes as an integer. Raises FullStack."""
         self.push_int(int.from_bytes(value, "big"))
 
     def pop1_int(self) -> int:
-        """Raises InsufficientStack."""
+        """Pop an integer. Raises InsufficientStack."""
         try:
             return self.values.pop()
         except IndexError:
             raise InsufficientStack("the stack is empty") from None
 
     def pop1_bytes(self) -> bytes:
-        """As minimal big-endian bytes. Raises InsufficientStack."""
+        """Pop a value as minimal big-endian bytes. Raises InsufficientStack."""
         return _to_bytes(self.pop1_int())
 
     def pop_ints(self, count: int) -> tuple[int, ...]:
-        """From the top downwards. Raises InsufficientStack."""
+        """Pop `count` integers, topmost first. Raises InsufficientStack."""
         values = self.values
         if count > len(values):
             raise InsufficientStack(f"{len(values)} items where {count} are needed")
@@ -246,11 +246,11 @@ class Stack:
         return taken
 
     def pop_bytes(self, count: int) -> tuple[bytes, ...]:
-        """From the top downwards. Raises InsufficientStack."""
+        """Pop `count` values as bytes, topmost first. Raises InsufficientStack."""
         return tuple(_to_bytes(value) for value in self.pop_ints(count))
 
     def swap(self, position: int) -> None:
-        """SWAPn. Raises InsufficientStack."""
+        """Execute SWAPn. Raises InsufficientStack."""
         values = self.values
         try:
             values[-1], values[-position - 1] = values[-position - 1], values[-1]
@@ -258,7 +258,7 @@ class Stack:
             raise InsufficientStack(f"too few items for SWAP{position}") from None
 
     def dup(self, position: int) -> None:
-        """DUPn. Raises InsufficientStack and FullStack."""
+        """Execute DUPn. Raises InsufficientStack and FullStack."""
         values = self.values
         if len(values) < position:
             raise InsufficientStack(f"too few items for DUP{position}")
@@ -274,16 +274,16 @@ GAS_CLZ = 5
 P256VERIFY = 0x100
 GAS_P256VERIFY = 6_900
 SIGNED_BYTES = 160
-"""Hash, r, s and the two coordinates of the public key."""
+"""The size of P256VERIFY's input: the hash, r, s and the public key's coordinates."""
 VALID = (1).to_bytes(32, "big")
 MIN_GAS_MODEXP = 500
 MAX_MODEXP_BYTES = 1_024
-"""The longest base, exponent or modulus."""
+"""Maximum length of MODEXP's base, exponent and modulus (EIP-7823)."""
 MODEXP_HEAD_BYTES = 96
 
 
 def clz(frame: Any) -> None:
-    """How many zeros a word begins with, in bits."""
+    """Execute CLZ, which counts the leading zero bits of a word."""
     values = frame._stack.values
     if not values:
         raise InsufficientStack("CLZ")
@@ -291,7 +291,7 @@ def clz(frame: Any) -> None:
 
 
 def modexp(frame: Any) -> Any:
-    """py-evm's, for the price of osaka. Raises VMError for too long numbers."""
+    """Run MODEXP at Osaka's prices. Raises VMError if an operand is too long."""
     if frame.get_gas_remaining() < MIN_GAS_MODEXP:
         raise OutOfGas("MODEXP")
     if max(extract_lengths(frame.msg.data_as_bytes)) > MAX_MODEXP_BYTES:
@@ -300,7 +300,7 @@ def modexp(frame: Any) -> Any:
 
 
 def modexp_gas(data: bytes) -> int:
-    """The price by the lengths and the leading bits of the exponent."""
+    """Return MODEXP's gas cost from the operand lengths and the exponent's top bits."""
     base_bytes, exponent_bytes, modulus_bytes = map(int, extract_lengths(data))
     words = -(-max(base_bytes, modulus_bytes) // 8)
     complexity = 2 * words**2 if words > 4 else 16
@@ -312,7 +312,7 @@ def modexp_gas(data: bytes) -> int:
 
 
 def p256verify(frame: Any) -> Any:
-    """VALID for a signature that holds on the curve secp256r1; nothing for others."""
+    """Verify a secp256r1 signature. The output is VALID on success, or else empty."""
     frame.consume_gas(GAS_P256VERIFY, "P256VERIFY")
     frame.output = VALID if _is_signed(frame.msg.data_as_bytes) else b""
     return frame
@@ -338,7 +338,7 @@ TABLES = {
     Hardfork.SHANGHAI: SHANGHAI_OPCODES,
     Hardfork.CANCUN: CANCUN_OPCODES,
     Hardfork.PRAGUE: PRAGUE_OPCODES,
-    Hardfork.OSAKA: PRAGUE_OPCODES,  # and CLZ
+    Hardfork.OSAKA: PRAGUE_OPCODES,  # `opcodes_of` adds CLZ
 }
 POP, JUMP, JUMPI, JUMPDEST, PUSH0, DUP1, SWAP1 = (
     0x50,
@@ -354,7 +354,7 @@ GAS_BASE, GAS_VERY_LOW, GAS_MID, GAS_HIGH, GAS_JUMPDEST = 2, 3, 8, 10, 1
 
 
 def _charged(logic: Opcode, gas: int) -> Opcode:
-    """An opcode of constant cost."""
+    """Wrap an opcode's logic so that it first charges a constant amount of gas."""
 
     def run(frame: Any) -> None:
         meter = frame._gas_meter
@@ -441,7 +441,7 @@ def _go(code: Any, target: int) -> None:
 
 
 def _nothing(frame: Any) -> None:
-    """JUMPDEST."""
+    """Execute JUMPDEST, which has no effect."""
 
 
 def _check_initcode(data: CreateOpcodeStackData, most: int) -> None:
@@ -450,7 +450,7 @@ def _check_initcode(data: CreateOpcodeStackData, most: int) -> None:
 
 
 class Create(CreateEIP3860):
-    """CREATE."""
+    """The CREATE opcode, which checks the initcode size first."""
 
     mnemonic = mnemonics.CREATE
     gas_cost = constants.GAS_CREATE
@@ -465,7 +465,7 @@ class Create(CreateEIP3860):
 
 
 class Create2(Create2EIP3860):
-    """CREATE2."""
+    """The CREATE2 opcode, which checks the initcode size first."""
 
     mnemonic = mnemonics.CREATE2
     gas_cost = constants.GAS_CREATE
@@ -481,14 +481,15 @@ class Create2(Create2EIP3860):
 
 @lru_cache(maxsize=16)
 def opcodes_of(rules: Rules) -> list[Opcode]:
-    """What each byte of code does."""
+    """Return the table of opcode implementations, indexed by byte value."""
     table: list[Opcode] = [InvalidOpcode(value) for value in range(256)]
     for value, entry in TABLES[rules.fork].items():
         opcode = getattr(entry, "__wrapped__", entry)
         if isinstance(opcode, _FastOpcode):
             opcode = _charged(opcode.logic_fn, opcode.gas_cost)
         elif isinstance(opcode, OpcodeAPI):
-            opcode = opcode.__call__  # a method: Python calls it without C between
+            # A bound method is called without going through C.
+            opcode = opcode.__call__
         table[value] = opcode
     has_push0 = rules.fork >= Hardfork.SHANGHAI
     for size in range(0 if has_push0 else 1, 33):
@@ -516,20 +517,21 @@ class _Cost(NamedTuple):
 
 Precompiles = Mapping[bytes, Callable[[Any], Any]]
 MODEXP = 0x05
-MODEXP_GAS_S = 5e-7  # Python's pow on words of 64 bits, where gas buys most time
+# Seconds per gas in the worst case, which is Python's pow on 64-bit operands.
+MODEXP_GAS_S = 5e-7
 BLAKE2 = 0x09
 BLAKE2_ROUND_S = 8e-6
 SLOW = {
     0x07: _Cost(96, 6_000, 0.01),  # multiplication on alt_bn128
     0x08: _Cost(192, 34_000, 0.3),  # pairing on alt_bn128
-    0x0C: _Cost(160, 6_200, 0.03),  # sums of products on BLS12-381
+    0x0C: _Cost(160, 6_200, 0.03),  # multi-scalar multiplication on BLS12-381
     0x0E: _Cost(288, 11_700, 0.12),
     0x0F: _Cost(384, 32_600, 0.6),  # pairing on BLS12-381
 }
 
 
 def mended(precompiles: Precompiles) -> Precompiles:
-    """py-evm's precompiles of a fork, with the right MODEXP and a fast ECRECOVER."""
+    """Return py-evm's precompiles with a corrected MODEXP and a faster ECRECOVER."""
     eth_keys_backend.install()
     at = MODEXP.to_bytes(20, "big")
     modexp = precompiles[at]
@@ -546,7 +548,7 @@ def mended(precompiles: Precompiles) -> Precompiles:
 
 @cache
 def precompiles_of(fork: Hardfork) -> Precompiles:
-    """A fork's precompiles by address, ready to run."""
+    """Return a hard fork's precompiles by address."""
     prague: Precompiles = PragueComputation.get_precompiles()
     if fork >= Hardfork.OSAKA:
         at, p256verify = (n.to_bytes(20, "big") for n in (MODEXP, osaka.P256VERIFY))
@@ -559,9 +561,9 @@ def precompiles_of(fork: Hardfork) -> Precompiles:
 
 
 def _power_of_nothing(data: bytes) -> bytes | None:
-    """0 ** exponent % modulus where the base has no bytes; None where it has some.
+    """Return MODEXP's result for an empty base, or None if the base is not empty.
 
-    Called when the gas is paid, which bounds the lengths.
+    This is called after the gas has been charged, which bounds the operand lengths.
     """
     base_bytes, exponent_bytes, modulus_bytes = extract_lengths(data)
     if base_bytes or not modulus_bytes:
@@ -573,7 +575,7 @@ def _power_of_nothing(data: bytes) -> bytes | None:
 
 
 def seconds_of(address: bytes, data: bytes, gas: int) -> float:
-    """About how long the precompile will run, at most."""
+    """Estimate an upper bound on a precompile's running time in seconds."""
     number = int.from_bytes(address, "big")
     if number == MODEXP:
         fee = int(_compute_modexp_gas_fee_eip_2565(data))

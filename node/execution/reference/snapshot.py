@@ -26,7 +26,7 @@ from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
 
 def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk:
-    """About `leaves` accounts and slots of a state, from the cursor on."""
+    """Export about `leaves` accounts and slots of a state, starting at the cursor."""
     records: list[AccountRecord] = []
     codes: dict[bytes, bytes] = {}
     room, following = max(leaves, 2), None

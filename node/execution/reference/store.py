@@ -44,12 +44,14 @@ FORMAT = 1
 FLUSH_BLOCKS = 64
 FLUSH_NODES = 50_000
 MAX_PENDING_NODES = 20 * FLUSH_NODES
-"""What a full disk may keep waiting; then the executor fails."""
+"""Maximum number of unwritten nodes while the disk is full; then the executor fails."""
 CACHED_NODES = 50_000
-"""A branch takes a kilobyte, and an idle chain makes a few with each block."""
+"""Size of the trie node cache. A branch node takes a kilobyte, and even an idle chain
+creates a few per block.
+"""
 CACHED_CODES = 256
 NO_STATE = Hash32(b"")
-"""The root of a block before an imported state: only its hash is known."""
+"""The placeholder root of blocks before an imported state, which have only a hash."""
 FILE_NAME = "state.sqlite"
 
 SCHEMA = """
@@ -74,17 +76,18 @@ class StoredHead:
 
 
 class StateDiskFull(ExecutorFailed):
-    """Nothing was written, and all is still pending."""
+    """The disk is full. Nothing was written, and all changes are still pending."""
 
 
 class StateStore:
-    """Trie nodes, code and heads on disk. Raises ExecutorFailed when that fails."""
+    """The on-disk store of trie nodes, code and heads. Failures raise ExecutorFailed."""
 
     rules = Rules()
-    """The rules that the chain began with."""
+    """The EVM rules of the chain's first block."""
     number_ahead = 0
-    """What contracts see as the block's number beyond its height: on a fork of a rollup
-    they see that of the chain below."""
+    """The offset that the NUMBER opcode adds to the block height. It is needed on forks
+    of rollups that show contracts the block number of their base chain.
+    """
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         """Open or create the file for the chain of this genesis."""
@@ -114,14 +117,14 @@ class StateStore:
 
     @property
     def newest(self) -> StoredHead | None:
-        """The newest committed head, on disk or not yet."""
+        """The newest committed head, whether or not it is on disk yet."""
         with self._lock:
             if self._pending_heads:
                 return self._pending_heads[max(self._pending_heads)]
             return self._durable
 
     def node(self, digest: bytes) -> Node:
-        """The node of a hash. Raises KeyError when it was never stored."""
+        """Return a trie node by its hash. Raises KeyError if it was never stored."""
         node = self._nodes.get(digest)
         if node is None:
             node = self._pending_nodes.get(digest)
@@ -131,7 +134,7 @@ class StateStore:
         return node
 
     def code(self, digest: bytes) -> bytes:
-        """The code of a hash. Raises KeyError."""
+        """Return bytecode by its hash. Raises KeyError."""
         if digest == EMPTY_CODE_HASH:
             return b""
         code = self._codes.get(digest)
@@ -144,16 +147,17 @@ class StateStore:
         return code
 
     def world(self, root: Hash32) -> WorldState:
-        """The state of a root, to be changed."""
+        """Return a mutable state on top of a state root."""
         return WorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
-        """An account in the state of a root."""
+        """Look up an account in the state with the given root."""
         return load_account(self, root, at)
 
     def rules_at(self, root: Hash32, height: int) -> Rules:
-        """The rules of a block on the state of a root, where validators schedule hard
-        forks. Raises ExecutorFailed for one that is not known here."""
+        """Return a block's rules, following the hard forks scheduled in the state
+        `root`. Raises ExecutorFailed for a fork that this release does not support.
+        """
         account = self.account(root, CHANGES_CONTRACT)
         if account is None or account.code_hash != CODE_HASH:
             return self.rules
@@ -165,7 +169,7 @@ class StateStore:
         return self.rules if fork is None else replace(self.rules, fork=fork)
 
     def at_digest(self, digest: Hash32) -> StoredHead:
-        """The head of a committed block. Raises KeyError."""
+        """Return the record of a committed block by hash. Raises KeyError."""
         head = self._by_digest.get(digest)
         if head is None:
             with self._lock:
@@ -177,7 +181,7 @@ class StateStore:
         return head
 
     def digest_at(self, height: int) -> Hash32:
-        """The block hash at a height. Raises KeyError."""
+        """Return the block hash at a height. Raises KeyError."""
         with self._lock:
             head = self._pending_heads.get(height)
         if head is not None:
@@ -213,7 +217,7 @@ class StateStore:
             raise self._failed(error) from error
 
     def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
-        """This to read from, with one block more that is not committed."""
+        """Return a copy of this store for reading that includes an uncommitted block."""
         other = copy(self)
         other._pending_nodes = sealed.nodes | self._pending_nodes
         other._pending_codes = {**self._pending_codes, **sealed.codes}
@@ -221,7 +225,7 @@ class StateStore:
         return other
 
     def flush(self) -> None:
-        """Write what is pending, in one transaction."""
+        """Write all pending blocks in one transaction."""
         with self._lock:
             if not self._pending_heads:
                 return
@@ -258,7 +262,9 @@ class StateStore:
         )
 
     def _prepare(self, genesis: Hash32) -> None:
-        """Make the tables of a new file, or check those of an old one."""
+        """Create the tables in a new file, or check an existing file's format and
+        chain.
+        """
         db = self._db
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
@@ -293,7 +299,7 @@ class StateStore:
     def _check(self, digest: bytes, content: bytes) -> None:
         if keccak256(content) != digest:
             raise ExecutorFailed(
-                f"{self._path} is damaged (an entry does not have its hash): "
+                f"{self._path} is damaged (an entry does not match its hash): "
                 "remove it, and the node rebuilds the state from its blocks"
             )
 
@@ -314,7 +320,7 @@ class StateStore:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
             return StateDiskFull(f"no room on the disk for {self._path}")
         return ExecutorFailed(
-            f"{self._path}: {error}; the state can be rebuilt: mend the disk, or "
+            f"{self._path}: {error}; the state can be rebuilt: repair the disk, or "
             "remove the file, and start again"
         )
 

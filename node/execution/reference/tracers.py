@@ -51,13 +51,13 @@ MAX_BYTES = 100_000_000
 
 
 class Budget:
-    """Bytes that one answer may still show: words, memory and data."""
+    """The remaining size limit, in bytes, for stack, memory and data in one response."""
 
     def __init__(self, most: int = MAX_BYTES) -> None:
         self._most = self._left = most
 
     def take(self, count: int) -> None:
-        """Raises TraceError when there are none left."""
+        """Deduct bytes from the budget. Raises TraceError when it is exhausted."""
         self._left -= count
         if self._left < 0:
             raise TraceError(
@@ -67,31 +67,31 @@ class Budget:
 
 
 class Tracer(Protocol):
-    """One trace of one transaction."""
+    """A tracer for one transaction."""
 
     machine: type[ReferenceComputation]
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """The transaction is about to run; nothing is paid yet."""
+        """Prepare for the transaction, before any gas has been paid."""
         ...
 
     def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
-        """What the tracer has to say; the state is that after the transaction."""
+        """Return the trace. This is called on the state after the transaction."""
         ...
 
 
 class PlainTracer:
-    """What needs no look at the state before the run."""
+    """The base class of tracers that do not need the state before the run."""
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """Nothing is noted."""
+        """Do nothing, because this tracer needs no initial state."""
 
 
 Step = Callable[[Any, int, Opcode], None]
 
 
 def stepping(step: Step) -> type[ReferenceComputation]:
-    """A machine that hands every opcode to `step`."""
+    """Return a computation class that passes every opcode to `step`."""
 
     class SteppingComputation(ReferenceComputation):
         current: int | None = None
@@ -112,12 +112,12 @@ def stepping(step: Step) -> type[ReferenceComputation]:
 
 
 MAX_STEPS = 500_000
-RENAMED = {0x20: "KECCAK256", 0x44: "DIFFICULTY"}  # as geth has it
+RENAMED = {0x20: "KECCAK256", 0x44: "DIFFICULTY"}  # geth's opcode names
 
 
 class StructLogger(PlainTracer):
-    """geth's struct logger: every opcode, with gas, stack, and on demand memory,
-    storage and return data; at most MAX_STEPS.
+    """geth's struct logger, which records each opcode with its gas and stack, and
+    optionally its memory, storage and return data, for up to MAX_STEPS steps.
 
     Source: go-ethereum eth/tracers/logger/logger.go.
     """
@@ -134,7 +134,7 @@ class StructLogger(PlainTracer):
         self.machine = stepping(self._step)
 
     def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
-        """The trace as geth returns it."""
+        """Return the trace in geth's format."""
         return {
             "gas": outcome.gas_used,
             "failed": bool(outcome.error),
@@ -194,8 +194,9 @@ class StructLogger(PlainTracer):
 
 
 def _cost(frame: Any, gas: int, opcode: int, children: int) -> int:
-    """What geth calls the gas cost: for a call what it forwards is part of it, for a
-    creation it is not."""
+    """Return a step's gas cost as geth reports it. The cost includes the gas forwarded
+    to a call, but not the gas forwarded to a creation.
+    """
     cost: int = gas - frame._gas_meter.gas_remaining
     if len(frame.children) == children:
         return cost
@@ -222,7 +223,7 @@ def _name(opcode: int, fork: Hardfork) -> str:
 
 LOGS = range(0xA0, 0xA5)
 CALL_BYTES = 1_000
-"""What a call takes beside its data."""
+"""Bytes that each call adds to the trace size, in addition to its data."""
 
 
 class CallTracer(PlainTracer):
@@ -243,7 +244,7 @@ class CallTracer(PlainTracer):
         self.machine = _calling(self)
 
     def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
-        """The trace as geth returns it."""
+        """Return the call tree in geth's format."""
         root = self._root
         root["gas"] = hex(self._gas_limit)
         root["gasUsed"] = hex(outcome.gas_used)
@@ -252,7 +253,7 @@ class CallTracer(PlainTracer):
         return root
 
     def enter(self, message: Any, parent: Any) -> None:
-        """A frame begins."""
+        """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
         self._budget.take(
             CALL_BYTES + len(message.code if message.is_create else message.data)
@@ -265,7 +266,7 @@ class CallTracer(PlainTracer):
         self._open.append(node)
 
     def leave(self, frame: Any, message: Any) -> None:
-        """A frame ended, or could not begin (`frame` is None)."""
+        """Record the end of a call frame. `frame` is None if it could not start."""
         node = self._open.pop()
         if frame is None:
             return
@@ -285,14 +286,14 @@ class CallTracer(PlainTracer):
             _forget_logs(node)
 
     def log(self, entry: Any) -> None:
-        """A log; its position is the number of calls before it in the frame."""
+        """Record a log. Its position is the number of calls before it in the frame."""
         if self._with_logs:
             node = self._open[-1]
             position = len(node.get("calls", ()))
             node.setdefault("logs", []).append(_log_node(entry, position))
 
     def destruct(self, frame: Any, beneficiary: int) -> None:
-        """SELFDESTRUCT appears as a call that moves the balance."""
+        """Record a SELFDESTRUCT as a call that transfers the balance."""
         at = frame.msg.storage_address
         self._open[-1].setdefault("calls", []).append(
             {
@@ -308,7 +309,7 @@ class CallTracer(PlainTracer):
 
 
 def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
-    """A machine that tells the tracer of frames."""
+    """Return a computation class that reports call frames to the tracer."""
 
     def step(frame: Any, opcode: int, execute: Opcode) -> None:
         values = frame._stack.values
@@ -328,7 +329,7 @@ def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
             cls, state: Any, message: Any, context: Any, parent_computation: Any = None
         ) -> Any:
             run = super().apply_message
-            if message.is_create:  # told by apply_create_message
+            if message.is_create:  # already reported by apply_create_message
                 return run(state, message, context, parent_computation)
             return cls._told(run, state, message, context, parent_computation)
 
@@ -376,7 +377,7 @@ def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
 
 
 def _forget_logs(node: dict[str, Any]) -> None:
-    """A failed frame and all below it logged nothing."""
+    """Remove the logs of a failed frame and of all its subcalls."""
     node.pop("logs", None)
     for child in node.get("calls", ()):
         _forget_logs(child)
@@ -393,16 +394,17 @@ def _log_node(entry: Any, position: int) -> dict[str, Any]:
     }
 
 
-CALL_OPERANDS = 5  # from which on a call names somebody
+# Minimum stack depth at which the target of a call opcode is recorded.
+CALL_OPERANDS = 5
 CREATE2_OPERANDS = 4
 
 
 class TouchTracer:
-    """Accounts and slots before the run and after it (`TOUCH_TRACER`).
+    """Records the old and new values of touched accounts and slots (`TOUCH_TRACER`).
 
-    Each is read when it is first accessed, before any change, and again after the run:
-    what geth's prestateTracer looks up (go-ethereum eth/tracers/native/prestate.go).
-    The answer has the form that `node/execution/rust/src/trace/touched.rs` describes.
+    Each value is read at its first access and again after the run. The tracer covers
+    the same accounts and slots as go-ethereum eth/tracers/native/prestate.go. Its
+    output format is described in `node/execution/rust/src/trace/touched.rs`.
     """
 
     def __init__(self, gas_limit: int) -> None:
@@ -412,7 +414,7 @@ class TouchTracer:
         self.machine = stepping(self.step)
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """Whom the transaction itself names."""
+        """Record the accounts that the transaction itself references."""
         tx, sender = admitted.tx, admitted.sender
         self.touch(state, sender)
         self.touch(state, state.coinbase)
@@ -426,20 +428,19 @@ class TouchTracer:
                 self.touch(state, authority_of(authorization))
 
     def touch(self, state: ReferenceState, at: Address) -> None:
-        """Note how an account is, unless that is known."""
+        """Record an account's current values, unless they are already recorded."""
         if at not in self._before:
             self._before[at] = _account(state, at)
 
     def _touch_called(self, state: ReferenceState, at: Address) -> None:
-        """The account and the one whose code it runs (EIP-7702)."""
+        """Record a called account and its delegation target, if any (EIP-7702)."""
         self.touch(state, at)
         code = state.get_code(at)
         if is_delegation(code):
             self.touch(state, Address(code[len(DELEGATION_PREFIX) :]))
 
     def step(self, frame: Any, opcode: int, execute: Opcode) -> None:
-        """Note what the opcode names, then run it; what it names counts only if it
-        runs."""
+        """Record what an opcode references and run it; undo the record if it fails."""
         forget = self._note(frame, opcode)
         try:
             execute(frame)
@@ -448,7 +449,7 @@ class TouchTracer:
             raise
 
     def _note(self, frame: Any, opcode: int) -> Callable[[], None]:
-        """Look at what the opcode names; how to take that back."""
+        """Record what an opcode references, and return a function that undoes that."""
         values = frame._stack.values
         state = frame.state
         if opcode in (SLOAD, SSTORE) and values:
@@ -492,8 +493,9 @@ def _drop(known: dict[Any, Any], keys: list[Any]) -> None:
 
 
 def _created(frame: Any, kind: str) -> Address | None:
-    """Where a contract is about to be made, even if there is no money for it; None for
-    code that no gas pays for."""
+    """Return the address that a creation will use, even if it lacks the funds. Return
+    None if CREATE2 has too few operands or oversized initcode.
+    """
     creator, values = frame.msg.storage_address, frame._stack.values
     if kind == "CREATE":
         nonce = frame.state.get_nonce(creator)
@@ -519,11 +521,11 @@ def _address(word: int) -> Address:
 
 
 class AccessTracer:
-    """The access list that a run would have had use for (`ACCESS_TRACER`).
+    """Computes the access list of a run (`ACCESS_TRACER`).
 
-    These are the accounts and slots that opcodes name, in calls that fail too, added to
-    the list that the transaction has; what is warm anyway is left out.
-    Source: go-ethereum eth/tracers/logger/access_list_tracer.go.
+    The list contains the transaction's own entries, plus the accounts and slots that
+    its opcodes reference, even in failed calls. Addresses that are always warm are
+    omitted. Source: go-ethereum eth/tracers/logger/access_list_tracer.go.
     """
 
     def __init__(self) -> None:
@@ -532,8 +534,9 @@ class AccessTracer:
         self.machine = stepping(self._step)
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """Note the accounts of the transaction, the coinbase (EIP-3651), the
-        precompiles and who signed authorizations that may hold."""
+        """Record the addresses that are already warm: the sender, the recipient, the
+        coinbase (EIP-3651), the precompiles and the signers of authorizations.
+        """
         tx, sender = admitted.tx, admitted.sender
         created = generate_contract_address(sender, state.get_nonce(sender))
         self._warm = {sender, state.coinbase, tx.to or created, *state.precompiles}
@@ -559,7 +562,7 @@ class AccessTracer:
         execute(frame)
 
     def answer(self, _: TransactionOutcome) -> dict[str, Any]:
-        """{address: [slot]}"""
+        """Return the access list as {address: [slot]}."""
         return {
             "0x" + at.hex(): list(map(hex, slots))
             for at, slots in self._named.items()
@@ -567,12 +570,10 @@ class AccessTracer:
         }
 
 
-# Creates tracers by name.
-
-
 def tracer_for(config: TracerConfig, gas_limit: int, budget: Budget) -> Tracer:
-    """A fresh tracer; `gas_limit` is the transaction's, `budget` that of the whole
-    answer. Raises TraceError."""
+    """Create a tracer by name. `gas_limit` is the transaction's gas limit, and `budget`
+    is shared by the whole response. Raises TraceError.
+    """
     if config.name in ("", "structLogger"):
         return StructLogger(config.options, budget)
     if config.name == "callTracer":

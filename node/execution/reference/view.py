@@ -1,11 +1,11 @@
-"""One committed state: reads, proofs, traces, and scratch states to run calls on.
+"""Views of a committed state: reads, proofs, traces and scratch states for calls.
 
 A view needs no lock and no copy, since the store keeps every node of a committed state.
 It stays valid while the executor is open, and can be used from any thread.
 
-As in geth, nonce and sender's code of calls are not checked; with fees of 0 the base
-fee and the funds for gas are not checked either, and BASEFEE reads 0; intrinsic gas and
-the floor of EIP-7623 apply.
+Calls follow geth: the sender's nonce and code are not checked. A gas price of 0 skips
+the base fee and gas funds checks, and BASEFEE then returns 0. Intrinsic gas and the
+EIP-7623 floor apply.
 """
 
 import time
@@ -88,9 +88,9 @@ class ReferenceScratch:
     context: BlockContext
     context_of: Callable[[BlockEnv], BlockContext]
     height: int
-    """That of the block whose state this began as."""
+    """The height of the block whose state was copied."""
     simulated: tuple[Hash32, ...] = ()
-    """Hashes of the simulated blocks since."""
+    """The hashes of the blocks simulated on top of that state."""
     edited: frozenset[Address] = frozenset()
     precompile_at: Mapping[Address, Address] = field(default_factory=dict)
 
@@ -99,19 +99,19 @@ class ReferenceScratch:
         return min(self.context.gas_limit, self.context.rules.max_gas)
 
     def balance(self, account: Address) -> int:
-        """In wei."""
+        """Return the account's balance in wei."""
         return self.world.get(account).balance
 
     def nonce(self, account: Address) -> int:
-        """The next nonce of the account."""
+        """Return the account's next nonce."""
         return self.world.get(account).nonce
 
     def code(self, account: Address) -> bytes:
-        """Empty when there is none."""
+        """Return the account's code, which may be empty."""
         return self.world.code(account)
 
     def slot(self, account: Address, slot: int) -> int:
-        """A word of storage."""
+        """Return the value of a storage slot."""
         return self.world.slot(account, slot)
 
     def edit(self, changes: Overrides) -> None:
@@ -169,11 +169,11 @@ class ReferenceScratch:
         self._call_system(CONSOLIDATIONS, b"")
 
     def _call_system(self, at: Address, data: bytes) -> None:
-        """One that fails changes nothing: its code may be somebody's own here."""
+        """Run a system call and ignore failure, since an override may replace the code."""
         call_system(ReferenceState(self.world, self.context), at, data)
 
     def _ancestors(self, known: Callable[[int], bytes]) -> Callable[[int], bytes]:
-        """Block hashes by height: the chain's, then those of simulated blocks."""
+        """Extend a block hash lookup function to cover the simulated blocks."""
         first, simulated = self.height + 1, self.simulated
 
         def ancestor(height: int) -> bytes:
@@ -193,7 +193,7 @@ class ReferenceScratch:
 
 
 def override(world: WorldState, overrides: Mapping[Address, AccountOverride]) -> None:
-    """Lay overrides over the state, as if they had been there before."""
+    """Apply state overrides as if they had been part of the original state."""
     for at, change in overrides.items():
         nonce, balance, root, code_hash = world.get(at)
         account = Account(
@@ -214,7 +214,7 @@ def override(world: WorldState, overrides: Mapping[Address, AccountOverride]) ->
 
 
 def transaction_of(call: Call, chain_id: int) -> Transaction:
-    """The call as an unsigned transaction. Raises RlpError."""
+    """Convert a call to an unsigned transaction. Raises RlpError."""
     authorizations: tuple[Authorization, ...] = tuple(
         decode_authorization(rlp.decode(raw)) for raw in call.authorizations
     )
@@ -256,7 +256,7 @@ def _result_of(outcome: TransactionOutcome, call: Call, trace: object) -> CallRe
 def _problem(
     world: WorldState, call: Call, tx: Transaction, context: BlockContext
 ) -> str:
-    """Why the call cannot even begin; empty when it can."""
+    """Return the reason why a call cannot start, or "" if it can."""
     if call.gas_price and call.gas_price < context.base_fee_per_gas:
         return (
             f"max fee per gas less than block base fee: {call.gas_price} "
@@ -291,7 +291,7 @@ Build = Callable[
     [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
     tuple[BuiltBlock, Uncommitted],
 ]
-"""Builds a block on the state of the first argument, and keeps nothing."""
+"""A function that builds a block on the given head without storing it."""
 
 TRACE_TIME_S = 30.0
 
@@ -314,23 +314,23 @@ class ReferenceView(BaseView):
         self._build = build
 
     def balance(self, account: Address) -> int:
-        """In wei."""
+        """Return the account's balance in wei."""
         return self._account(account).balance
 
     def nonce(self, account: Address) -> int:
-        """The next nonce of the account."""
+        """Return the account's next nonce."""
         return self._account(account).nonce
 
     def code(self, account: Address) -> bytes:
-        """Empty when there is none."""
+        """Return the account's code, which may be empty."""
         return self._store.code(self._account(account).code_hash)
 
     def slot(self, account: Address, slot: int) -> int:
-        """A word of storage."""
+        """Return the value of a storage slot."""
         return self._world().slot(account, slot)
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
-        """(nonce, balance) of each."""
+        """Return the nonce and balance of each account."""
         found = [self._account(at) for at in accounts]
         return [(account.nonce, account.balance) for account in found]
 
@@ -377,7 +377,7 @@ class ReferenceView(BaseView):
     def trace_block(
         self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """Raises TraceError."""
+        """Trace a block's transactions. Raises TraceError."""
         decoded = Block.decode(block)
         context = self._context(BlockEnv.of(decoded.header))
         execution = BlockExecution(self._world(), context, self._head.digest)

@@ -24,14 +24,14 @@ _MISSING = object()
 
 
 class Source(Protocol):
-    """Where nodes and code come from; both raise KeyError for what is not there."""
+    """A source of trie nodes and bytecode. Both lookups raise KeyError if not found."""
 
     def node(self, digest: bytes) -> Node: ...
     def code(self, digest: bytes) -> bytes: ...
 
 
 class Account(NamedTuple):
-    """An account as the trie keeps it. `storage_root` is that before the block."""
+    """An account's trie fields. `storage_root` is not updated until the block ends."""
 
     nonce: int = 0
     balance: int = 0
@@ -40,7 +40,7 @@ class Account(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """EIP-161: no nonce, no balance, no code."""
+        """Whether the account has no nonce, balance or code (EIP-161)."""
         return not self.nonce and not self.balance and self.code_hash == EMPTY_CODE_HASH
 
 
@@ -56,12 +56,12 @@ class Storage:
         self.root = root
         self.values: dict[int, int] = {}
         self.base: dict[int, int] = {}
-        """Before the block."""
+        """The slot values before the block."""
         self.originals: dict[int, int] = {}
-        """Before the transaction (EIP-2200); cleared by `end_transaction`."""
+        """The slot values before the current transaction (EIP-2200)."""
 
     def copy(self) -> "Storage":
-        """The same content, between transactions."""
+        """Return a copy of this storage. Only call this between transactions."""
         other = Storage(self.root)
         other.values, other.base = dict(self.values), dict(self.base)
         return other
@@ -71,9 +71,9 @@ class WorldState:
     """Mutable state on top of a state root."""
 
     wiped_root = EMPTY_TRIE_ROOT
-    """The root of a storage that was emptied."""
+    """The storage root of an account whose storage was cleared."""
     is_forked = False
-    """True over another chain's state: then the root tells only of what changed."""
+    """Whether this is a fork's state, whose root covers only the local changes."""
 
     def __init__(self, source: Source, root: Hash32) -> None:
         self.source = source
@@ -88,7 +88,7 @@ class WorldState:
         self._written: list[Storage] = []
 
     def copy(self) -> Self:
-        """Another one with the same content, between transactions."""
+        """Return a copy of this state. Only call this between transactions."""
         other = type(self)(self.source, self.root)
         other.accounts, other.base = dict(self.accounts), dict(self.base)
         other.storages = {at: kept.copy() for at, kept in self.storages.items()}
@@ -98,7 +98,7 @@ class WorldState:
     # -- journal
 
     def snapshot(self) -> int:
-        """A point that `revert` can return to."""
+        """Return a journal position that `revert` can roll back to."""
         return len(self._journal)
 
     def revert(self, snapshot: int) -> None:
@@ -112,7 +112,7 @@ class WorldState:
                 mapping[key] = old
 
     def put(self, mapping: MutableMapping[Any, Any], key: Any, value: Any) -> None:
-        """A change that `revert` undoes."""
+        """Set a key in a mapping and journal the change, so that `revert` can undo it."""
         self._journal.append((mapping, key, mapping.get(key, _MISSING)))
         mapping[key] = value
 
@@ -133,7 +133,7 @@ class WorldState:
         self.settle()
 
     def settle(self) -> None:
-        """Make changes final as they are, and forget what was accessed."""
+        """Finalize all changes, and clear the warm sets and transient storage."""
         for storage in self._written:
             storage.originals.clear()
         self._written.clear()
@@ -144,7 +144,7 @@ class WorldState:
     # -- accounts
 
     def find(self, at: Address) -> Account | None:
-        """The account, None when it does not exist."""
+        """Return an account, or None if it does not exist."""
         try:
             return self.accounts[at]
         except KeyError:
@@ -152,18 +152,18 @@ class WorldState:
             return account
 
     def get(self, at: Address) -> Account:
-        """The account; one that does not exist reads as empty."""
+        """Return an account, or an empty one if it does not exist."""
         return self.find(at) or NOTHING
 
     def set(self, at: Address, account: Account) -> None:
-        """Write, and so touch, an account."""
+        """Write an account, which also marks it as touched."""
         if at not in self.accounts:
             self.find(at)
         self._journal.append((self.accounts, at, self.accounts[at]))
         self.accounts[at] = account
 
     def add_balance(self, at: Address, delta: int) -> None:
-        """Change a balance; touches the account even by 0."""
+        """Add to a balance. This touches the account even if the amount is 0."""
         nonce, balance, root, code = self.get(at)
         self.set(at, Account(nonce, balance + delta, root, code))
 
@@ -178,7 +178,7 @@ class WorldState:
         self.set(at, Account(nonce, balance, root, code))
 
     def code(self, at: Address) -> bytes:
-        """The code of an account, empty when it has none."""
+        """Return an account's code, which may be empty."""
         digest = self.get(at).code_hash
         if digest == EMPTY_CODE_HASH:
             return b""
@@ -186,7 +186,7 @@ class WorldState:
         return self.source.code(digest) if code is None else code
 
     def set_code(self, at: Address, code: bytes) -> None:
-        """Give an account code (also a delegation, EIP-7702)."""
+        """Set an account's code, which may be an EIP-7702 delegation."""
         nonce, balance, root, _ = self.get(at)
         digest = keccak256(code)
         self.codes[digest] = code
@@ -195,13 +195,13 @@ class WorldState:
     def delete(self, at: Address) -> None:
         """Remove an account with its storage."""
         self.find(at)
-        self.wipe(at)  # while the account still says where its storage is
+        self.wipe(at)  # This needs the account's storage root, so it must come first.
         self.put(self.accounts, at, None)
 
     # -- storage
 
     def storage(self, at: Address) -> Storage:
-        """The loaded slots of an account."""
+        """Return the cached storage of an account."""
         try:
             return self.storages[at]
         except KeyError:
@@ -209,7 +209,7 @@ class WorldState:
             return storage
 
     def slot(self, at: Address, slot: int) -> int:
-        """The value of a slot now."""
+        """Return the current value of a slot."""
         storage = self.storages.get(at) or self.storage(at)
         try:
             return storage.values[slot]
@@ -220,7 +220,7 @@ class WorldState:
             return value
 
     def original_slot(self, at: Address, slot: int) -> int:
-        """The value of a slot when the transaction began."""
+        """Return the value that a slot had when the transaction began."""
         now = self.slot(at, slot)
         return self.storages[at].originals.get(slot, now)
 
@@ -242,8 +242,9 @@ class WorldState:
     # -- the end of the block
 
     def seal(self) -> "StoreAdditions":
-        """The new state root with the nodes and codes that it needs. Changes nothing:
-        it may be called again after more transactions."""
+        """Return the new state root with its new nodes and bytecode. This changes
+        nothing, so it may be called again after more transactions.
+        """
         nodes: dict[bytes, Node] = {}
         changes: dict[bytes, bytes] = {}
         used_codes: dict[bytes, bytes] = {}
@@ -273,11 +274,11 @@ class WorldState:
         return Account(account.nonce, account.balance, root, account.code_hash)
 
     def _leaf(self, account: Account | None) -> bytes:
-        """What the state trie holds of an account; empty removes it."""
+        """Encode an account as a trie value. Empty bytes delete the account."""
         return b"" if account is None else encode_account(account)
 
     def _word(self, value: int) -> bytes:
-        """The same of a slot."""
+        """Encode a slot as a trie value. Empty bytes delete the slot."""
         return rlp.encode(rlp.from_int(value)) if value else b""
 
     def _load(self, at: Address) -> Account | None:
@@ -291,14 +292,14 @@ class WorldState:
 
 
 def remove_nothings(world: WorldState, accounts: Iterable[Address]) -> None:
-    """Delete those that a state edit left without nonce, balance, code and storage."""
+    """Delete the accounts that an edit left without nonce, balance, code and storage."""
     for at in accounts:
         if world.get(at).is_empty and not _has_storage(world, at):
             world.delete(at)
 
 
 def _has_storage(world: WorldState, at: Address) -> bool:
-    """Whether a slot is set: a test may write one where nothing else is."""
+    """Return whether any slot is nonzero, which an edit can cause in any account."""
     storage = world.storage(at)
     is_empty = storage.root in (EMPTY_TRIE_ROOT, world.wiped_root)
     if any(storage.values.values()) or is_empty:
@@ -309,7 +310,7 @@ def _has_storage(world: WorldState, at: Address) -> bool:
 
 
 class StoreAdditions(NamedTuple):
-    """What a block adds to the store."""
+    """A block's state root, with the trie nodes and bytecode that it adds to the store."""
 
     root: Hash32
     nodes: dict[bytes, Node]
@@ -317,13 +318,13 @@ class StoreAdditions(NamedTuple):
 
 
 def load_account(source: Source, root: Hash32, at: Address) -> Account | None:
-    """The account in the state of a root."""
+    """Look up an account in the state with the given root."""
     raw = trie.get(source.node, root, hash_address(at))
     return decode_account(raw) if raw else None
 
 
 def decode_account(raw: bytes) -> Account:
-    """An account from its leaf in the state trie."""
+    """Decode an account from its leaf in the state trie."""
     nonce, balance, storage_root, code_hash = rlp.to_list(rlp.decode(raw), 4)
     return Account(
         rlp.to_int(nonce),
@@ -334,7 +335,7 @@ def decode_account(raw: bytes) -> Account:
 
 
 def encode_account(account: Account) -> bytes:
-    """The leaf of an account in the state trie."""
+    """Encode an account as a leaf of the state trie."""
     nonce, balance, storage_root, code_hash = account
     return rlp.encode(
         [rlp.from_int(nonce), rlp.from_int(balance), storage_root, code_hash]
@@ -343,13 +344,13 @@ def encode_account(account: Account) -> bytes:
 
 @lru_cache(CACHED_HASHES)
 def hash_slot(slot: int) -> Hash32:
-    """Where the storage trie keeps a slot."""
+    """Return a slot's key in the storage trie."""
     return keccak256(slot.to_bytes(32, "big"))
 
 
 @lru_cache(CACHED_HASHES)
 def hash_address(at: Address) -> Hash32:
-    """Where the state trie keeps an account."""
+    """Return an account's key in the state trie."""
     return keccak256(at)
 
 
@@ -363,13 +364,13 @@ def _wiped() -> tuple[Hash32, dict[bytes, Node]]:
 
 
 WIPED_ROOT, WIPED_NODES = _wiped()
-"""The root of a storage that is empty, whatever the origin has."""
+"""The root of a fork's cleared storage, which hides all upstream slots."""
 GONE = Account(storage_root=WIPED_ROOT)
-"""How the trie says that an account is no more."""
+"""The tombstone that marks a deleted account in a fork's trie."""
 
 
 class Remote:
-    """What is known of the origin, and what was missing."""
+    """A cache of upstream values, and a record of those that were found missing."""
 
     def __init__(self) -> None:
         self.codes: dict[bytes, bytes] = {}
@@ -384,39 +385,39 @@ class Remote:
         self._no_digests: dict[int, None] = {}
 
     def account(self, at: Address) -> Account | None:
-        """The account; None when it is not there, or not known."""
+        """Return an account, or None if it does not exist or is not fetched yet."""
         found = self._accounts.get(at)
         if found is None:
             self._no_accounts[at] = None
         return None if found is None or found.is_empty else found
 
     def slot(self, at: Address, slot: int) -> int:
-        """A word of its storage."""
+        """Return an upstream slot's value, or record it as missing and return 0."""
         account = self._accounts.get(at)
         if account is None:
             self._no_accounts[at] = None
         elif not account.nonce and account.code_hash == EMPTY_CODE_HASH:
-            return 0  # only code writes storage, and whoever has some has a nonce
+            return 0  # An account with neither a nonce nor code cannot have storage.
         found = self._slots.get((at, slot))
         if found is None:
             self._no_slots[at, slot] = None
         return found or 0
 
     def digest(self, number: int) -> bytes:
-        """The hash of one of its blocks."""
+        """Return an upstream block hash, or record it as missing and return b""."""
         found = self._digests.get(number)
         if found is None:
             self._no_digests[number] = None
         return found or b""
 
     def missing(self) -> Missing:
-        """What was missing since something was learned."""
+        """Return the values that were found missing since the last call to `learn`."""
         return Missing(
             tuple(self._no_accounts), tuple(self._no_slots), tuple(self._no_digests)
         )
 
     def learn(self, known: Known) -> None:
-        """Add what is not known yet; nothing is missing then."""
+        """Add fetched values to the cache and clear the record of missing values."""
         for at, (nonce, balance, code) in known.accounts.items():
             digest = keccak256(code)
             self.codes[digest] = code
@@ -429,17 +430,17 @@ class Remote:
 
 
 class ForkedSource(Source, Protocol):
-    """Where a fork's nodes and code come from, and what lies below them."""
+    """A fork's source of trie nodes and bytecode, with its cache of upstream values."""
 
     remote: Remote
 
 
 class ForkedWorld(WorldState):
-    """A `WorldState` over the state of a forked chain's origin.
+    """A `WorldState` that is layered over an upstream chain's state.
 
-    The trie holds what was changed since the fork, zeros and removed accounts included.
-    An account whose storage is all its own has an entry at OWN_STORAGE, where no slot
-    is: what its trie does not hold is zero, whatever the origin has there.
+    The trie holds everything that changed after the fork, including zeros and deleted
+    accounts. An account whose storage was cleared has a marker at OWN_STORAGE, which is
+    not the hash of any slot. Its absent slots are zero and are not read from upstream.
     """
 
     wiped_root = WIPED_ROOT
@@ -456,8 +457,8 @@ class ForkedWorld(WorldState):
         return own
 
     def storage(self, at: Address) -> Storage:
-        """The loaded slots of an account."""
-        self.find(at)  # one that is gone has lost the origin's storage, too
+        """Return the cached storage of an account."""
+        self.find(at)  # Loading a deleted account also hides its upstream storage.
         return super().storage(at)
 
     def _load_slot(self, at: Address, storage: Storage, slot: int) -> int:

@@ -1,10 +1,11 @@
-"""Writes THIRD_PARTY_LICENSES.txt: whose code the native executor contains.
+"""Writes THIRD_PARTY_LICENSES.txt, the licences of the native executor's dependencies.
 
     python licenses.py
 
-Needs cargo, and the sources of all crates (`cargo fetch`). Run it after every change of
-Cargo.lock; a test holds the two to each other. What may be taken under Apache-2.0 is,
-and shares one text; the others bring theirs, and so does C code that a crate contains.
+This needs cargo and the sources of all crates (`cargo fetch`). Run it after every
+change to Cargo.lock; a test checks that the two files match. Crates that offer
+Apache-2.0 are used under it and share one text. The other crates contribute their own
+licence texts, including those of any bundled C code.
 """
 
 import hashlib
@@ -24,7 +25,7 @@ TARGETS = (
 )
 NAMES = ("licen", "copying", "notice")
 WITHOUT_TEXT = ("CC0-1.0",)
-"""Asks for no text to be passed on."""
+"""Licences that do not require their text to be redistributed."""
 APACHE = SOURCES / "LICENSE"
 MIT = """\
 MIT License
@@ -48,16 +49,16 @@ AUTHORS OR COPYRIGHT HOLDERS BE LIABLE FOR ANY CLAIM, DAMAGES OR OTHER
 LIABILITY, WHETHER IN AN ACTION OF CONTRACT, TORT OR OTHERWISE, ARISING FROM,
 OUT OF OR IN CONNECTION WITH THE SOFTWARE OR THE USE OR OTHER DEALINGS IN THE
 SOFTWARE."""
-"""For crates that name this licence and forgot its text."""
+"""The licence text for crates that declare MIT but do not include the text."""
 
 
 def digest_of_lock() -> str:
-    """What the list was made from."""
+    """Return the SHA-256 of Cargo.lock, from which the list is generated."""
     return hashlib.sha256((SOURCES / "Cargo.lock").read_bytes()).hexdigest()
 
 
 def cargo(*arguments: str) -> str:
-    """The output of a cargo command that changes nothing."""
+    """Run a read-only cargo command and return its output."""
     command = ["cargo", *arguments, "--locked", "--features", "python"]
     asked = subprocess.run(
         command, cwd=SOURCES, check=True, stdout=subprocess.PIPE, text=True
@@ -66,21 +67,21 @@ def cargo(*arguments: str) -> str:
 
 
 def linked() -> list[str]:
-    """Package ids of all that gets into a wheel of any platform."""
+    """Return the name and version of each crate linked into a wheel of any platform."""
     found = set()
     for target in TARGETS:
         form = ("--prefix", "none", "--format", "{p}")
         tree = cargo("tree", "--edges", "normal", "--target", target, *form)
         for line in filter(None, tree.splitlines()):
             name, version, *more = line.split()
-            # Macros only help to build it, and our own crates are told by their path.
+            # Skip lines with extra fields, which are proc macros and our own crates.
             if {*more} <= {"(*)"}:
                 found.add(f"{name} {version.removeprefix('v')}")
     return sorted(found)
 
 
 def texts_of(folder: Path) -> list[str]:
-    """Licence texts in a crate, those of C code below it included."""
+    """Return a crate's licence texts, including those of bundled C code."""
     files = sorted(
         file
         for file in folder.rglob("*")
@@ -92,13 +93,13 @@ def texts_of(folder: Path) -> list[str]:
 
 
 def is_apache(expression: str) -> bool:
-    """Whether all of a crate may be taken under Apache-2.0."""
+    """Return whether a licence expression allows use under Apache-2.0 alone."""
     choices = expression.replace("/", " OR ").replace("(", "").replace(")", "")
     return " AND " not in choices and "Apache-2.0" in choices.split(" OR ")
 
 
 def main() -> int:
-    """Write the file; fails when a crate brings no text that it needs."""
+    """Write the file, or return 1 if a crate lacks a required licence text."""
     metadata = json.loads(cargo("metadata", "--format-version", "1"))
     packages = {f"{p['name']} {p['version']}": p for p in metadata["packages"]}
     by_text: dict[str, list[str]] = defaultdict(list)

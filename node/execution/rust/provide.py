@@ -1,15 +1,16 @@
-"""Gets the native executor for `make`: a wheel that fits, or a build where Rust is.
+"""Installs the native executor for `make`, from a wheel or by building it.
 
     python provide.py [--wheels WHERE] [--again] [--beside COMMAND ...]
 
-Runs with the Python of the virtual environment that the executor is for. It stops no
-installation: without the executor everything runs on py-evm, and one line says what was
-found, what is needed and how it goes on. What did not build is not tried again until
-the sources or the toolchain change, or `--again` says so; an interrupted build goes on
-where it was. WHERE is a folder, a page with links to wheels (a release) or an index
-(its address ends in /simple). With `--beside`, the executor is built and installed at
-the lowest priority while the command runs, which gets `--beside PROCESS-GROUP` of that
-work.
+Run this with the Python of the target virtual environment. A failure does not stop the
+installation: nodes then run on py-evm, and one line explains the cause and the remedy.
+A failed build is not retried until the sources or the toolchain change, or `--again` is
+given. An interrupted build resumes.
+
+WHERE is a folder, a page with links to wheels (a release), or a package index whose URL
+ends in /simple. With `--beside`, the executor is built and installed at the lowest
+priority while the command runs. The command receives the build's process group as
+`--beside PROCESS-GROUP`.
 """
 
 import argparse
@@ -30,39 +31,40 @@ from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parent
 PARTS = (".", "border", "python", "tables")
-"""The folders of its crates."""
+"""The folders of the executor's crates."""
 DISTRIBUTION = "chandlery-native"
 MODULE = "chandlery_native"
 WITHOUT = "The nodes run on py-evm: slower, same results."
 PROGRESS_S = 60.0
 LIBRARIES = 150
-"""That a build compiles, give or take some for other systems."""
+"""Approximate number of crates that a build compiles, used to report progress."""
 SHORT_S = 30.0
-"""A build that fails sooner is tried again each time: the network was away, say."""
+"""A build that fails within this many seconds is retried, as it may be a network error.
+"""
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
 
 class Unavailable(Exception):
-    """There is no executor here; says why and what to do."""
+    """The executor cannot be installed; the message gives the cause and the remedy."""
 
 
 @dataclass(slots=True)
 class Record:
-    """What became of the last try, in the virtual environment."""
+    """The result of the last attempt, which is saved in the virtual environment."""
 
     sources: str = ""
-    """Digest of what was built or asked for."""
+    """The digest of the sources at the time of the attempt."""
     wheels: str = ""
-    """Where the user said that there are some."""
+    """The wheel location that the user specified."""
     toolchain: str = ""
     """The toolchain with which a build failed."""
     wheel: str = ""
-    """Ready to be installed, or installed."""
+    """The file name of the wheel that is installed or ready to be installed."""
     is_installed: bool = False
 
 
 class Provider:
-    """The executor of one virtual environment."""
+    """Obtains and installs the native executor for one virtual environment."""
 
     def __init__(self, folder: Path, wheels: str) -> None:
         self._folder = folder
@@ -72,18 +74,19 @@ class Provider:
         self._sources = digest_of(SOURCES)
 
     def is_current(self) -> bool:
-        """Whether the executor of these sources is installed."""
+        """Return whether the installed executor matches the current sources."""
         record = self._record()
         return record.is_installed and self._is_of(record) and works()
 
     def _is_of(self, record: Record) -> bool:
-        """Whether that is what would be got now. Who names no place for wheels keeps
-        what came from one."""
+        """Return whether a record matches the current sources and wheel location. If no
+        location is given now, a wheel from an earlier location still matches.
+        """
         is_same_place = self._wheels in ("", record.wheels)
         return record.sources == self._sources and is_same_place
 
     def prepare(self, again: bool = False) -> None:
-        """Leave a wheel to be installed. Raises Unavailable."""
+        """Download or build a wheel for `install`. Raises Unavailable."""
         record = self._record()
         is_same = self._is_of(record)
         if is_same and record.wheel and (self._folder / record.wheel).exists():
@@ -114,7 +117,7 @@ class Provider:
         print(f"the native executor is installed ({wheel.name})", flush=True)
 
     def _found(self) -> str | None:
-        """A wheel that fits this machine, from where the user said."""
+        """Download a compatible wheel from the user's location and return its name."""
         is_index = self._wheels.rstrip("/").endswith("/simple")
         source = (
             ("--index-url", self._wheels)
@@ -145,7 +148,9 @@ class Provider:
         )
 
     def _make(self, verb: str, *arguments: str) -> str | None:
-        """Run pip; the wheel appears whole, or not at all."""
+        """Run pip to produce a wheel, move it into place atomically and return its
+        name.
+        """
         target = "--wheel-dir" if verb == "wheel" else "--dest"
         with tempfile.TemporaryDirectory(dir=self._folder) as folder:
             command = [*PIP, verb, *arguments, target, folder]
@@ -159,7 +164,8 @@ class Provider:
     def _record(self) -> Record:
         try:
             return Record(**json.loads(self._file.read_text()))
-        except (OSError, ValueError, TypeError):  # none yet, or another version's
+        # The record is missing, or was written by another version.
+        except (OSError, ValueError, TypeError):
             return Record()
 
     def _save(self, record: Record) -> None:
@@ -167,7 +173,7 @@ class Provider:
 
 
 def digest_of(folder: Path) -> str:
-    """A hash of all files that the executor is made from."""
+    """Return a hash of all the executor's source files."""
     names = ("Cargo.toml", "src/**/*.rs")
     patterns = ["Cargo.lock", "pyproject.toml"]
     patterns += [f"{part}/{name}" for part in PARTS for name in names]
@@ -178,17 +184,18 @@ def digest_of(folder: Path) -> str:
 
 
 def works() -> bool:
-    """Whether the executor loads; asked of a new process, which finds what is new."""
+    """Return whether the executor imports in a new process, which sees new installs."""
     command = [sys.executable, "-c", f"import {MODULE}"]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def find_toolchain() -> str:
-    """What builds the executor, in words. Raises Unavailable."""
+    """Find the Rust and C compilers and return their description. Raises Unavailable.
+    """
     package = tomllib.loads((SOURCES / "Cargo.toml").read_text())["package"]
     needed = str(package["rust-version"])
-    # Where rustup puts it: a shell that was open before does not look there, or finds
-    # that of the distribution first.
+    # Also try rustup's folder, because a shell opened before rustup was installed lacks
+    # it in PATH or finds the distribution's Rust first.
     home = str(Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo")) / "bin")
     path = os.environ.get("PATH", os.defpath)
     faults = []
@@ -218,7 +225,7 @@ def find_toolchain() -> str:
 
 
 def version_of(tool: str) -> str:
-    """What a tool says of its version, or what is wrong with it."""
+    """Return a tool's version line, or a description of why it does not run."""
     if shutil.which(tool) is None:
         return f"no {tool}"
     asked = subprocess.run([tool, "--version"], capture_output=True, text=True)
@@ -227,14 +234,14 @@ def version_of(tool: str) -> str:
 
 
 def is_enough(version: str, needed: str) -> bool:
-    """Whether "cargo 1.95.0 (f2d3ce0bd 2026-03-21)" is at least "1.91"."""
+    """Return whether "cargo 1.95.0 (...)", for example, is at least version "1.91"."""
     numbers = re.fullmatch(r"(?:cargo|rustc) (\d+)\.(\d+)\b.*", version)
     wanted = tuple(int(number) for number in needed.split(".")[:2])
     return numbers is not None and tuple(map(int, numbers.groups())) >= wanted
 
 
 def fault_of_compiler(compiler: str) -> str:
-    """Why a small program does not compile and link; nothing if it does."""
+    """Return why a small C program fails to compile and link, or "" if it works."""
     program = "#include <stdlib.h>\nint main(void) { return EXIT_SUCCESS; }\n"
     with tempfile.TemporaryDirectory() as folder:
         command = [*compiler.split(), "-x", "c", "-", "-o", str(Path(folder) / "a")]
@@ -250,7 +257,7 @@ def fault_of_compiler(compiler: str) -> str:
 
 
 def run_logged(command: Sequence[str], log: Path) -> bool:
-    """Run a command with its output in a file; now and then say how far it is."""
+    """Run a command with its output in a log file, and print progress periodically."""
     environment = {**os.environ, "MATURIN_NO_INSTALL_RUST": "1"}
     compiled, begun_s = 0, time.monotonic()
     said_s = begun_s
@@ -276,37 +283,39 @@ def run_logged(command: Sequence[str], log: Path) -> bool:
 
 
 def progress(compiled: int, took_s: float) -> str:
-    """How far a build is, in words."""
+    """Return a message that reports a build's progress."""
     percent = min(95, 100 * compiled // LIBRARIES)
     minutes = f"{took_s / 60:.0f} minute{'s' * (took_s >= 90)}"
     return f"the native executor is about {percent} % built after {minutes}"
 
 
 def reason_in(log: Path) -> str:
-    """The line of a build's output that says most."""
+    """Return the first error line of a build log, or else its last line."""
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
     errors = [line for line in lines if line.lower().startswith("error")]
     return errors[0] if errors else next(reversed(lines), "no output")
 
 
 def run_beside(chosen: argparse.Namespace) -> int:
-    """Run a command while the executor is built and installed. The command is told the
-    process group of that work, `--beside PID`, to stop it while it measures."""
+    """Run a command while the executor is built and installed. The command receives the
+    build's process group as `--beside PID`, so it can pause the build to measure.
+    """
     where = ("--folder", str(chosen.folder), "--wheels", chosen.wheels)
     builder = subprocess.Popen(
         ["nice", "-n", "19", sys.executable, __file__, *where],
         stdin=subprocess.DEVNULL,
-        start_new_session=True,  # so that all of it can be stopped, and ended
+        start_new_session=True,  # so that the whole build can be paused or killed
     )
     interrupts: list[int] = []
     running = subprocess.Popen([*chosen.beside, "--beside", str(builder.pid)])
-    # Ctrl-C is for the command, which has to end what it started.
+    # Leave Ctrl-C to the command, which must stop the processes that it started.
     signal.signal(signal.SIGINT, lambda number, _: interrupts.append(number))
     code = running.wait()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         if builder.poll() is None:
-            os.killpg(builder.pid, signal.SIGCONT)  # where the command was killed
+            # The command may have been killed while the build was paused.
+            os.killpg(builder.pid, signal.SIGCONT)
             if not interrupts:
                 print("the native executor still builds, for the next run", flush=True)
                 builder.wait()
@@ -318,13 +327,13 @@ def run_beside(chosen: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Provide the executor; 0 also where there is none, unless it was asked for."""
+    """Install the executor. Failing to get one is only an error with `--again`."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--wheels", default="", metavar="WHERE")
-    parser.add_argument("--again", action="store_true", help="also what failed before")
+    parser.add_argument("--wheels", default="", metavar="WHERE", help="folder, page or index with wheels")
+    parser.add_argument("--again", action="store_true", help="retry a failed build")
     folder = Path(sys.prefix) / "native"
-    parser.add_argument("--folder", type=Path, default=folder, help="for logs, wheels")
-    parser.add_argument("--beside", nargs=argparse.REMAINDER, metavar="COMMAND")
+    parser.add_argument("--folder", type=Path, default=folder, help="folder for logs and wheels")
+    parser.add_argument("--beside", nargs=argparse.REMAINDER, metavar="COMMAND", help="run this command during the build")
     chosen = parser.parse_args(arguments)
     provider = Provider(chosen.folder, chosen.wheels)
     try:
