@@ -131,7 +131,7 @@ class NativeExecutor:
     ) -> BuiltBlock:
         """Build a block, stopping after the transaction that exceeds the time limit."""
         asked = _to_build(parent, env, raws, limits)
-        return _built(_told(lambda: self._native.build(*asked)))
+        return _built(_translating_errors(lambda: self._native.build(*asked)))
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
         """Execute a block. The time limit is checked between transactions, and within
@@ -219,7 +219,9 @@ class NativeView(BaseView):
 
     def export(self, cursor: bytes, leaves: int) -> Chunk:
         _require_snapshots()
-        return Chunk(*_told(lambda: self._with_trie().export(cursor, leaves)))
+        return Chunk(
+            *_translating_errors(lambda: self._with_trie().export(cursor, leaves))
+        )
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -256,7 +258,7 @@ class NativeView(BaseView):
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "NativeView"]:
         asked = _to_build(parent, env, raws, limits)
-        found, after = _told(lambda: self._with_trie().build(*asked))
+        found, after = _translating_errors(lambda: self._with_trie().build(*asked))
         return _built(found), NativeView(after)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
@@ -349,16 +351,20 @@ class NativeImporter:
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         _require_snapshots()
-        self._native = _told(lambda: chandlery_native.Importer(directory, genesis))
+        self._native = _translating_errors(
+            lambda: chandlery_native.Importer(directory, genesis)
+        )
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         try:
-            _told(lambda: self._native.add(accounts, codes))
+            _translating_errors(lambda: self._native.add(accounts, codes))
         except chandlery_native.Invalid as error:
             raise ChunkInvalid from error
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        return Hash32(_told(lambda: self._native.finish(header.number, digests)))
+        return Hash32(
+            _translating_errors(lambda: self._native.finish(header.number, digests))
+        )
 
     def close(self) -> None:
         self._native.close()
@@ -396,7 +402,7 @@ def _to_build(
     return parent.encoded, _env(env), raws, amounts
 
 
-def _told(build: Callable[[], T]) -> T:
+def _translating_errors(build: Callable[[], T]) -> T:
     """Make a native call and convert its exceptions to the executor's."""
     try:
         return build()

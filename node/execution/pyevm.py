@@ -139,7 +139,7 @@ class PyEvmExecutor:
         raws: Sequence[bytes],
         limits: BuildLimits,
     ) -> tuple[BuiltBlock, Uncommitted]:
-        """Build a block on the state of `head` without adding it to the pending ones."""
+        """Build a block on the state of `head` without keeping it as pending."""
         execution = self._begin_block(head, env)
         included: list[int] = []
         refused: list[tuple[int, TxError]] = []

@@ -22,12 +22,12 @@ from chandlery.node.primitives.types import Address, Hash32
 
 KINDS = ("auto", "native", "pyevm")
 NATIVE_DISTRIBUTION = "chandlery_native"
-DAMAGE = (
+CORRUPTION_MESSAGES = (
     *("corrupted", "malformed", "not a database", "not a redb database"),
     "failed to fill whole buffer",  # the file is truncated
 )
 
-OWN_NUMBER = (
+NUMBER_AHEAD_WARNING = (
     "contracts see the rollup's own block numbers, not those of the chain below: for "
     "these take a newer build of the native executor, or the executor pyevm"
 )
@@ -112,11 +112,11 @@ def open_forked_executor(
     `genesis` supplies the rules, and `first` represents the forked block and has its
     hash. For `number_ahead`, see ForkedExecutor. Raises ExecutorUnavailable.
     """
-    if number_ahead and choose(kind) == "native" and _counts_own_blocks():
+    if number_ahead and choose(kind) == "native" and _lacks_number_ahead():
         if kind == "auto":
             kind = "pyevm"
         else:
-            logging.getLogger("chandlery.dev").warning("fork: %s", OWN_NUMBER)
+            logging.getLogger("chandlery.dev").warning("fork: %s", NUMBER_AHEAD_WARNING)
             number_ahead = 0
     if choose(kind) == "native":
         from chandlery.node.execution.native import ForkedNativeExecutor
@@ -163,7 +163,7 @@ def _is_outdated() -> bool:
     return not hasattr(chandlery_native, "Scratch")
 
 
-def _counts_own_blocks() -> bool:
+def _lacks_number_ahead() -> bool:
     """Return whether the installed native executor lacks `number_ahead` support."""
     import chandlery_native
 
@@ -207,7 +207,9 @@ def _is_damage(error: BaseException) -> bool:
     if type(error).__name__ == "PanicException":
         return True
     said = str(error).lower()
-    return isinstance(error, ExecutorFailed) and any(word in said for word in DAMAGE)
+    return isinstance(error, ExecutorFailed) and any(
+        word in said for word in CORRUPTION_MESSAGES
+    )
 
 
 def _open_as_it_is(

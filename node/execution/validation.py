@@ -4,7 +4,7 @@ These checks replace py-evm's, which miss EIP-3607, the EIP-7623 floor and prior
 above the maximum. The native executor runs the same checks in the same order, so both
 report the same error for a transaction that has several.
 
-1. Encoding: size, envelope, canonical RLP, field widths (nonce, gas limit and chain id of
+1. Format: size, envelope, canonical RLP, field widths (nonce, gas limit and chain id of
    64 bits, fees of 128, all else of 256), a recipient where EIP-4844 or 7702 needs one.
 2. Without state: chain id, form of the signature, blobs, authorizations present, nonce,
    fees, initcode size, overflow, intrinsic gas, floor gas, then the sender.
@@ -107,7 +107,7 @@ class Admitted:
 def admit(
     raw: bytes, chain_id: int, allow_unprotected: bool = False, rules: Rules = PRAGUE
 ) -> Admitted:
-    """Decode and check a transaction and recover its sender. Raises TransactionError."""
+    """Check a raw transaction and recover its sender. Raises TransactionError."""
     tx = _decode(raw, rules.has_blobs)
     _validate_signature(tx, chain_id, allow_unprotected)
     validate_stateless(tx, rules)
@@ -169,7 +169,7 @@ def _validate_blobs(tx: Transaction, rules: Rules) -> None:
 
 
 def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
-    """Return geth's error message for an invalid list of blobs, or "" if it is valid."""
+    """Return geth's error message for invalid blob hashes, or "" if valid."""
     count, most = len(hashes), rules.max_blobs_at_once
     if not count:
         return "blob transaction missing blob hashes"
@@ -184,7 +184,7 @@ def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
 def validate_for_block(
     tx: Transaction, base_fee: int, gas_limit: int, blob_base_fee: int = 1
 ) -> None:
-    """Check the rules that need the block but not the state. Raises TransactionError."""
+    """Check the rules that need the block but no state. Raises TransactionError."""
     if tx.gas_limit > gas_limit:
         raise TransactionError(
             ErrorKind.GAS_LIMIT,

@@ -77,7 +77,7 @@ class VerifyingExecutor:
         return built
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute a block with both, giving each `time_ms`. Raises ExecutorsDisagree."""
+        """Run a block on both, each within `time_ms`. Raises ExecutorsDisagree."""
         number = _number_of(block)
         if number <= self._heights[0]:
             return self._second.execute(block, time_ms)

@@ -160,7 +160,7 @@ def remedy(path: Path) -> str:
 
 SCHEMA_VERSION = 1
 MAX_STAGED_BLOCKS = 256
-REMOVED_AT_ONCE = 2_000
+MAX_DELETED_ROWS = 2_000
 """Maximum number of old `blooms` rows deleted per flush. Earlier releases stored one
 row per block.
 """
@@ -237,7 +237,7 @@ class TransactionIndex:
             self._writer.execute(
                 "DELETE FROM blooms WHERE height IN "
                 "(SELECT height FROM blooms WHERE height < ? LIMIT ?)",
-                (height, REMOVED_AT_ONCE),
+                (height, MAX_DELETED_ROWS),
             )
             self._insert([(at, hashes) for at, hashes in staged if hashes])
         self.height = height

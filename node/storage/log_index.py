@@ -91,7 +91,7 @@ class LogIndex:
         return last < head.height or self._is_damaged
 
     def remove(self, entries: list[int]) -> None:
-        """Delete index rows of pruned blocks (see `entries_of`). Raises StorageFailed."""
+        """Delete pruned blocks' rows (see `entries_of`). Raises StorageFailed."""
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
             self._write(delete, entries, self.height)

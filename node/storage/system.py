@@ -126,7 +126,7 @@ class Files(Protocol):
         ...
 
     def open(self, path: Path, flags: int) -> int:
-        """Open a file and return its descriptor. New files are private to their owner."""
+        """Return a file descriptor. New files are readable only by their owner."""
         ...
 
     def pwrite(self, file: int, data: bytes | memoryview, at: int) -> int:
@@ -152,7 +152,7 @@ class Files(Protocol):
         ...
 
     def sync_folder(self, folder: Path) -> None:
-        """Flush a folder to disk, making its creations, renames and removals durable."""
+        """Make the file creations, renames and removals in a folder durable."""
         ...
 
 

@@ -431,7 +431,7 @@ class Finished(NamedTuple):
 
 
 class Uncommitted(NamedTuple):
-    """An executed block, with the trie nodes and bytecode that it adds to the store."""
+    """An executed block, with its new trie nodes and bytecode."""
 
     block: Block
     sealed: StoreAdditions

@@ -521,7 +521,7 @@ MODEXP = 0x05
 MODEXP_GAS_S = 5e-7
 BLAKE2 = 0x09
 BLAKE2_ROUND_S = 8e-6
-SLOW = {
+SLOW_PRECOMPILES = {
     0x07: _Cost(96, 6_000, 0.01),  # multiplication on alt_bn128
     0x08: _Cost(192, 34_000, 0.3),  # pairing on alt_bn128
     0x0C: _Cost(160, 6_200, 0.03),  # multi-scalar multiplication on BLS12-381
@@ -538,7 +538,7 @@ def mended(precompiles: Precompiles) -> Precompiles:
 
     def run(frame: Any) -> Any:
         modexp(frame)
-        power = _power_of_nothing(frame.msg.data_as_bytes)
+        power = _modexp_of_empty_base(frame.msg.data_as_bytes)
         if power is not None:
             frame.output = power
         return frame
@@ -560,7 +560,7 @@ def precompiles_of(fork: Hardfork) -> Precompiles:
     return mended(ShanghaiComputation.get_precompiles())  # unchanged since istanbul
 
 
-def _power_of_nothing(data: bytes) -> bytes | None:
+def _modexp_of_empty_base(data: bytes) -> bytes | None:
     """Return MODEXP's result for an empty base, or None if the base is not empty.
 
     This is called after the gas has been charged, which bounds the operand lengths.
@@ -582,7 +582,7 @@ def seconds_of(address: bytes, data: bytes, gas: int) -> float:
         return min(fee, gas) * MODEXP_GAS_S
     if number == BLAKE2:
         return min(int.from_bytes(data[:4], "big"), gas) * BLAKE2_ROUND_S
-    cost = SLOW.get(number)
+    cost = SLOW_PRECOMPILES.get(number)
     if cost is None:
         return 0.0
     units = min(-(-len(data) // cost.unit_bytes), gas // cost.unit_gas)

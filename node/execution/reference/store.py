@@ -80,7 +80,7 @@ class StateDiskFull(ExecutorFailed):
 
 
 class StateStore:
-    """The on-disk store of trie nodes, code and heads. Failures raise ExecutorFailed."""
+    """The on-disk trie nodes, code and heads. Failures raise ExecutorFailed."""
 
     rules = Rules()
     """The EVM rules of the chain's first block."""
@@ -217,7 +217,7 @@ class StateStore:
             raise self._failed(error) from error
 
     def with_block(self, head: StoredHead, sealed: StoreAdditions) -> Self:
-        """Return a copy of this store for reading that includes an uncommitted block."""
+        """Return a readable copy of this store with one uncommitted block added."""
         other = copy(self)
         other._pending_nodes = sealed.nodes | self._pending_nodes
         other._pending_codes = {**self._pending_codes, **sealed.codes}

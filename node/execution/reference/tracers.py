@@ -44,14 +44,14 @@ from chandlery.node.primitives.types import Address, hex_data
 SLOAD, SSTORE, SELFDESTRUCT = 0x54, 0x55, 0xFF
 CALLS = {0xF1: "CALL", 0xF2: "CALLCODE", 0xF4: "DELEGATECALL", 0xFA: "STATICCALL"}
 CREATES = {0xF0: "CREATE", 0xF5: "CREATE2"}
-NAMING_FIRST = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)  # BALANCE, EXTCODE*
+ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)  # BALANCE, EXTCODE*
 ADDRESS_MASK = 2**160 - 1
 WORD_BYTES = 32
 MAX_BYTES = 100_000_000
 
 
 class Budget:
-    """The remaining size limit, in bytes, for stack, memory and data in one response."""
+    """The bytes of stack, memory and data that one response may still include."""
 
     def __init__(self, most: int = MAX_BYTES) -> None:
         self._most = self._left = most
@@ -331,17 +331,17 @@ def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
             run = super().apply_message
             if message.is_create:  # already reported by apply_create_message
                 return run(state, message, context, parent_computation)
-            return cls._told(run, state, message, context, parent_computation)
+            return cls._traced(run, state, message, context, parent_computation)
 
         @classmethod
         def apply_create_message(
             cls, state: Any, message: Any, context: Any, parent_computation: Any = None
         ) -> Any:
             run = super().apply_create_message
-            return cls._told(run, state, message, context, parent_computation)
+            return cls._traced(run, state, message, context, parent_computation)
 
         @classmethod
-        def _told(
+        def _traced(
             cls, run: Any, state: Any, message: Any, context: Any, parent: Any
         ) -> Any:
             tracer.enter(message, parent)
@@ -459,7 +459,7 @@ class TouchTracer:
                 slots[slot] = state.get_storage(at, slot)
                 return lambda: _drop(slots, [slot])
         known = len(self._before)
-        if opcode in NAMING_FIRST and values:
+        if opcode in ADDRESS_OPCODES and values:
             self.touch(state, _address(values[-1]))
         elif opcode in CALLS and len(values) >= CALL_OPERANDS:
             self._touch_called(state, _address(values[-2]))
@@ -555,7 +555,7 @@ class AccessTracer:
         values = frame._stack.values
         if opcode in (SLOAD, SSTORE) and values:
             self._slots_of(frame.msg.storage_address).add(values[-1])
-        elif opcode in NAMING_FIRST and values:
+        elif opcode in ADDRESS_OPCODES and values:
             self._slots_of((values[-1] & ADDRESS_MASK).to_bytes(20, "big"))
         elif opcode in CALLS and len(values) >= CALL_OPERANDS:
             self._slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))

@@ -169,7 +169,7 @@ class ReferenceScratch:
         self._call_system(CONSOLIDATIONS, b"")
 
     def _call_system(self, at: Address, data: bytes) -> None:
-        """Run a system call and ignore failure, since an override may replace the code."""
+        """Run a system call and ignore failure, since its code may be overridden."""
         call_system(ReferenceState(self.world, self.context), at, data)
 
     def _ancestors(self, known: Callable[[int], bytes]) -> Callable[[int], bytes]:

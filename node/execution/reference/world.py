@@ -112,7 +112,7 @@ class WorldState:
                 mapping[key] = old
 
     def put(self, mapping: MutableMapping[Any, Any], key: Any, value: Any) -> None:
-        """Set a key in a mapping and journal the change, so that `revert` can undo it."""
+        """Set a key in a mapping and journal the change for `revert`."""
         self._journal.append((mapping, key, mapping.get(key, _MISSING)))
         mapping[key] = value
 
@@ -292,7 +292,7 @@ class WorldState:
 
 
 def remove_nothings(world: WorldState, accounts: Iterable[Address]) -> None:
-    """Delete the accounts that an edit left without nonce, balance, code and storage."""
+    """Delete accounts that an edit left without nonce, balance, code and storage."""
     for at in accounts:
         if world.get(at).is_empty and not _has_storage(world, at):
             world.delete(at)
@@ -310,7 +310,7 @@ def _has_storage(world: WorldState, at: Address) -> bool:
 
 
 class StoreAdditions(NamedTuple):
-    """A block's state root, with the trie nodes and bytecode that it adds to the store."""
+    """A block's state root, with its new trie nodes and bytecode."""
 
     root: Hash32
     nodes: dict[bytes, Node]
@@ -365,7 +365,7 @@ def _wiped() -> tuple[Hash32, dict[bytes, Node]]:
 
 WIPED_ROOT, WIPED_NODES = _wiped()
 """The root of a fork's cleared storage, which hides all upstream slots."""
-GONE = Account(storage_root=WIPED_ROOT)
+TOMBSTONE = Account(storage_root=WIPED_ROOT)
 """The tombstone that marks a deleted account in a fork's trie."""
 
 
@@ -451,7 +451,7 @@ class ForkedWorld(WorldState):
         own = super()._load(at)
         if own is None:
             return self.source.remote.account(at)
-        if own == GONE:
+        if own == TOMBSTONE:
             self.storages[at] = Storage(WIPED_ROOT)
             return None
         return own
@@ -472,7 +472,7 @@ class ForkedWorld(WorldState):
         return self.source.remote.slot(at, slot)
 
     def _leaf(self, account: Account | None) -> bytes:
-        return super()._leaf(account or GONE)
+        return super()._leaf(account or TOMBSTONE)
 
     def _word(self, value: int) -> bytes:
         return rlp.encode(rlp.from_int(value))

@@ -76,9 +76,9 @@ class Provider:
     def is_current(self) -> bool:
         """Return whether the installed executor matches the current sources."""
         record = self._record()
-        return record.is_installed and self._is_of(record) and works()
+        return record.is_installed and self._matches(record) and works()
 
-    def _is_of(self, record: Record) -> bool:
+    def _matches(self, record: Record) -> bool:
         """Return whether a record matches the current sources and wheel location. If no
         location is given now, a wheel from an earlier location still matches.
         """
@@ -88,7 +88,7 @@ class Provider:
     def prepare(self, again: bool = False) -> None:
         """Download or build a wheel for `install`. Raises Unavailable."""
         record = self._record()
-        is_same = self._is_of(record)
+        is_same = self._matches(record)
         if is_same and record.wheel and (self._folder / record.wheel).exists():
             return
         self._folder.mkdir(exist_ok=True)
