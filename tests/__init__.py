@@ -1,1 +1,3 @@
-"""Tests mirror the source: one folder a package, one file a module."""
+"""The test suite, which mirrors the source: a directory per package, a file
+per module.
+"""

@@ -1,8 +1,8 @@
-"""A headless Chromium as shoppers use it, and what it must never have to complain of.
+"""Helpers that drive a headless Chromium and check its logs for errors.
 
-`Shopper` finds controls as people do (by role, label or text). Every test can end with
-`assert_clean`: what the browser logged and requested. `Chromium` is one browser for
-many tests, in which each `Guest` has a window.
+`Shopper` finds controls by role, label or text. `assert_clean` checks what the browser
+logged and requested. `Chromium` is a browser shared by many tests, in which each
+`Guest` has its own window.
 """
 
 import base64
@@ -33,9 +33,9 @@ AWAY = 0
 SCHEMES = ("http", "https")
 DESKTOP = (1200, 1000)
 PHONE = (375, 812)
-VANISHING = (StaleElementReferenceException,)  # the page renders itself anew
-# A click is a press and a release at one place: the driver says nothing where the page
-# replaces or moves the control between them.
+VANISHING = (StaleElementReferenceException,)  # raised when the page re-renders
+# A click is a press and a release at one position. WebDriver reports no error if the
+# page replaces or moves the control between the two.
 AIM = """
 const [element, css] = arguments;
 element.scrollIntoView({ block: "center" });
@@ -46,10 +46,11 @@ window.addEventListener("click", hear, { capture: true });
 
 
 def open_window(size: tuple[int, int], downloads: Path) -> webdriver.Chrome:
-    """A browser whose logs tell all that happens. Downloads go to the folder."""
+    """Start a browser with full logging that saves downloads to the given directory."""
 
     def prepare(options: webdriver.ChromeOptions) -> None:
-        # Nodes of tests sign their own certificates; a page is kept by no others.
+        # Test nodes use self-signed certificates, and browsers otherwise refuse to
+        # cache their pages.
         options.add_argument("--ignore-certificate-errors")
         options.page_load_strategy = "normal"
         folder = {"download.default_directory": str(downloads)}
@@ -63,7 +64,7 @@ def open_window(size: tuple[int, int], downloads: Path) -> webdriver.Chrome:
 
 
 def other_processes() -> set[psutil.Process]:
-    """Those below this one, except a shared browser's: it starts some when it likes."""
+    """Return all descendant processes except a shared browser's, which come and go."""
     own = psutil.Process()
     found = set(own.children(recursive=True))
     for child in own.children():
@@ -74,7 +75,7 @@ def other_processes() -> set[psutil.Process]:
 
 
 def set_size(driver: webdriver.Chrome, size: tuple[int, int]) -> None:
-    """The size of the window that the driver talks to."""
+    """Set the size of the driver's current window."""
     metrics = {
         "width": size[0],
         "height": size[1],
@@ -87,9 +88,10 @@ def set_size(driver: webdriver.Chrome, size: tuple[int, int]) -> None:
 def assert_clean(
     driver: webdriver.Chrome, homes: set[str], refusals: set[int] | None = None
 ) -> None:
-    """No complaint in the console, no violation of the policy, no request elsewhere,
-    since the last time. Browsers note every answer that refuses, and servers that are
-    away; those with the statuses in `refusals` were asked for, AWAY for the latter."""
+    """Assert that there was no console error, policy violation or foreign request since
+    the last check. Browsers log every HTTP error, so `refusals` lists the expected
+    statuses, with AWAY for an unreachable server.
+    """
     expected = [f"the server responded with a status of {n}" for n in refusals or ()]
     if AWAY in (refusals or ()):
         expected += ["net::ERR_CONNECTION_REFUSED", "net::ERR_EMPTY_RESPONSE"]
@@ -109,28 +111,28 @@ def assert_clean(
 
 
 class Shopper:
-    """One browser window at one shop."""
+    """One browser window that shows one shop."""
 
     def __init__(self, driver: webdriver.Chrome, url: str) -> None:
         self._driver = driver
         self.url = url
         self.refusals: set[int] = set()
         self.others: set[str] = set()
-        """Servers beside its own that the page may ask."""
+        """Other servers that the page is allowed to contact."""
 
     @property
     def driver(self) -> webdriver.Chrome:
-        """The browser, talking to this window."""
+        """Return the driver, switched to this window."""
         return self._driver
 
     def open(self, fragment: str = "") -> None:
-        """Load the page anew."""
+        """Load the page from scratch."""
         self.driver.get("about:blank")
         self.driver.get(f"{self.url}{fragment}")
         self.heading()
 
     def go(self, name: str) -> None:
-        """Follow a link of the navigation."""
+        """Follow a navigation link."""
         self.click(f"#pages a[href='#{name}']")
         self.wait_for(f"#main[data-route='#{name}']:not([aria-busy])")
 
@@ -143,7 +145,9 @@ class Shopper:
         return found
 
     def until(self, probe: Callable[[], Any], what: str) -> Any:
-        """The first true answer; fails with what the page says then."""
+        """Return the probe's first true result, or fail with the page's
+        current text.
+        """
         try:
             waiting = WebDriverWait(self.driver, DEADLINE_S, 0.1, VANISHING)
             return waiting.until(lambda _: probe())
@@ -152,11 +156,11 @@ class Shopper:
             raise AssertionError(f"never came: {what}\n{shown}") from error
 
     def heading(self) -> str:
-        """The view's title, once it is shown and nothing is under way."""
+        """Wait until the view has finished loading and return its title."""
         return self.text("#main:not([aria-busy]) h1")
 
     def click(self, css: str) -> None:
-        """Once it is there and enabled; again if the page renders just then."""
+        """Click the element once it is enabled, retrying if the page re-renders."""
 
         def clicked() -> bool:
             element = self.find(f"{css}:not(:disabled)")
@@ -172,7 +176,7 @@ class Shopper:
         self.until(clicked, f"{css}, to be clicked")
 
     def choose(self, kind: str, name: str) -> None:
-        """Pick an option of the workbench by its name."""
+        """Select a workbench option by name."""
         self.driver.find_element(
             By.XPATH,
             f"//fieldset[legend[.='{kind}']]//label[span[.='{name}']]"
@@ -180,13 +184,13 @@ class Shopper:
         ).send_keys(Keys.SPACE)
 
     def type(self, css: str, text: str) -> None:
-        """Replace what a field holds, all at once."""
+        """Replace the contents of a field in one input event."""
         select = "arguments[0].focus(); arguments[0].select()"
         self.driver.execute_script(select, self.wait_for(css))
         self.driver.execute_cdp_cmd("Input.insertText", {"text": text})
 
     def text(self, css: str) -> str:
-        """Once it is there; again if the page renders just then."""
+        """Wait for the element and return its text, retrying if the page re-renders."""
 
         def read() -> list[str]:
             element = self.find(css)
@@ -201,7 +205,7 @@ class Shopper:
         webdriver.ActionChains(self.driver).send_keys(*keys).perform()
 
     def tab_to(self, css: str, most: int = 60) -> None:
-        """Reach a control with the Tab key alone."""
+        """Move the focus to a control using only the Tab key."""
         for _ in range(most):
             self.press(Keys.TAB)
             if self.driver.execute_script(
@@ -211,7 +215,7 @@ class Shopper:
         raise AssertionError(f"{css} is not reached by {most} tabs")
 
     def width_overflow(self) -> int:
-        """How many pixels of the page lie outside the window."""
+        """Return the page's horizontal overflow in pixels."""
         return int(
             self.driver.execute_script(
                 "return document.documentElement.scrollWidth - innerWidth"
@@ -219,7 +223,7 @@ class Shopper:
         )
 
     def screenshot(self, path: Path) -> None:
-        """The whole page, as tall as it is."""
+        """Save a screenshot of the full page."""
         height = self.driver.execute_script(
             "return document.documentElement.scrollHeight"
         )
@@ -231,36 +235,36 @@ class Shopper:
         path.write_bytes(base64.b64decode(picture["data"]))
 
     def expect_outage(self) -> None:
-        """The page's server will be away."""
+        """Allow connection errors from the page's server in the browser log."""
         self.refusals.add(AWAY)
 
     def expect_refusals(self, *statuses: int) -> None:
-        """Browsers note every answer that refuses; these were asked for."""
+        """Allow these HTTP error statuses in the browser log."""
         self.refusals.update(statuses)
 
     def assert_clean(self) -> None:
-        """See the function of this name."""
+        """Run the module's `assert_clean` for this window."""
         assert_clean(self.driver, {urlsplit(self.url).netloc}, self.refusals)
 
 
 class Chromium:
-    """One browser for many tests. The window it starts with stays empty."""
+    """A browser shared by many tests. Its initial window stays empty."""
 
     def __init__(self, downloads: Path) -> None:
-        """Skips the test where there is no browser."""
+        """Start the browser, or skip the test if none is installed."""
         require("chromium")
         self.driver = open_window(DESKTOP, downloads)
         self._home = self._at = self.driver.current_window_handle
 
     def at(self, window: str) -> webdriver.Chrome:
-        """The driver, talking to this window."""
+        """Return the driver, switched to this window."""
         if window != self._at:
             self.driver.switch_to.window(window)
             self._at = window
         return self.driver
 
     def open_window(self) -> str:
-        """A window, not a tab: pages in the background would rest."""
+        """Open a window rather than a tab, because background tabs are throttled."""
         self.at(self._home).switch_to.new_window("window")
         self._at = self.driver.current_window_handle
         return self._at
@@ -271,7 +275,7 @@ class Chromium:
         self._at = self._home
 
     def forget(self, homes: set[str]) -> None:
-        """All that pages of these servers have left behind."""
+        """Clear all data stored by pages of these servers."""
         driver = self.at(self._home)
         for origin in (f"{scheme}://{h}" for h in homes for scheme in SCHEMES):
             what = {"origin": origin, "storageTypes": "all"}

@@ -1,1 +1,1 @@
-"""Tests of the centralized ladder."""
+"""Tests of the centralized topologies."""

@@ -1,4 +1,4 @@
-"""A shopper's and an operator's client for the tests: plain requests, plain answers."""
+"""A simple HTTP client for the shop's customer and admin APIs."""
 
 import asyncio
 import json
@@ -21,11 +21,11 @@ ANSWER_TIMEOUT_S = 30
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back."""
+    """An HTTP response."""
 
     status: int
     body: Any
-    headers: Mapping[str, str]  # names in any case: a balancer may change it
+    headers: Mapping[str, str]  # Case-insensitive, as a balancer may change case.
 
     @property
     def reason(self) -> str:
@@ -34,7 +34,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class UpRung:
-    """A rung that is up, as others see it."""
+    """A handle on a running topology."""
 
     name: str
     folder: Path
@@ -66,7 +66,7 @@ class UpRung:
         return dict(found[0])
 
     async def until(self, name: str, state: str, restarts: int = 0) -> dict[str, Any]:
-        """Wait for a component to reach a state (and so many restarts)."""
+        """Wait until a component reaches this state and number of restarts."""
         async with asyncio.timeout(60):
             while True:
                 entry = await self.component(name)
@@ -76,7 +76,7 @@ class UpRung:
 
 
 class Client:
-    """Requests to one rung."""
+    """An HTTP client for one topology."""
 
     def __init__(self, rung: UpRung, http: aiohttp.ClientSession) -> None:
         self.rung = rung
@@ -91,7 +91,7 @@ class Client:
         token: str | None = None,
         headers: dict[str, str] | None = None,
     ) -> Answer:
-        """One request to the public address (or to a whole URL)."""
+        """Send a request to a path on the public address, or to a full URL."""
         sent = dict(headers or {})
         if token is not None:
             sent["Authorization"] = f"Bearer {token}"
@@ -103,14 +103,14 @@ class Client:
             return Answer(response.status, document, response.headers)
 
     async def admin(self, method: str, path: str, body: Any = None) -> Answer:
-        """One request to the private address."""
+        """Send a request to the admin address."""
         known = self.rung.admin
         return await self.ask(method, known["urls"][0] + path, body, known["token"])
 
     async def provision(
         self, count: int = 1, roles: list[str] | None = None, prefix: str | None = None
     ) -> list[str]:
-        """Tokens of fresh accounts with an address in their profile."""
+        """Create accounts with a delivery address and return their tokens."""
         name = prefix or f"t{os.urandom(4).hex()}-"
         body = {"prefix": name, "count": count, "delivery": "0x0a"}
         reply = await self.admin(
@@ -120,7 +120,7 @@ class Client:
         return [account["token"] for account in reply.body["accounts"]]
 
     async def price(self, design: dict[str, int] | None = None) -> int:
-        """What one candle costs now."""
+        """Return the current price of one candle."""
         body = {"design": design or DESIGN, "quantity": 1}
         reply = await self.ask("POST", "/api/quote", body)
         return int(reply.body["unit_price"])
@@ -128,7 +128,7 @@ class Client:
     async def buy(
         self, token: str, reference: str | None = None, **changes: Any
     ) -> Answer:
-        """A purchase of one candle, or as changed."""
+        """Buy one candle. `changes` overrides fields of the request."""
         price = changes.pop("price", None) or await self.price()
         body = {
             "reference": reference or fresh_reference(),
@@ -141,7 +141,7 @@ class Client:
         return await self.ask("POST", "/api/orders", body, token)
 
     async def all_orders(self) -> list[dict[str, Any]]:
-        """Every order that the audit shows."""
+        """Return all orders from the audit endpoint."""
         found: list[dict[str, Any]] = []
         after: int | None = 0
         while after is not None:
@@ -152,7 +152,7 @@ class Client:
 
 
 def no_database() -> str:
-    """The address of a database that is not there."""
+    """Return a database URL at which nothing listens."""
     return f"postgresql://shop:x@{LOOPBACK}:{free_ports(1)[0]}/shop"
 
 
@@ -162,7 +162,7 @@ def fresh_reference() -> str:
 
 @asynccontextmanager
 async def client_of(rung: UpRung) -> AsyncIterator[Client]:
-    """A client with a connection pool of its own and no cookies."""
+    """Yield a client with its own connection pool and no cookies."""
     timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S)
     async with aiohttp.ClientSession(
         timeout=timeout, cookie_jar=aiohttp.DummyCookieJar()

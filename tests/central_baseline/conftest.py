@@ -1,4 +1,4 @@
-"""Rungs with real servers, shared by the tests that do not break them."""
+"""Fixtures for topologies with real servers, shared by tests that do not break them."""
 
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -14,14 +14,16 @@ UP_TIMEOUT_S = 90
 
 
 def up(folder: Path, rung: str, servers: int | None = None) -> UpRung:
-    """Start a rung in the folder."""
+    """Start a topology in the directory."""
     daemon.up(Settings(rung, folder, servers=servers), UP_TIMEOUT_S)
     return UpRung(rung, folder)
 
 
 @pytest.fixture(scope="package")
 def database_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
-    """The rung `database`; tests leave it as they found it, but for orders."""
+    """Yield the `database` topology. Tests may add orders but must undo
+    other changes.
+    """
     folder = tmp_path_factory.mktemp("database")
     yield up(folder, "database")
     daemon.down(folder)
@@ -29,7 +31,9 @@ def database_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
 
 @pytest.fixture(scope="package")
 def whole_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
-    """The rung `cdn`, which has every part; tests bring back what they kill."""
+    """Yield the `cdn` topology, which has every component. Tests restart what they
+    kill.
+    """
     folder = tmp_path_factory.mktemp("cdn")
     yield up(folder, "cdn")
     daemon.down(folder)
@@ -39,6 +43,6 @@ def whole_rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
 
 @pytest.fixture
 async def shop(database_rung: UpRung) -> AsyncIterator[Client]:
-    """A client of the shared rung."""
+    """Yield a client for the shared topology."""
     async with client_of(database_rung) as client:
         yield client

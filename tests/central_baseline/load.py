@@ -1,7 +1,7 @@
-"""Shoppers who buy without pause and remember what they were told.
+"""Simulated clients that buy continuously and record the responses.
 
-Each purchase that was not answered is retried with its reference until it is; so
-afterwards every reference must stand for exactly one order.
+An unanswered purchase is retried with the same reference until it is answered, so each
+reference must end up with exactly one order.
 """
 
 import asyncio
@@ -20,23 +20,23 @@ GIVE_UP_S = 60
 
 @dataclass
 class History:
-    """What happened to every purchase and every read."""
+    """The outcomes of all purchases and reads."""
 
     acknowledged: list[str] = field(default_factory=list)  # references
     acknowledged_at: list[float] = field(default_factory=list)  # monotonic seconds
     retried: int = 0
     statuses: Counter[str] = field(default_factory=Counter)
-    failed_gets: list[str] = field(default_factory=list)  # what they were told
+    failed_gets: list[str] = field(default_factory=list)  # error responses
     gets: int = 0
 
     def longest_gap_s(self, since: float) -> float:
-        """The longest time without any acknowledged purchase after `since`."""
+        """Return the longest interval after `since` with no acknowledged purchase."""
         times = [since, *(at for at in self.acknowledged_at if at > since)]
         return max(b - a for a, b in pairwise(times))
 
 
 class Shoppers:
-    """So many shoppers, buying (and reading) until told to stop."""
+    """One client per token, each buying (and optionally reading) until stopped."""
 
     def __init__(self, client: Client, tokens: list[str], reading: bool = False):
         self.history = History()
@@ -58,12 +58,12 @@ class Shoppers:
         if kind is None:
             await asyncio.gather(*self._tasks)
             return
-        for task in self._tasks:  # what went wrong is told by whoever raised it
+        for task in self._tasks:  # The original exception reports the failure.
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def until_acknowledged(self, more: int) -> None:
-        """Wait for so many more acknowledged purchases."""
+        """Wait until `more` further purchases are acknowledged."""
         goal = len(self.history.acknowledged) + more
         async with asyncio.timeout(GIVE_UP_S):
             while len(self.history.acknowledged) < goal:
@@ -123,7 +123,7 @@ class Shoppers:
 
 
 async def assert_books_match(client: Client, history: History) -> None:
-    """Every acknowledged purchase is there exactly once, and the money adds up."""
+    """Assert that each acknowledged purchase exists once and the totals match."""
     orders = await client.all_orders()
     found = Counter(order["reference"] for order in orders)
     lost = [reference for reference in history.acknowledged if not found[reference]]

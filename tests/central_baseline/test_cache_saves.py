@@ -1,4 +1,4 @@
-"""The app servers' counters show that the cache saves reads of the catalogue."""
+"""Tests, using the app servers' counters, that the cache saves catalogue reads."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,7 +17,7 @@ async def client(whole_rung: UpRung) -> AsyncIterator[Client]:
 
 
 async def hits(client: Client) -> list[float]:
-    """What each app server has found in the cache so far."""
+    """Return each app server's number of cache hits."""
     found = []
     for base in client.rung.admin["urls"]:
         text = (await client.ask("GET", base + "/metrics")).body.decode()

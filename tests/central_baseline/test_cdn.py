@@ -1,4 +1,6 @@
-"""The rung `cdn`, the whole ladder at once: cache, edges, name servers."""
+"""Tests of the `cdn` topology, which has every component: cache, edges and name
+servers.
+"""
 
 import asyncio
 import json
@@ -24,7 +26,7 @@ from tests.secrets.marked import found_in, parts_of, told_by
 from tests.shop_contract.storefront.conftest import notice, order_number, until_kept
 
 REGIONS = {"eu": "127.1.0.1", "us": "127.2.0.1", "ap": "127.3.0.1"}
-DNS_TIMEOUT_S = 10.0  # for a busy name server: a dead one refuses at once
+DNS_TIMEOUT_S = 10.0  # Only a busy server needs this. A dead one refuses.
 
 
 @pytest.fixture
@@ -41,7 +43,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 def test_only_the_files_for_it_hold_a_secret(rung: UpRung) -> None:
     secrets = json.loads((rung.layout.folder / "secrets.json").read_text()).values()
     parts = parts_of(secrets, step=1_000)
-    # PostgreSQL's own files are left out: it is told verifiers, and they are large.
+    # Skip PostgreSQL's data files, which are large and hold only password verifiers.
     folders = [rung.layout.run, rung.layout.logs, *rung.layout.folder.glob("db?/[!d]*")]
     told = [path for folder in folders for path in told_by(folder, parts)]
     lines = [p.info["cmdline"] or [] for p in psutil.process_iter(["cmdline"])]
@@ -56,7 +58,7 @@ def name_servers(rung: UpRung) -> list[tuple[str, int]]:
 
 
 async def host_for(rung: UpRung, region: str) -> str:
-    """What the name leads to, for a shopper of the region."""
+    """Resolve the shop's name as a client in this region would."""
     found = await resolve(
         rung.admin["dns"]["name"], name_servers(rung), REGIONS[region], DNS_TIMEOUT_S
     )
@@ -116,7 +118,7 @@ async def test_without_its_origin_an_edge_still_shows_what_it_has(
     client: Client,
 ) -> None:
     while (await asyncio.to_thread(rung_status, client.rung.folder))["meaning"]:
-        pass  # the database's copies are known a while after the shop is open
+        pass  # The standbys are reported a while after the shop opens.
     kept = await from_edge(client, "us", "/static/candle.svg")
     await client.rung.control("kill", component="balancer", restart_after_s=-1)
     shown = await from_edge(client, "us", "/static/candle.svg")
@@ -141,7 +143,7 @@ async def test_the_cache_saves_most_selects_of_browsing(client: Client) -> None:
 
 
 async def misses(client: Client) -> float:
-    """Catalogue reads that reached the database, over all app servers."""
+    """Return the total number of catalogue reads that reached the database."""
     total = 0.0
     for base in client.rung.admin["urls"]:
         text = (await client.ask("GET", base + "/metrics")).body.decode()

@@ -1,4 +1,4 @@
-"""When web servers are added and taken away, and when a silent part counts as dead."""
+"""Tests of autoscaling decisions and of failure detection timeouts."""
 
 import json
 from pathlib import Path
@@ -41,7 +41,7 @@ def test_a_surge_scales_out_at_once_by_doubling_at_most() -> None:
     assert decider.decide(0, 1, 100) == 2
     assert decider.decide(2, 2, 100) == 4
     assert decider.decide(4, 4, 100) == 8
-    assert decider.decide(6, 8, 100) == 8  # the most there may be
+    assert decider.decide(6, 8, 100) == 8  # capped at the maximum
 
 
 def test_scaling_in_waits_for_the_whole_window() -> None:
@@ -92,7 +92,7 @@ def test_the_load_is_what_haproxy_counts() -> None:
     assert load_of(stats) == (1, 8)
 
 
-# Everybody who takes a silent part for dead does so within the time that was named.
+# Every health checker must detect an unresponsive component within the configured time.
 
 
 def test_without_a_wish_the_timers_are_those_that_are_shipped() -> None:
@@ -107,7 +107,8 @@ def test_silence_is_noticed_in_time_by_everybody(seconds: float) -> None:
     assert found.lease_s <= seconds
     assert found.silence_s <= seconds
     for checks in (found.balancer, found.proxy):
-        # A wait, a question without an answer, a shorter wait, and another question.
+        # The worst case is an interval, a timeout, a retry interval and another
+        # timeout.
         longest_ms = checks.every_ms + checks.again_ms + 2 * checks.patience_ms
         assert longest_ms <= seconds * 1000
     assert 2 * (found.look_every_s + found.look_patience_s) <= seconds

@@ -1,4 +1,4 @@
-"""What the operator asked for: refused before a folder is made, if it means nothing."""
+"""Tests that invalid settings are rejected before any directory is created."""
 
 import socket
 import subprocess
@@ -97,7 +97,7 @@ def test_a_rung_in_a_repository_is_not_committed_with_its_passwords(
     assert subprocess.run(seen, check=True, capture_output=True).stdout == b""
 
 
-# What an operator names is free and possible, or refused with the reason.
+# What an operator specifies must be available and valid, or is rejected with a reason.
 
 
 def test_a_taken_port_is_refused_by_number() -> None:

@@ -1,4 +1,6 @@
-"""The shared vectors, and random ones, asked of the web API on real servers."""
+"""Runs the shared and random conformance vectors against the web API on
+real servers.
+"""
 
 import asyncio
 from collections.abc import Iterator
@@ -23,7 +25,9 @@ LONG = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
-    """A rung of its own: vectors empty the shop and stop its clock."""
+    """Yield a dedicated topology, because vectors empty the shop and freeze
+    its clock.
+    """
     folder = tmp_path_factory.mktemp("vectors")
     yield up(folder, "database")
     daemon.down(folder)

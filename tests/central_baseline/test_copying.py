@@ -1,4 +1,4 @@
-"""A shop moves to its next architecture, with its orders and customers."""
+"""Tests of copying a shop, with its orders and customers, to another topology."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The rung `database`: app and database die separately."""
+"""Tests of the `database` topology, in which app and database fail independently."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -68,7 +68,7 @@ async def test_a_dead_database_is_said_and_the_app_lives_on(client: Client) -> N
 
 
 def system_v_ids() -> set[int]:
-    """Segments that this machine has now."""
+    """Return the ids of this machine's System V shared memory segments."""
     lines = Path("/proc/sysvipc/shm").read_text().splitlines()[1:]
     return {int(line.split()[1]) for line in lines}
 
@@ -76,7 +76,7 @@ def system_v_ids() -> set[int]:
 async def test_commits_that_wait_for_a_standby_keep_no_reader_out(
     client: Client,
 ) -> None:
-    """With no standby left each write waits, and holds a connection meanwhile."""
+    """Without a standby, each write blocks while holding a connection."""
     most = ServerSize().connections
     tokens = await client.provision(most + 4)
     change = {"delivery": "0x0b"}
@@ -91,7 +91,7 @@ async def test_commits_that_wait_for_a_standby_keep_no_reader_out(
             )
             for token in tokens
         ]
-        await _until_waiting(sql, most + 1)  # and the probe's
+        await _until_waiting(sql, most + 1)  # The probe's commit waits too.
         assert (await client.ask("GET", "/api/catalogue")).status == 200
         assert (await client.ask("GET", "/ready")).status == 200
     finally:
@@ -103,7 +103,7 @@ async def test_commits_that_wait_for_a_standby_keep_no_reader_out(
 
 
 async def _until_waiting(sql: asyncpg.Connection, count: int) -> None:
-    """So many commits wait for a standby."""
+    """Wait until `count` commits are waiting for a standby."""
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     async with asyncio.timeout(60):
         while True:

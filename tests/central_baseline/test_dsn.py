@@ -1,4 +1,4 @@
-"""Connection URLs mean to the shop what they mean to libpq."""
+"""Tests that the shop interprets connection URLs as libpq does."""
 
 from pathlib import Path
 

@@ -1,4 +1,6 @@
-"""A shop on an existing PostgreSQL works there, and changes nothing of the user's."""
+"""Tests that a shop runs on an existing PostgreSQL server without changing the user's
+data.
+"""
 
 import asyncio
 import os
@@ -67,7 +69,7 @@ def shop_on(
 
 
 async def sell(rung: UpRung) -> int:
-    """Buy concurrently; returns the number of orders that the shop has afterwards."""
+    """Buy concurrently, and return the shop's number of orders afterwards."""
     async with client_of(rung) as client:
         async with Shoppers(client, await client.provision(6), True) as shoppers:
             await shoppers.until_acknowledged(30)

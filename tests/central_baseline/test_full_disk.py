@@ -1,4 +1,4 @@
-"""A full disk: the shop says no, and what it had acknowledged is still there."""
+"""Tests that on a full disk the shop rejects orders and keeps the acknowledged ones."""
 
 import shutil
 import subprocess
@@ -19,7 +19,7 @@ DISK_MB = 160
 
 @pytest.fixture
 def rung(tmp_path: Path) -> Iterator[UpRung]:
-    """The rung `database`, its data on a small disk of its own."""
+    """Yield the `database` topology with its data on a small dedicated disk."""
     folder = tmp_path / "rung"
     Layout(folder).claim("database")
     disk = folder / "database"
@@ -43,7 +43,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 
 
 def fill(disk: Path) -> Path:
-    """Take all that is left."""
+    """Fill the disk with a ballast file and return its path."""
     ballast = disk / "ballast"
     with ballast.open("wb", buffering=0) as file:
         try:
@@ -62,7 +62,7 @@ async def test_a_full_disk_acknowledges_nothing_it_cannot_keep(client: Client) -
         statuses = shoppers.history.statuses
         await shoppers.until_acknowledged(20)
         ballast = fill(disk)
-        # Room that PostgreSQL had already taken is used up first.
+        # PostgreSQL first uses up the space that it had preallocated.
         await until(lambda: statuses["503"] >= 20)
         assert shutil.disk_usage(disk).free < 2**20
         ballast.unlink()

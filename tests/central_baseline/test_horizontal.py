@@ -1,4 +1,4 @@
-"""The rung `horizontal`: a dead app server is nobody's problem but its own."""
+"""Tests that the `horizontal` topology tolerates the loss of an app server."""
 
 from collections.abc import AsyncIterator, Iterator
 
@@ -31,7 +31,7 @@ def balancer(rung: UpRung) -> Runtime:
 
 
 async def members(rung: UpRung) -> dict[str, str]:
-    """Server names and states by HAProxy's own figures."""
+    """Return each server's state from HAProxy's statistics."""
     return {
         row["svname"]: row["status"]
         for row in await balancer(rung).stats()
@@ -52,7 +52,7 @@ async def test_kill_9_of_an_app_server_fails_no_read_and_loses_no_order(
         await shoppers.until_acknowledged(40)
     assert shoppers.history.gets > 0
     assert shoppers.history.failed_gets == []
-    # A purchase fails only where it was under way on the dead server.
+    # Only purchases in flight on the killed server fail.
     assert shoppers.history.retried <= len(tokens)
     await assert_books_match(client, shoppers.history)
 

@@ -1,5 +1,6 @@
-"""Buyers of the last candles, impatient ones, while parts of the shop die: what each of
-them knows in the end is true."""
+"""Tests that impatient buyers competing for the last candles learn their true outcome,
+even while components are killed.
+"""
 
 import asyncio
 import random
@@ -19,7 +20,7 @@ from tests.central_baseline.client import (
 )
 
 LAST = {"shape": 4, "size": 0, "scent": 3}  # used by no other test
-ON_SALE = 2  # at once, and again and again
+ON_SALE = 2  # Number of candles per restock.
 PURCHASES = 600
 BREAKS = (("kill", "db1"), ("pause", "app1"), ("kill", "db2"), ("kill", "app2"))
 PATIENCE_S = 15.0
@@ -29,7 +30,7 @@ PAUSE_S = 0.02
 async def answered(
     ask: Callable[[], Awaitable[Answer]], patience_s: float = PATIENCE_S
 ) -> Answer:
-    """The first answer that is not a server's trouble; patience grows meanwhile."""
+    """Retry with a growing timeout until a response is not a server error."""
     while True:
         try:
             async with asyncio.timeout(patience_s):
@@ -43,7 +44,7 @@ async def answered(
 
 @dataclass
 class Crowd:
-    """What the buyers know by now: references with an order, and without."""
+    """The buyers, with the references known to have an order and known to have none."""
 
     client: Client
     price: int
@@ -65,7 +66,7 @@ class Crowd:
         if answer.status < 400:
             return True
         assert answer.body["error"]["placed"] is False, answer
-        # An attempt that was given up may still be on its way.
+        # An abandoned attempt may still be in flight.
         body = {"reference": reference}
         closed = await answered(
             lambda: self.client.ask("POST", "/api/references/close", body, token)
@@ -80,7 +81,7 @@ class Crowd:
 
 
 async def restock(client: Client, owner: str, change: int) -> None:
-    """IdempotencyKey, however many requests that takes."""
+    """Change the stock exactly once, by retrying with the same reference."""
     changes = [{"design": LAST, "change": change}]
     body = {"changes": changes, "reference": fresh_reference()}
     answer = await answered(lambda: client.ask("POST", "/api/stock", body, owner))
@@ -94,7 +95,7 @@ async def go_on_restocking(client: Client, owner: str) -> None:
 
 
 async def break_parts(rung: UpRung, crowd: Crowd) -> None:
-    """One after the other, as the crowd is served."""
+    """Break components one at a time while the buyers are being served."""
     for number, (how, name) in enumerate(BREAKS, start=1):
         await crowd.until_served(number * PURCHASES // (len(BREAKS) + 1))
         await rung.control(how, component=name)

@@ -1,4 +1,4 @@
-"""What the owner sees who helps a customer to a new password."""
+"""Tests of the command with which the owner resets a customer's password."""
 
 import json
 import re

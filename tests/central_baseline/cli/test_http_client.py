@@ -1,4 +1,4 @@
-"""The load generator's connection, against a server that answers in pieces."""
+"""Tests of the load generator's HTTP client with fragmented responses."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -14,7 +14,7 @@ HEAD = head_of("/api/orders", "shop.test", "secret")
 
 @asynccontextmanager
 async def answering(*pieces: bytes) -> AsyncIterator[tuple[HttpClient, list[bytes]]]:
-    """A shopper whose every question is answered with these pieces, then silence."""
+    """Yield a client whose server answers each request with just these fragments."""
     asked: list[bytes] = []
     ended = asyncio.Event()
 

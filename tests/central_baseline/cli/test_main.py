@@ -1,4 +1,4 @@
-"""The command line: what it says, and that it leaves nothing behind."""
+"""Tests of the command line's output, and that it leaves no processes behind."""
 
 import contextlib
 import io
@@ -28,7 +28,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def told(*words: str) -> subprocess.CompletedProcess[str]:
-    """The same in this process, for commands that start nothing."""
+    """Run a command in this process. Use it only for commands that start nothing."""
     out, err = io.StringIO(), io.StringIO()
     with (
         contextlib.redirect_stdout(out),
@@ -41,7 +41,7 @@ def told(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def processes_of(folder: Path) -> list[psutil.Process]:
-    """Processes that name the folder in their command line."""
+    """Return the processes whose command line contains the directory."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -129,12 +129,12 @@ def test_a_killed_supervisor_takes_its_servers_along(folder: Path) -> None:
     daemon.kill()
     _, alive = psutil.wait_procs(tree, timeout=20)
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
-    # The next one finds the data and goes on.
+    # The next start reuses the existing data.
     assert run("up", "single", "--dir", str(folder)).returncode == 0
 
 
 def test_an_ordinary_user_needs_nothing_of_root_s(folder: Path) -> None:
-    """Root sees itself as somebody ordinary, in a namespace of its own."""
+    """Root runs as an ordinary user inside a user namespace."""
     if os.geteuid() != 0:
         pytest.skip("all tests here are run by an ordinary user")
     ordinary = ("unshare", "--user", "--map-user=1000", "--map-group=1000")

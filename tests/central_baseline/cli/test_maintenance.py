@@ -1,5 +1,6 @@
-"""A switchover and a rolling restart, under load: nothing fails for long, nothing is
-lost. And the yardstick beside the shop."""
+"""Tests that a switchover and a rolling restart under load lose nothing and interrupt
+only briefly, and tests of the built-in benchmark.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -88,7 +89,7 @@ async def test_pgbench_and_shop_buy_on_the_same_books(
 
     monkeypatch.setattr(benchmark, "ask_for", counted)
     monkeypatch.setattr(benchmark, "WARMUP_S", 0.0)
-    # pgbench's turn includes its connecting, and must not be over by then.
+    # pgbench's time includes connecting, so use few clients to leave time to run.
     monkeypatch.setattr(benchmark, "SHOPPERS", 4)
     turn_s = 2
     before = len(await shop.all_orders())
@@ -114,7 +115,7 @@ async def test_each_route_is_measured_beside_a_static_answer(
         lambda: benchmark.measure_routes(shop.rung.folder, seconds=0.1)
     )
     assert list(costs) == ["static", "browse", "quote", "profile", "track", "order"]
-    # The kernel counts in hundredths of a second: some route may have had none.
+    # The kernel counts CPU time in 10 ms ticks, so some routes may show zero.
     assert sum(us for by_role in costs.values() for us in by_role.values()) > 0
     lines = benchmark.report_routes(costs)[1:]
     assert [line.split()[0] for line in lines] == list(costs)

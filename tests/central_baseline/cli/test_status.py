@@ -1,4 +1,4 @@
-"""What `status` says of a rung in which something does not run."""
+"""Tests of what `status` reports when a component is down."""
 
 import pytest
 
@@ -73,6 +73,6 @@ def test_a_standby_that_has_yet_to_catch_up_is_no_copy() -> None:
     assert "db3" not in behind
     nobody = said(set(), Copies("db1", ()))
     assert mentions(nobody, "no synchronous standby", "db1")
-    # What agents still call a copy may be dead already.
+    # A standby that the agents still list may already be down.
     assert nobody in said({"db3"}, Copies("db1", ("db3",)))
     assert "no primary" in said(set(), None)

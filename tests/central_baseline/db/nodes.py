@@ -1,4 +1,4 @@
-"""Databases that answer from memory."""
+"""In-memory fake databases."""
 
 import asyncio
 from typing import Any
@@ -7,8 +7,9 @@ from chandlery.central_baseline.db.database import Database, DatabaseUnavailable
 
 
 class Node(Database):
-    """A database that has a position in the log and an empty catalogue of a version; no
-    position: it does not answer."""
+    """A fake database with a WAL position and an empty, versioned catalogue. It does
+    not respond if the position is None.
+    """
 
     def __init__(
         self, position: int | None, standby: bool = True, version: int = 0

@@ -1,4 +1,4 @@
-"""What is said after a database did not answer cleanly."""
+"""Tests of the errors raised when a database fails or times out."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ from tests.central_baseline.web_shop import superuser_dsn
 
 @pytest.fixture
 async def one(shop: Client) -> AsyncIterator[Database]:
-    """A database with a single connection, as the schema's owner."""
+    """Yield a single-connection database, logged in as the schema's owner."""
     found = Database(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]), 1, "test")
     yield found
     await found.close()
@@ -66,7 +66,7 @@ async def test_a_write_given_up_keeps_its_connection_until_the_server_has_ended_
         hurry.setattr(module, "ACQUIRE_S", 0.05)
         with pytest.raises(OutcomeUnknown):
             await one.write("SELECT pg_advisory_xact_lock(23)")
-        with pytest.raises(Overloaded):  # instead of one more backend that waits
+        with pytest.raises(Overloaded):  # No further backend is left waiting.
             await one.write("SELECT 1")
     await holder.close()
     assert (await one.write("SELECT pg_backend_pid() AS pid"))[0]["pid"] == pid

@@ -1,4 +1,4 @@
-"""Purchases of several customers in one transaction, on the rung's own database."""
+"""Tests of committing several customers' purchases in one database transaction."""
 
 import asyncio
 import os
@@ -82,7 +82,7 @@ async def test_each_gets_the_order_of_its_own_purchase(
 async def test_a_retry_that_comes_with_the_first_is_none_of_the_group(
     shop: Client, database: Database
 ) -> None:
-    """Not even when it asks for something else."""
+    """This holds even if the retry orders something different."""
     [buyer] = await buyers_of(shop, 1)
     request = await request_for(shop, DESIGNS[0])
     first = await purchase_of(database, buyer, request)
@@ -144,7 +144,7 @@ async def test_one_that_cannot_be_had_takes_no_other_along(
         new = replace(request, reference=os.urandom(32))
         return await seller.sell(buyer, new, request.maximum_price)
 
-    for _ in range(2):  # the second time all prices are known, and nobody looks first
+    for _ in range(2):  # In the second pass, all prices are cached.
         sold = await asyncio.gather(
             *map(sell, buyers, wanted), sell(homeless, wanted[0])
         )

@@ -1,4 +1,4 @@
-"""What a failure says about the write that met it."""
+"""Tests of what each database error implies about the outcome of a write."""
 
 import asyncpg
 import pytest
@@ -15,13 +15,13 @@ from chandlery.central_baseline.db.database import (
 @pytest.mark.parametrize(
     ("error", "outcome"),
     [
-        # Nothing was done: the server refused, or undid it.
+        # The write did not happen: the server rejected it or rolled it back.
         (asyncpg.ReadOnlySQLTransactionError("a standby"), DatabaseUnavailable),
         (asyncpg.CannotConnectNowError("starting"), DatabaseUnavailable),
         (asyncpg.DiskFullError("no space left"), DatabaseUnavailable),
         (asyncpg.UndefinedTableError("no shop yet"), DatabaseUnavailable),
         (asyncpg.LockNotAvailableError("lock timeout"), Overloaded),
-        # It may have been done: the answer is what got lost.
+        # The write may have happened, with only the response lost.
         (asyncpg.ConnectionDoesNotExistError("closed"), OutcomeUnknown),
         (asyncpg.InternalClientError("in mid-operation"), OutcomeUnknown),
         (asyncpg.AdminShutdownError("terminated"), OutcomeUnknown),

@@ -1,4 +1,6 @@
-"""Lending connections: the last used first, never too many, never a closed one."""
+"""Tests that the connection pool is LIFO and bounded, and never lends a closed
+connection.
+"""
 
 import asyncio
 
@@ -10,7 +12,7 @@ PATIENCE_S = 0.05
 
 
 class Line:
-    """A connection that only remembers whether it is closed."""
+    """A fake connection that tracks only whether it is closed."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -26,7 +28,7 @@ class Line:
 
 
 class Exchange:
-    """Makes lines, and can be out of order."""
+    """A connection factory that can be made to fail."""
 
     def __init__(self) -> None:
         self.made: list[Line] = []
@@ -62,7 +64,7 @@ async def test_a_closed_one_is_replaced_whenever_it_closed(exchange: Exchange) -
     kept = await pool.acquire(PATIENCE_S)
     assert kept is not lent
     pool.release(kept)
-    kept.terminate()  # the server hung up while it lay idle
+    kept.terminate()  # The server closes the idle connection.
     assert not (await pool.acquire(PATIENCE_S)).is_closed()
     assert len(exchange.made) == 3
 

@@ -1,4 +1,4 @@
-"""Which database a read goes to, decided on what was seen of each."""
+"""Tests of routing reads to the primary or a replica, based on their observed state."""
 
 import asyncio
 
@@ -15,7 +15,9 @@ from tests.central_baseline.db.nodes import Node
 
 
 class Clock:
-    """A microsecond passes with each reading, and more only when a test says so."""
+    """A fake clock that advances one microsecond per reading, or when a test
+    moves it.
+    """
 
     def __init__(self) -> None:
         self.now_s = 1_000.0
@@ -27,10 +29,12 @@ class Clock:
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """The router's: no node seems far, stale or silent because the machine is slow."""
+    """Fake the router's clock, so a slow machine does not make nodes seem remote or
+    stale.
+    """
     found = Clock()
     monkeypatch.setattr(database, "time", found)
-    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)  # by the loop's clock
+    monkeypatch.setattr(database, "CHECK_TIMEOUT_S", 60.0)  # This one uses real time.
     return found
 
 
@@ -40,7 +44,7 @@ def primary() -> Node:
 
 
 def chosen(reads: ReadRouter, account: int) -> Database:
-    """The replica that an account's reads go to."""
+    """Return the replica that serves the account's reads."""
     found = reads.reader(account)
     assert isinstance(found, WithFallback)
     return found.first
@@ -65,7 +69,7 @@ async def test_a_replica_that_falls_behind_leaves_the_rotation(primary: Node) ->
     await reads.look()
     await reads.look()
     primary.position = 200
-    await reads.look()  # 200 is noted; 100 was enough until here
+    await reads.look()  # records 200; until now, 100 was enough
     assert isinstance(reads.reader(7), WithFallback)
     await reads.look()
     assert reads.reader(7) is primary
@@ -85,7 +89,7 @@ async def test_whoever_wrote_reads_from_the_primary(primary: Node) -> None:
     reads.wrote(7)
     assert reads.reader(7) is primary
     assert isinstance(reads.reader(8), WithFallback)
-    # What the client says of a write that another server took counts as well.
+    # A write that the client reports from another server also counts.
     assert reads.reader(8, written_ago_s=STALE_S / 2) is primary
     assert isinstance(reads.reader(8, written_ago_s=STALE_S * 2), WithFallback)
 
@@ -114,14 +118,14 @@ async def test_in_an_election_replicas_answer_for_a_while(
 
 
 async def test_in_an_election_who_has_replayed_the_most_answers(primary: Node) -> None:
-    """What was acknowledged just before the end may be on one replica alone."""
+    """A write acknowledged just before the failure may be on only one replica."""
     behind, ahead, returned = Node(100), Node(100), Node(None)
     reads = ReadRouter(primary, [behind, ahead, returned])
     await reads.look()
     await reads.look()
     primary.position = None
     ahead.position = 104
-    # The dead primary itself, back as a standby: its log may end otherwise.
+    # The failed primary returns as a standby, and its WAL may have diverged.
     returned.position = 190
     await reads.look()
     for account in range(4):
@@ -167,7 +171,7 @@ async def test_the_last_resort_is_who_has_all_that_the_primary_was_seen_to_write
     behind, has_all, returned = Node(99), Node(100), Node(None)
     reads = ReadRouter(primary, [behind, has_all, returned])
     primary.position = None
-    await reads.look()  # no primary was seen yet: nobody knows what there is to have
+    await reads.look()  # No primary was seen yet, so the latest position is unknown.
     assert (reads.last_resort(), reads.is_dark) == ([], True)
     primary.position = 100
     await reads.look()
@@ -176,7 +180,7 @@ async def test_the_last_resort_is_who_has_all_that_the_primary_was_seen_to_write
     returned.position = 190
     monkeypatch.setattr(database, "ELECTION_S", 0.0)
     await reads.look()
-    assert reads.is_dark  # for orders; and after the time that elections may take
+    assert reads.is_dark  # for orders, and once the election period is over
     assert reads.last_resort() == [returned, has_all]
     monkeypatch.setattr(database, "LAST_RESORT_S", 0.0)
     assert reads.last_resort() == []
@@ -185,7 +189,7 @@ async def test_the_last_resort_is_who_has_all_that_the_primary_was_seen_to_write
 async def test_a_primary_that_comes_back_late_finds_no_replica_in_rotation(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What one had replayed so long ago says nothing of today."""
+    """A replica's old replay position says nothing about whether it is current."""
     reads = ReadRouter(primary, [Node(100)])
     await reads.look()
     await reads.look()
@@ -195,7 +199,7 @@ async def test_a_primary_that_comes_back_late_finds_no_replica_in_rotation(
 
 
 class Far(Node):
-    """A database in another place."""
+    """A fake database in a remote region."""
 
     def __init__(self, position: int, clock: Clock) -> None:
         super().__init__(position)
@@ -203,7 +207,7 @@ class Far(Node):
 
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
         rows = await super().read(sql, *values)
-        await asyncio.sleep(0)  # the near ones answer first
+        await asyncio.sleep(0)  # Let the nearby nodes respond first.
         self._clock.now_s += 3 * database.REMOTE_LATENCY_S
         return rows
 

@@ -1,4 +1,6 @@
-"""What the database forbids, whatever the programs above it believe."""
+"""Tests of the schema's constraints, which hold whatever the application does, and of
+its migrations.
+"""
 
 import asyncio
 import hashlib
@@ -30,7 +32,7 @@ from tools.schema import CURRENT, dumped
 
 @pytest.fixture
 async def owner(shop: Client) -> AsyncIterator[asyncpg.Connection]:
-    """A connection as the schema's owner."""
+    """Yield a connection as the schema's owner."""
     dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
     connection = await asyncpg.connect(dsn)
     yield connection
@@ -58,7 +60,7 @@ def test_a_migration_that_was_edited_is_refused() -> None:
 
 
 async def test_readers_are_shown_the_schema_that_there_is(shop: Client) -> None:
-    """After a new migration: `python -m tools.schema`."""
+    """If this fails after a new migration, run `python -m tools.schema`."""
     assert CURRENT.read_text() == dumped(shop.rung.folder)
 
 
@@ -70,7 +72,7 @@ async def test_migrating_again_does_nothing(shop: Client) -> None:
 async def test_an_older_schema_is_told_from_none_and_from_no_answer(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New app servers take no customers until it is theirs."""
+    """New app servers accept no customers until the schema has their version."""
     dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
     there, nowhere = (
         Database(dsn, 1, "test"),
@@ -88,8 +90,9 @@ async def test_an_older_schema_is_told_from_none_and_from_no_answer(
 
 
 async def test_nobody_sees_half_a_shop(shop: Client, owner: asyncpg.Connection) -> None:
-    """App servers are up before the database is: whatever they read while it is made
-    would end them if it were neither a whole shop nor none."""
+    """App servers start before the database is set up, and would exit if they read a
+    partially created shop.
+    """
     await owner.execute("CREATE DATABASE fresh")
     place = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]).rpartition("/")[0]
     password = shop.rung.layout.secrets().shop
@@ -118,7 +121,7 @@ async def older(
     owner: asyncpg.Connection,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[tuple[str, Database]]:
-    """A shop as a release left it: so many migrations were there."""
+    """Create a shop as an older release left it, with only the first migrations."""
     name = f"older{os.urandom(4).hex()}"
     await owner.execute(f"CREATE DATABASE {name}")
     place = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]).rpartition("/")[0]

@@ -1,4 +1,4 @@
-"""What resolvers are told: by what the standards say, and over both protocols."""
+"""Tests that DNS responses follow the RFCs, over UDP and TCP."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from chandlery.central_baseline.dns import Conversations, Health, reply_to
 from tests.central_baseline.dns.test_zone import ALL, ZONE
 
 SUBNET = 8
-EMPTY = (RCODE.NOERROR, 0, 1)  # code, answers, records of authority
+EMPTY = (RCODE.NOERROR, 0, 1)  # rcode, answer count, authority count
 
 
 def asked(
@@ -20,7 +20,7 @@ def asked(
     options: Sequence[EDNSOption] | None = None,
     **edns: Any,
 ) -> DNSRecord:
-    """The answer to one question from the region us."""
+    """Return the response to one query from the region `us`."""
     question = DNSRecord.question(name, kind)
     if options is not None:
         question.add_ar(EDNS0(udp_len=1232, opts=list(options), **edns))
@@ -75,7 +75,7 @@ def test_an_answer_is_not_answered() -> None:
 def test_a_no_says_how_long_it_holds(
     name: str, kind: str, told: tuple[int, int, int]
 ) -> None:
-    """RFC 2308, section 3: by the SOA in the authority section."""
+    """RFC 2308, section 3: the SOA in the authority section gives the negative TTL."""
     reply = asked(name, kind)
     assert (reply.header.rcode, len(reply.rr), len(reply.auth)) == told
     for record in (*reply.auth, *reply.rr):
@@ -84,7 +84,7 @@ def test_a_no_says_how_long_it_holds(
 
 
 def test_edns_is_answered_to_who_speaks_it() -> None:
-    """RFC 6891, sections 6.1.1 and 6.1.3."""
+    """See RFC 6891, sections 6.1.1 and 6.1.3."""
     assert asked().ar == []
     [extension] = asked(options=[]).ar
     assert (extension.rtype, extension.rclass) == (QTYPE.OPT, 1232)
@@ -95,16 +95,16 @@ def test_edns_is_answered_to_who_speaks_it() -> None:
 @pytest.mark.parametrize(
     ("subnet", "host", "scope"),
     [
-        ("0001 18 00 7f0209", "127.0.1.3", 24),  # ap, by the narrowest network
+        ("0001 18 00 7f0209", "127.0.1.3", 24),  # ap, by longest prefix
         ("0001 10 00 7f01", "127.0.1.1", 24),
-        ("0002 20 00 20010db8", "127.0.1.1", 0),  # no network: the default
-        ("0001 00 00", "127.0.1.2", 0),  # the customer tells nothing: by the resolver
+        ("0002 20 00 20010db8", "127.0.1.1", 0),  # no match, so the default
+        ("0001 00 00", "127.0.1.2", 0),  # no subnet, so the resolver's address decides
     ],
 )
 def test_the_customer_s_network_decides_not_the_resolver_s(
     subnet: str, host: str, scope: int
 ) -> None:
-    """RFC 7871, section 7.2.1: the answer repeats it, and says how far it holds."""
+    """RFC 7871, section 7.2.1: the response echoes the subnet and states its scope."""
     sent = bytes.fromhex(subnet)
     reply = asked(options=[EDNSOption(SUBNET, sent)])
     assert [str(record.rdata) for record in reply.rr] == [host]
@@ -116,7 +116,7 @@ def test_the_customer_s_network_decides_not_the_resolver_s(
 
 
 def test_dnssec_is_asked_for_in_vain_but_repeated() -> None:
-    """RFC 3225, section 3."""
+    """RFC 3225, section 3: the response echoes the DO bit."""
     assert [asked(options=[], flags=f).ar[0].ttl for f in ("", "do")] == [0, 0x8000]
 
 
@@ -149,7 +149,7 @@ def test_a_network_that_is_none_is_a_format_error(subnet: str) -> None:
 
 
 async def test_several_questions_are_answered_on_one_connection() -> None:
-    """RFC 7766: each message comes after its length."""
+    """RFC 7766: each message is prefixed with its length."""
     conversations = Conversations(ZONE, Health(ZONE))
     listener = await asyncio.start_server(conversations.serve, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
@@ -162,7 +162,7 @@ async def test_several_questions_are_answered_on_one_connection() -> None:
         reply = DNSRecord.parse(await reader.readexactly(length))
         assert reply.header.id == question.header.id
     writer.write(b"\x00\x02no")
-    assert await reader.read() == b""  # hung up
+    assert await reader.read() == b""  # The server closed the connection.
     writer.close()
     await writer.wait_closed()
     listener.close()

@@ -1,4 +1,4 @@
-"""Who is answered with which edge, decided without a socket."""
+"""Tests of which edge is chosen for each client address, without sockets."""
 
 import json
 from dataclasses import replace
@@ -44,8 +44,8 @@ ALL = {"eu", "us", "ap"}
     [
         ("127.1.0.5", "eu"),
         ("127.2.0.5", "us"),
-        ("127.2.9.5", "ap"),  # the narrower network
-        ("10.0.0.1", "eu"),  # nobody's: the default
+        ("127.2.9.5", "ap"),  # the longest prefix
+        ("10.0.0.1", "eu"),  # no match, so the default
         ("::1", "eu"),
         ("nonsense", "eu"),
     ],
@@ -60,7 +60,7 @@ def test_a_region_is_the_narrowest_network_s(address: str, region: str) -> None:
         (ALL, "127.0.1.3"),
         ({"eu", "us"}, "127.0.1.2"),
         ({"eu"}, "127.0.1.1"),
-        (set(), "127.0.0.1"),  # the shop stays open without its edges
+        (set(), "127.0.0.1"),  # With all edges down, the origin is used.
     ],
 )
 def test_the_nearest_healthy_edge_is_answered(healthy: set[str], host: str) -> None:
@@ -86,7 +86,7 @@ def test_settings_survive_their_file() -> None:
 
 
 def written(path: str, value: object) -> dict[str, Any]:
-    """The settings as a file has them, with another value at `path`."""
+    """Return the settings document with the value at `path` replaced."""
     document: dict[str, Any] = json.loads(json.dumps(settings_document(ZONE)))
     *outer, last = path.split(" ")
     table: Any = document

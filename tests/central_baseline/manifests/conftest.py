@@ -1,4 +1,4 @@
-"""Every rung, written once in either format."""
+"""Fixtures that write each topology's manifests once in each format."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +25,7 @@ def write(rung: str, form: str, folder: Path) -> Path:
     if form == "kubernetes" and options.rung.dns_regions:
         needed = {site: ADDRESSES[site] for site in compose_addresses(options)}
         options = replace(options, addresses=needed)
-    # One rung is written with etcd, so that every check also covers its members.
+    # One topology uses etcd, so that every check also covers the etcd members.
     options = replace(options, includes_etcd=rung == "multi-region")
     write_manifests(options, form, folder)
     return folder

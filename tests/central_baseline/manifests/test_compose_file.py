@@ -1,4 +1,6 @@
-"""The compose file has the whole rung, and shows the world no more than its door."""
+"""Tests that the Compose file has the whole topology and publishes only its entry
+point.
+"""
 
 from functools import cache
 from pathlib import Path
@@ -16,18 +18,18 @@ from tests.programs import judged
 Manifests = tuple[str, Path]
 
 
-LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # in C where there is one
+LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # Prefer the faster C loader.
 
 
 @cache
 def document(folder: Path) -> dict[str, Any]:
-    """The compose file; tests share it and change nothing."""
+    """Return the parsed Compose file. It is shared, so tests must not modify it."""
     found: dict[str, Any] = yaml.load((folder / "compose.yaml").read_text(), LOADER)
     return found
 
 
 def components(rung: str, folder: Path) -> dict[str, str]:
-    """Names and roles of the rung as it runs here, by the same definitions."""
+    """Return the name and role of each component of the topology when run locally."""
     layout = Layout(folder)
     layout.claim(rung)
     plan = compose(Settings(rung, folder), layout)
@@ -44,14 +46,14 @@ def test_it_obeys_the_compose_specification(compose_folder: Manifests) -> None:
 
 
 def test_docker_s_own_program_takes_it(compose_folder: Manifests) -> None:
-    """It also looks for the files that the document names."""
+    """Docker Compose also checks that the referenced files exist."""
     judged("docker-compose", "config", "--quiet", folder=compose_folder[1])
 
 
 def test_what_runs_for_good_comes_back_after_a_reboot(
     compose_folder: Manifests,
 ) -> None:
-    """`on-failure` does not; and no log grows for ever."""
+    """`on-failure` would not restart after a reboot. Logs must also be bounded."""
     for name, service in document(compose_folder[1])["services"].items():
         wanted = "on-failure" if name == "setup" else "unless-stopped"
         assert service["restart"] == wanted
@@ -97,7 +99,9 @@ def test_only_entrances_are_published(
 def test_the_world_s_port_is_the_balancer_s_and_the_machine_keeps_its_resolver(
     compose_folder: Manifests,
 ) -> None:
-    """Whatever listens at 127.0.0.53:53 would keep Docker from starting the rung."""
+    """A system resolver at 127.0.0.53:53 must not keep Docker from starting the
+    topology.
+    """
     services = document(compose_folder[1])["services"]
     published = {
         name: port["published"]
@@ -137,7 +141,9 @@ def test_services_are_looked_after_and_hold_no_privilege(
 def test_who_shares_an_address_shares_that_of_a_service_that_never_ends(
     compose_folder: Manifests,
 ) -> None:
-    """A container that joined another one's network is cut off when that restarts."""
+    """A container that shares another's network is disconnected when that
+    one restarts.
+    """
     services = document(compose_folder[1])["services"]
     holders = {
         service["network_mode"].removeprefix("service:")
@@ -151,8 +157,9 @@ def test_who_shares_an_address_shares_that_of_a_service_that_never_ends(
 def test_programs_are_told_to_end_by_a_signal_that_they_hear(
     compose_folder: Manifests,
 ) -> None:
-    """As a container's first process HAProxy ignores SIGTERM, and so does Python where
-    no handler is set; PostgreSQL takes it for "when all clients have gone"."""
+    """As PID 1, HAProxy ignores SIGTERM, as does Python without a handler. On SIGTERM,
+    PostgreSQL waits until all clients have disconnected.
+    """
     services = document(compose_folder[1])["services"]
     told = {
         service["command"][0]: service["stop_signal"] for service in services.values()

@@ -1,4 +1,6 @@
-"""The Kubernetes manifests: valid, whole, and closed but for the rung's door."""
+"""Tests that the Kubernetes manifests are valid and complete, and expose only the entry
+point.
+"""
 
 import base64
 import copy
@@ -30,7 +32,7 @@ INSTANCE = "app.kubernetes.io/instance"
 
 @cache
 def documents(folder: Path, *kinds: str) -> list[Document]:
-    """The manifests of these kinds, or all; tests share them and change nothing."""
+    """Return the manifests of these kinds, or all. Tests must not modify them."""
     found: list[Document] = []
     for name in ("kubernetes.yaml", "secrets.yaml"):
         found += yaml.load_all((folder / name).read_text(), LOADER)
@@ -44,7 +46,7 @@ def workloads(folder: Path) -> dict[str, Document]:
 
 @pytest.fixture(scope="module")
 def schemas() -> Iterator[None]:
-    """The validator reads a megabyte for each document, unless it is kept."""
+    """Cache the schemas, which the validator would reread (1 MB) for each document."""
     with pytest.MonkeyPatch.context() as patched:
         read = cache(utils.schema_contents)
         patched.setattr(utils, "schema_contents", read)
@@ -62,7 +64,7 @@ def test_they_obey_the_api(kubernetes_folder: Manifests) -> None:
 
 @pytest.fixture(scope="module")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
-    """A real one, with nothing to run on."""
+    """Yield a real Kubernetes API server without any nodes."""
     with api_server(tmp_path_factory.mktemp("kubernetes")) as api:
         yield api
 
@@ -77,7 +79,7 @@ def test_a_real_server_takes_them_and_their_pods(
 
 
 def test_every_mount_has_a_volume(kubernetes_folder: Manifests) -> None:
-    """Also where no server judges."""
+    """This check also runs when no API server is available."""
     for found in workloads(kubernetes_folder[1]).values():
         spec = found["spec"]
         pod = spec["template"]["spec"]
@@ -155,7 +157,7 @@ def test_whoever_may_call_is_let_in_and_the_other_way_round(
 def test_addresses_in_configurations_are_allowed_by_a_policy(
     kubernetes_folder: Manifests,
 ) -> None:
-    """What a unit's files name as host:port, it may reach."""
+    """Each component may reach every host:port that its configuration names."""
     folder = kubernetes_folder[1]
     allowed: set[tuple[str, str, int]] = set()
     for found in documents(folder, "NetworkPolicy"):
@@ -185,7 +187,9 @@ def test_addresses_in_configurations_are_allowed_by_a_policy(
 def test_names_are_asked_of_the_system_which_knows_the_search_domains(
     kubernetes_folder: Manifests,
 ) -> None:
-    """HAProxy's own look-ups would ask for a bare `app1`, which nobody knows."""
+    """HAProxy's own resolver ignores search domains, so a bare `app1` would not
+    resolve.
+    """
     texts = [
         text
         for found in documents(kubernetes_folder[1], "ConfigMap")
@@ -200,7 +204,7 @@ def test_names_are_asked_of_the_system_which_knows_the_search_domains(
 def test_programs_that_another_signal_ends_are_sent_it_first(
     kubernetes_folder: Manifests,
 ) -> None:
-    """Kubernetes itself knows SIGTERM alone, which HAProxy does not hear there."""
+    """Kubernetes sends only SIGTERM, which HAProxy ignores as PID 1."""
     for found in workloads(kubernetes_folder[1]).values():
         for container in found["spec"]["template"]["spec"]["containers"]:
             if container["command"][0] == "haproxy":
@@ -211,7 +215,9 @@ def test_programs_that_another_signal_ends_are_sent_it_first(
 def test_what_is_probed_listens_at_the_pod_s_address(
     kubernetes_folder: Manifests,
 ) -> None:
-    """The kubelet calls from outside the pod, where 127.0.0.1 is its own machine."""
+    """The kubelet probes from outside the pod, so it cannot reach the
+    pod's 127.0.0.1.
+    """
     folder, seen = kubernetes_folder[1], 0
     texts = {}
     for found in documents(folder, "ConfigMap", "Secret"):
@@ -234,8 +240,9 @@ def test_what_is_probed_listens_at_the_pod_s_address(
 def test_a_later_version_can_be_applied_over_an_earlier_one(
     kubernetes_folder: Manifests, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The API refuses changes of a Job's template, and of all but a few fields of a
-    StatefulSet."""
+    """The API rejects changes to a Job's template and to most fields of
+    a StatefulSet.
+    """
     rung, folder = kubernetes_folder
     monkeypatch.setattr(writing, "image", lambda: "chandlery:9.9.9")
     later = workloads(write(rung, "kubernetes", tmp_path / "later"))
@@ -254,7 +261,7 @@ def test_the_database_is_made_before_its_pod_is_ready(
     pod = workloads(kubernetes_folder[1])["setup"]["spec"]["template"]["spec"]
     [work] = pod["initContainers"]
     assert "chandlery.central_baseline.manifests.container" in work["command"]
-    # What the API refuses in a container that runs before the others.
+    # The API rejects these fields in an init container.
     assert not {"lifecycle", "readinessProbe", "livenessProbe"} & set(work)
 
 

@@ -1,4 +1,4 @@
-"""The real programs take the configurations that the manifests hold."""
+"""Tests that the real programs accept the configurations in the manifests."""
 
 import json
 import subprocess
@@ -49,7 +49,7 @@ def test_haproxy_accepts_its_file(folder: Path, unit: str) -> None:
 
 
 def test_nginx_accepts_its_file(folder: Path, tmp_path: Path) -> None:
-    # Where there is no container, the origin's name leads nowhere.
+    # The origin's host name does not resolve outside a container.
     text = (folder / "config/edge-eu/nginx-nginx.conf").read_text()
     (tmp_path / "nginx.conf").write_text(text.replace("balancer:", "127.0.0.1:"))
     static = (folder / "config/edge-eu/nginx-static.conf").read_text()
@@ -72,7 +72,7 @@ def test_patroni_accepts_its_file(folder: Path, tmp_path: Path) -> None:
     settings["postgresql"]["bin_dir"] = str(tmp_path / "opt" / "postgres")
     settings["postgresql"]["data_dir"] = str(tmp_path / "data")
     settings["raft"]["data_dir"] = str(tmp_path)
-    # Names of other machines are not known here, and nobody listens there.
+    # Other machines' names do not resolve here, so use unused loopback addresses.
     text = json.dumps(settings)
     for number in (1, 2, 3):
         text = text.replace(f"db{number}:", f"127.0.0.{number + 1}:")
@@ -88,7 +88,7 @@ def test_patroni_accepts_its_file(folder: Path, tmp_path: Path) -> None:
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[int]:
-    """The database container's program, at home here; yields its port."""
+    """Run the database container's program locally and yield its port."""
     port = free_ports(1)[0]
     settings = {
         "folder": str(tmp_path / "state"),

@@ -1,4 +1,6 @@
-"""Writing again keeps the passwords; the impossible is refused with a sentence."""
+"""Tests that rewriting manifests keeps the passwords, and that invalid options get a
+clear error.
+"""
 
 import json
 import os
@@ -148,7 +150,7 @@ def test_an_etcd_that_exists_takes_the_place_of_raft(tmp_path: Path) -> None:
 def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them() -> (
     None
 ):
-    """Keys of networks and shops do, and gigabytes of virtual environments."""
+    """A checkout may also hold private keys and gigabytes of virtual environments."""
     root = Path(__file__).parents[3]
     linked = (path for path in (root / "src/chandlery").iterdir() if path.is_symlink())
     packages = {"docs", "src", *(path.resolve().name for path in linked)}
@@ -160,7 +162,7 @@ def test_an_image_is_built_from_the_packages_and_nothing_that_lies_beside_them()
 
 
 def test_who_runs_in_the_image_has_a_name() -> None:
-    """Without one initdb refuses to begin."""
+    """initdb refuses to run as a user that has no name."""
     assert f"useradd --uid {USER} " in dockerfile()
 
 

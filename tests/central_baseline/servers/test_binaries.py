@@ -1,4 +1,6 @@
-"""How programs are found and set up: versions, caches, leases on late clocks."""
+"""Tests of finding server programs, of edge cache settings, and of leases under clock
+skew.
+"""
 
 import os
 import re
@@ -40,7 +42,7 @@ from chandlery.common.ports import free_ports
 
 
 def program(folder: Path, name: str, says: str) -> Path:
-    """A program that reports a version and nothing else."""
+    """Create a fake program that only prints a version."""
     path = folder / name
     path.write_text(f"#!/bin/sh\necho '{says}'\n")
     path.chmod(0o755)
@@ -48,7 +50,7 @@ def program(folder: Path, name: str, says: str) -> Path:
 
 
 def postgres(folder: Path, version: str) -> Path:
-    """A PostgreSQL installation whose programs only report a version."""
+    """Create a fake PostgreSQL installation whose programs only print a version."""
     folder.mkdir(exist_ok=True)
     for tool in POSTGRES.tools:
         program(folder, tool, "")
@@ -62,7 +64,9 @@ def data_of(shop: Path, node: str, major: str) -> None:
 
 @pytest.fixture
 def on_path(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Starts with an empty PATH and no setting; call it to put programs on PATH."""
+    """Clear PATH and the overrides, and return a function that puts programs
+    on PATH.
+    """
 
     def put(*programs: Path) -> None:
         monkeypatch.setenv("PATH", ":".join(str(path.parent) for path in programs))
@@ -180,7 +184,7 @@ def test_a_missing_tool_is_named(
         find_beside(POSTGRES, "pg_dump")
 
 
-# What an edge keeps, beside what the pages' own headers allow.
+# The edge's cache lifetimes are compared with the pages' own headers.
 
 
 def test_a_page_is_kept_as_long_as_it_may_be_shown_though_nobody_asks() -> None:
@@ -192,15 +196,15 @@ def test_a_page_is_kept_as_long_as_it_may_be_shown_though_nobody_asks() -> None:
     assert int(kept[1]) >= int(shown[1])
 
 
-# Leases in Patroni's own Raft store, held by a node whose clock is behind.
+# These tests cover leases in Patroni's Raft store held by a node whose clock is behind.
 
 BEHIND_S = 20.0
 
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[KVStoreTTL]:
-    """A store of one node, which is soon its leader."""
-    for name in ("_onTick", "_KVStoreTTL__expire_keys"):  # put back at the end
+    """Yield a single-node store, which elects itself leader."""
+    for name in ("_onTick", "_KVStoreTTL__expire_keys"):  # Restore these afterwards.
         monkeypatch.setattr(KVStoreTTL, name, getattr(KVStoreTTL, name))
     monkeypatch.setattr(patroni_patches, "SIGHTINGS", Sightings())
     patroni_patches.patch_leases()
@@ -213,7 +217,7 @@ def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[KVStoreTT
 
 
 def hold(store: KVStoreTTL, key: str, lease_s: float) -> None:
-    """Store a lease as a node does whose clock is behind."""
+    """Store a lease as a node whose clock is behind would."""
     updated = time.time() - BEHIND_S
     value = {"value": "db1", "updated": updated, "created": updated}
     done: list[object] = []

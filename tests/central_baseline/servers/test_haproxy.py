@@ -1,4 +1,4 @@
-"""HAProxy itself accepts what is written for it; what it tells is waited for."""
+"""Tests of the generated HAProxy configuration and of polling HAProxy's state."""
 
 import asyncio
 import re
@@ -58,7 +58,7 @@ def test_the_way_to_the_primary_is_valid_however_patient(
 
 
 def check(text: str, folder: Path) -> None:
-    """HAProxy's own verdict."""
+    """Assert that HAProxy accepts the configuration."""
     file = folder / "haproxy.cfg"
     file.write_text(text)
     checked = subprocess.run(
@@ -68,8 +68,9 @@ def check(text: str, folder: Path) -> None:
 
 
 class AppServer:
-    """Holds back its responses while `is_open` is clear. Health checks pass meanwhile,
-    unless `holds_checks`."""
+    """A fake app server that delays responses while `is_open` is clear. Health checks
+    still pass, unless `holds_checks` is set.
+    """
 
     def __init__(self) -> None:
         self.is_open = asyncio.Event()
@@ -107,7 +108,7 @@ async def until_row(runtime: Runtime, name: str, column: str, value: str) -> Non
 async def balancer(
     folder: Path, app: AppServer, check_timeout_ms: int
 ) -> AsyncIterator[tuple[str, Runtime]]:
-    """A real HAProxy in front of `app`, whose queue never times out."""
+    """Run a real HAProxy in front of `app`, with a queue that never times out."""
     port, behind = free_ports(2)
     checks = HealthChecks(patience_ms=check_timeout_ms)
     place = BalancerPlace("127.0.0.1", port, folder, folder / "log", checks)
@@ -143,7 +144,7 @@ async def test_a_server_that_is_slower_than_the_check_interval_stays(
         for _ in range(3):
             app.is_open.clear()
             await until(lambda before=app.checks: app.checks > before)
-            await asyncio.sleep(0.8)  # the response is this late, at least
+            await asyncio.sleep(0.8)  # Delay the response by at least this long.
             app.is_open.set()
             await asyncio.sleep(0)
         assert await row_of(runtime, "app1", "chkdown") == "0"
@@ -197,7 +198,7 @@ async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
 
 
 async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) -> None:
-    """Nobody answers its address, as when a listener's queue is full."""
+    """Connection attempts get no reply, which a full listen queue simulates."""
     checks = HealthChecks.within(4.8, 4)
     port, file = free_ports(1)[0], tmp_path / "haproxy.cfg"
     place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
@@ -228,7 +229,9 @@ async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) ->
 
 
 class Told:
-    """An admin socket that answers with the next of these states of app1."""
+    """A fake admin socket that reports the next of these states for app1 on
+    each query.
+    """
 
     def __init__(self, path: Path, states: list[str]) -> None:
         self.states = states
@@ -266,7 +269,8 @@ async def test_nobody_is_waited_for_who_is_no_member_or_cannot_be_asked(
 ) -> None:
     told.states = ["DOWN", ""]
     await told.runtime.until_in_rotation("app2")
-    await told.runtime.until_in_rotation("app1")  # it hangs up
+    # The socket closes without a response.
+    await told.runtime.until_in_rotation("app1")
     assert told.states == []
     await Runtime(tmp_path / "nowhere").until_in_rotation("app1")
 

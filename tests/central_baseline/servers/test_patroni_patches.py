@@ -1,5 +1,8 @@
-"""The agent is Patroni, but it trusts no data that is half rewound, compares timelines
-before lengths, asks for a copy from the start, and can end without asking anybody."""
+"""Tests of the patches to Patroni.
+
+The patched agent distrusts half-rewound data, compares timelines before WAL positions,
+requests a standby from the start, and can stop without contacting its peers.
+"""
 
 import os
 import subprocess
@@ -32,7 +35,9 @@ signal.raise_signal(signal.SIGQUIT)
 
 
 def test_what_is_mended_takes_the_place_of_patroni_s_own() -> None:
-    """In a process of its own: it changes Patroni for as long as that lives."""
+    """This runs in a subprocess, because the patches last for the life of
+    the process.
+    """
     seen = subprocess.run(
         [sys.executable, "-c", SEEN], capture_output=True, text=True, check=True
     )
@@ -73,7 +78,7 @@ def status(timeline: int, position: int, in_recovery: bool = True) -> MemberStat
 def test_a_newer_timeline_is_ahead_of_a_longer_log(
     theirs: int, position: int, is_ahead: bool
 ) -> None:
-    """Seen from a standby on timeline 3 at 1000."""
+    """The comparison is made by a standby on timeline 3 at position 1000."""
     seen = patroni_patches.compared(status(theirs, position), 3)
     assert (seen.wal_position > 1000) == is_ahead
     assert seen.wal_position > 0, "it runs, and has a vote"
@@ -115,7 +120,7 @@ def test_a_primary_compares_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_end_of_all_stops_postgres_and_asks_nobody() -> None:
-    """There is no store of the lease here to ask."""
+    """The test provides no lease store, so any attempt to contact one would fail."""
     done: list[str] = []
 
     def stop(checkpoint: bool, stop_timeout: int) -> bool:

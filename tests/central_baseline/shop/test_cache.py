@@ -1,4 +1,4 @@
-"""The cache's bound, its races and its absence, with a real Valkey."""
+"""Tests of the cache's staleness bound, races and outages, with a real Valkey."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ from tests.central_baseline.waiting import DEADLINE_S, until
 
 @pytest.fixture
 async def unit(tmp_path: Path) -> AsyncIterator[Component]:
-    """A running Valkey."""
+    """Yield a running Valkey server."""
     meter = Meter(str(tmp_path))
     with Processes(meter.on_death) as processes:
         server = ValkeyServer(tmp_path / "cache", tmp_path / "log")
@@ -28,14 +28,14 @@ async def unit(tmp_path: Path) -> AsyncIterator[Component]:
         component.attach(processes, meter)
         await component.start()
         yield component
-        await component.kill()  # it may be stopped
+        await component.kill()  # The test may have paused it.
 
 
 @pytest.fixture
 async def cache(
     unit: Component, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Cache]:
-    """One that is not bypassed, however busy the machine is."""
+    """Yield a cache with a long timeout, so that a busy machine never bypasses it."""
     monkeypatch.setattr(view, "CACHE_TIMEOUT_S", DEADLINE_S)
     found = Cache(unit.servers[0].address)
     yield found
@@ -44,14 +44,14 @@ async def cache(
 
 @pytest.fixture
 async def hasty(unit: Component) -> AsyncIterator[Cache]:
-    """One with the patience that is shipped."""
+    """Yield a cache with the default timeout."""
     found = Cache(unit.servers[0].address)
     yield found
     await found.close()
 
 
 class Source:
-    """What is cached: a number that says how often it was read."""
+    """A data source whose value is the number of times it has been read."""
 
     def __init__(self) -> None:
         self.reads = 0
@@ -99,7 +99,7 @@ async def test_forgotten_is_read_again(cache: Cache) -> None:
 
 
 async def test_an_entry_s_life_counts_from_before_its_read(cache: Cache) -> None:
-    # A read that began before a change and came back after it must not live long.
+    # A read that started before a change and ended after it must expire soon.
     source = Source()
     source.gate.clear()
     slow = asyncio.create_task(cache.fetch("x", 0.3, source.read))
@@ -149,6 +149,6 @@ async def test_a_cache_that_does_not_close_in_time_is_no_failure(
 
     async with asyncio.timeout(DEADLINE_S):
         while not await hasty.is_alive():
-            pass  # a busy machine may take longer than its patience
+            pass  # A busy machine may exceed the cache's timeout.
     monkeypatch.setattr(asyncio.StreamWriter, "wait_closed", never)
     await hasty.close()

@@ -1,4 +1,4 @@
-"""The catalogue while no primary answers: who shows it, how old, and to whom not."""
+"""Tests of which catalogue is served, especially while the primary is down."""
 
 import asyncio
 import json
@@ -22,12 +22,12 @@ from tests.central_baseline.waiting import until
 
 
 def version_of(catalogue: Catalogue, paused: bool) -> bytes:
-    """A document that only says which catalogue it is of."""
+    """Render a document that contains only the catalogue's version."""
     return str(catalogue.version).encode()
 
 
 class Cluster:
-    """A primary and the three nodes behind it, all with catalogue 1, seen whole."""
+    """A fake primary and three cluster nodes, starting with catalogue version 1."""
 
     def __init__(self) -> None:
         self.primary = Node(100, standby=False, version=1)
@@ -36,17 +36,19 @@ class Cluster:
         self.view = CatalogueView(self.reads, Cache(None), version_of)
 
     async def loses_its_majority(self) -> None:
-        """Nobody answers any more: standbys cut off, the primary on its way down."""
+        """Make all nodes unresponsive, as when the primary loses its majority."""
         for node in (self.primary, *self.nodes):
             node.position = None
         await self.reads.look()
 
     def demotes_its_primary(self) -> None:
-        """It is back and only reads; its log has what it had acknowledged, and more."""
+        """Bring the primary back read-only, with WAL beyond what it
+        had acknowledged.
+        """
         self.nodes[0].position, self.nodes[0].version = 101, 2
 
     async def shows(self, written_ago_s: float | None = None) -> tuple[str, bool]:
-        """Which catalogue, and whether with its age."""
+        """Return the catalogue version served, and whether it is marked as stale."""
         reader = self.reads.reader(0, written_ago_s)
         shown = await self.view.show(reader, written_ago_s)
         return shown.document.decode(), shown.age_s is not None
@@ -54,7 +56,7 @@ class Cluster:
 
 @pytest.fixture(autouse=True)
 def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing runs out because the machine is slow."""
+    """Lengthen the timers, so that none expires on a slow machine."""
     monkeypatch.setattr(catalogue_view, "SHARED_READ_S", 60.0)
     monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 60.0)
     monkeypatch.setattr(database, "FRESH_S", 60.0)
@@ -117,7 +119,7 @@ async def test_whoever_wrote_is_not_shown_what_was_before(
     await cluster.loses_its_majority()
     with pytest.raises(DatabaseUnavailable):
         await cluster.shows(written_ago_s=0.0)
-    # A write from before the copy is in it.
+    # A write that is older than the cached copy is included in it.
     assert await cluster.shows(written_ago_s=60.0) == ("1", True)
 
 
@@ -150,7 +152,7 @@ async def test_a_primary_that_does_not_answer_in_time_is_not_waited_for(
 async def test_the_only_database_of_a_rung_hides_nothing() -> None:
     only = Node(100, standby=False)
     view = CatalogueView(ReadRouter(only), Cache(None), version_of)
-    await view.keep()  # returns: there is nothing to keep
+    await view.keep()  # With nothing to maintain, this returns.
     assert (await view.show(only, None)).document == b"0"
     await view.copy()
     only.position = None
@@ -221,7 +223,7 @@ async def test_the_age_is_told_to_who_asks_over_http(cluster: Cluster) -> None:
 
 
 class Shelf(Node):
-    """A database with one design, whose reads return a snapshot from their start."""
+    """A fake database with one design, whose reads see a snapshot from their start."""
 
     def __init__(self) -> None:
         super().__init__(100, standby=False)

@@ -1,4 +1,4 @@
-"""Under load commits are shared; each who takes part gets an answer of its own."""
+"""Tests of group commit, in which each caller still gets its own result."""
 
 import asyncio
 from collections.abc import Sequence
@@ -16,7 +16,9 @@ from chandlery.central_baseline.shop.selling import (
 
 
 class Commits:
-    """Each group ends when it is told to; odd numbers are refused, 99 breaks all."""
+    """A fake commit that finishes on demand. It rejects odd numbers, and 99 fails the
+    whole group.
+    """
 
     def __init__(self) -> None:
         self.groups: list[list[int]] = []
@@ -33,7 +35,7 @@ class Commits:
         return [ValueError(number) if number % 2 else number for number in numbers]
 
     async def next(self) -> None:
-        """Wait for the next group to begin."""
+        """Wait for the next group to start."""
         await self._begun.acquire()
 
 
@@ -43,7 +45,7 @@ async def commits() -> Commits:
 
 
 def shared(monkeypatch: pytest.MonkeyPatch, commits: Commits) -> GroupCommit[int, int]:
-    """Only one group at a time may be on its way."""
+    """Return a GroupCommit that allows only one group in flight."""
     monkeypatch.setattr(selling, "MAX_GROUPS", 1)
     return GroupCommit(commits.commit)
 
@@ -84,7 +86,7 @@ async def test_an_ordinary_commit_is_not_overtaken(
     commits.ends[0].set()
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
-    more = range(6, 6 + 2 * FULL_GROUP, 2)  # so many need not wait for its end
+    more = range(6, 6 + 2 * FULL_GROUP, 2)  # A full group starts without waiting.
     sent += [asyncio.create_task(gathered.send(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]
@@ -96,7 +98,7 @@ async def test_an_ordinary_commit_is_not_overtaken(
 async def send_together(
     gathered: GroupCommit[int, int], commits: Commits, numbers: Sequence[int]
 ) -> None:
-    """All come at once, and are answered."""
+    """Send all the numbers concurrently and let their group finish."""
     sent = [asyncio.create_task(gathered.send(number)) for number in numbers]
     await commits.next()
     commits.ends[-1].set()
@@ -205,4 +207,4 @@ async def test_who_hangs_up_takes_nothing_from_the_others(commits: Commits) -> N
     sent[0].cancel()
     commits.ends[0].set()
     assert await sent[1] == 2
-    assert commits.groups == [[0, 2]]  # it may have been read already
+    assert commits.groups == [[0, 2]]  # The item may already have been read.

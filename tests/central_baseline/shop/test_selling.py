@@ -1,4 +1,4 @@
-"""Deciding on a snapshot, and one read that serves all readers of a moment."""
+"""Tests of deciding purchases on a snapshot, and of sharing concurrent reads."""
 
 import asyncio
 import math
@@ -70,13 +70,13 @@ def test_an_order_is_read_by_its_buyer_and_by_staff_only() -> None:
     assert may_read(Account(9, "carl", frozenset({Party.COURIER})), placed.order)
 
 
-# One read serves all readers of a moment, but none who must see something newer.
+# Concurrent readers share one read, unless they need a newer value.
 
 ANY = -math.inf
 
 
 class Source:
-    """Numbers its reads; each ends when it is told to."""
+    """A data source that numbers its reads and finishes them on demand."""
 
     def __init__(self) -> None:
         self.began = 0
@@ -120,7 +120,7 @@ async def test_what_was_read_before_an_event_is_not_shown_after_it(
     event = time.monotonic()
     late = [asyncio.create_task(moment.get(source.read, event)) for _ in range(3)]
     await asyncio.sleep(0)
-    assert source.began == 1  # one at a time
+    assert source.began == 1  # Only one read runs at a time.
     source.may_end.set()
     assert await early == 1
     assert await asyncio.gather(*late) == [2] * 3

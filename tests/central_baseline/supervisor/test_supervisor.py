@@ -1,4 +1,4 @@
-"""Restart policy and the control socket, over a plan of tiny real processes."""
+"""Tests of the restart policy and the control socket, with small real processes."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ from tests.common.processes.plain import DIE, SLEEP, PlainServer
 async def control(
     processes: Processes, meter: Meter, tmp_path: Path
 ) -> AsyncIterator[Path]:
-    """The socket of a supervisor with the components a and b."""
+    """Yield the control socket of a supervisor with components a and b."""
     stages = [
         [Component(name, "web", [PlainServer(SLEEP, tmp_path / name)])] for name in "ab"
     ]
@@ -127,7 +127,7 @@ async def test_malformed_lines_get_an_answer_and_hurt_nobody(control: Path) -> N
         writer.write(line)
         assert json.loads(await reader.readline())["ok"] is False
     writer.write(b"x" * (MAX_LINE + 2) + b"\n")
-    assert await reader.readline() == b""  # hung up
+    assert await reader.readline() == b""  # The server closed the connection.
     writer.close()
     assert (await entry(control, "a"))["state"] == "running"
 
@@ -135,7 +135,7 @@ async def test_malformed_lines_get_an_answer_and_hurt_nobody(control: Path) -> N
 async def test_a_lane_that_fails_ends_the_start_of_the_others(
     processes: Processes, meter: Meter, tmp_path: Path
 ) -> None:
-    """One never becomes ready and would be waited for; the other dies at once."""
+    """One component never becomes ready, and the other exits immediately."""
     never = PlainServer(SLEEP, tmp_path / "slow", ready=False)
     lanes = [
         [[Component("slow", "web", [never])]],

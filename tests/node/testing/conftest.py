@@ -16,7 +16,7 @@ def project_chain(request, tmp_path, monkeypatch):
 
 @pytest.fixture
 def make(project_chain, tmp_path):
-    """`make(runtime, *abi)` deploys hand-written code."""
+    """Return a function `make(runtime, *abi)` that deploys raw bytecode."""
     names = (f"Made{number}" for number in range(100))
 
     def deploy(runtime, *abi):

@@ -1,4 +1,4 @@
-"""Contracts from hand-written EVM code, so that tests need no compiler."""
+"""Contracts in raw EVM bytecode, so that tests need no compiler."""
 
 import json
 from pathlib import Path
@@ -6,25 +6,25 @@ from pathlib import Path
 from chandlery.node.primitives.keccak import keccak256
 
 ECHO = "600436038060045f375ff3"
-"""Returns its arguments."""
+"""Code that returns its arguments."""
 REVERT_WITH_CALLDATA = "365f5f37365ffd"
-"""Reverts with the custom error that has the signature of the called function."""
+"""Code that reverts with a custom error with the called function's signature."""
 STOP = "00" * 8
 
 
 def returning(code):
-    """Code that returns the word that `code` leaves on the stack."""
+    """Append code that returns the word that `code` leaves on the stack."""
     return f"{code}5f5260205ff3"
 
 
 def logging(signature=None):
-    """Code that logs its arguments under an event's topic, or anonymously."""
+    """Return code that logs its arguments under an event's topic, or anonymously."""
     topic = f"7f{keccak256(signature.encode()).hex()}" if signature else ""
     return f"6004360360045f37{topic}600436035f{'a1' if signature else 'a0'}"
 
 
 def parameters(text):
-    """ABI parameters from text such as "address indexed to, uint256"."""
+    """Parse ABI parameters from text such as "address indexed to, uint256"."""
     found = []
     for words in (part.split() for part in text.split(",") if part):
         name = words[-1] if len(words) > 1 and words[-1] != "indexed" else ""

@@ -1,4 +1,4 @@
-"""What users bring can be deployed."""
+"""Tests of finding and deploying users' contract artifacts."""
 
 import json
 import subprocess
@@ -70,7 +70,7 @@ def test_a_library_is_deployed_once_while_it_is_on_the_chain(project_chain, tmp_
         first = project_chain.deploy("User").library()
         assert project_chain.deploy("User").library() == first
     write_artifact(tmp_path, "Other", [], "00")
-    assert project_chain.deploy("Other") == first  # now another contract is there
+    assert project_chain.deploy("Other") == first  # The address is reused.
     math = project_chain.deploy("Math")
     assert project_chain.deploy("User").library() == math != first
 

@@ -1,4 +1,4 @@
-"""The pytest plugin changes nothing for projects that do not use it."""
+"""Tests that the pytest plugin does not affect projects that do not use it."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def test_it(request):
 def project(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> pytest.Pytester:
-    """A project that loads only the plugins that a test names, in that order."""
+    """Create a project that loads only the plugins that a test names, in that order."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini("[pytest]\npythonpath = .")
     return pytester
@@ -126,4 +126,5 @@ def test_the_report_is_the_same_with_and_without_the_plugin(project):
     without = project.runpytest_subprocess(*words)
     with_ours = project.runpytest_subprocess(*words, f"-p{OURS}")
     with_ours.assert_outcomes(failed=2, errors=1)
-    assert with_ours.outlines[:-1] == without.outlines[:-1]  # the last has the time
+    # The last line contains the duration.
+    assert with_ours.outlines[:-1] == without.outlines[:-1]

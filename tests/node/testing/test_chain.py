@@ -1,4 +1,4 @@
-"""The dev chain and its forks in the process of the tests."""
+"""Tests of the in-process dev chain and its forks."""
 
 import subprocess
 import sys
@@ -73,11 +73,11 @@ def test_whatever_happens_inside_is_undone(chain: InProcessChain) -> None:
 
 
 def test_a_trace_is_read_as_deep_as_calls_go() -> None:
-    # In a process of its own: web3.py lets Python recurse deeper than it does itself.
+    # Use a subprocess, because importing web3.py raises Python's recursion limit.
     ran = subprocess.run(
         [sys.executable, "-c", DEEP_CALLS], capture_output=True, text=True, check=False
     )
-    # 1,024 calls below the first, and one more that is refused.
+    # The trace has the top call, 1,024 nested calls and one that is rejected.
     assert ran.stdout == "1026\n", ran.stderr
 
 
@@ -88,7 +88,7 @@ def test_parameters_without_end_are_refused(chain: InProcessChain) -> None:
         chain.request("eth_call", endless)
 
 
-# Forks as tests have them: a chain of the plugin that goes on from another one.
+# These tests cover plugin chains that fork another chain.
 
 OTHER = "0x" + "88" * 20
 
@@ -104,7 +104,7 @@ def forks_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainCache
 
 @pytest.fixture(scope="module")
 def origin(forks_cache: ChainCache) -> InProcessChain:
-    """On the same event loop as its forks."""
+    """Return a chain that runs on the same event loop as its forks."""
     chain = forks_cache.get(executor="pyevm")
     chain.set_balance(AT, 7)
     chain.mine(3)

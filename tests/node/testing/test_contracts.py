@@ -1,4 +1,4 @@
-"""Contracts as Python objects, from the source of a vault."""
+"""Tests of contracts as Python objects, using a vault contract."""
 
 import re
 import subprocess
@@ -136,7 +136,7 @@ def test_what_web3_sends_may_be_expected_to_revert_as_well(
     withdraw = vault.w3.functions.withdraw(101)
     with chain.reverts("safesub"):
         withdraw.transact()
-    with chain.reverts("safesub"):  # with a gas limit it is in a block
+    with chain.reverts("safesub"):  # With a gas limit, it is mined.
         withdraw.transact({"gas": 100_000})
     with pytest.raises(ZeroDivisionError), chain.reverts():
         1 / 0  # noqa: B018

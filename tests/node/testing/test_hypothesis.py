@@ -1,4 +1,4 @@
-"""Each Hypothesis example starts with the chain as the test found it."""
+"""Tests that the chain is reset before each Hypothesis example."""
 
 import pytest
 from hypothesis import example, given, settings

@@ -1,4 +1,4 @@
-"""What stays on a chain after a test, and what does not, in a suite of its own."""
+"""Tests, run in a nested suite, of which chain state persists between tests."""
 
 import pytest
 

@@ -11,7 +11,7 @@ from chandlery.node.testing.lazy_imports import no_collection
 
 
 def run(program: str) -> None:
-    """What it asserts holds."""
+    """Run the program in a new interpreter and assert that it succeeds."""
     command = [sys.executable, "-c", textwrap.dedent(program)]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr

@@ -1,4 +1,4 @@
-"""Gas and lines, gathered from the traces of both executors."""
+"""Tests of gas reports and line coverage, collected from both executors' traces."""
 
 import json
 import shutil
@@ -32,14 +32,14 @@ IDENTITY = bytes(19) + b"\4"
 RUNTIME = code(1, 2, "ADD", "POP", "STOP")
 NOTHING = code(0, 0, 0, "CREATE", "POP")
 POOR = call_to(CALLEE, value=1) + code("POP")
-"""A call that cannot begin."""
+"""Code for a call that fails to start because the balance is too low."""
 EMPTY = b"\xee" * 20
 
 
 @pytest.mark.parametrize("executor", ["native", "pyevm"])
 async def test_steps_belong_to_the_call_that_ran_them(executor: str) -> None:
     pytest.importorskip("chandlery_native" if executor == "native" else "eth")
-    # Calls without any code lie between those that have some.
+    # Mix calls to accounts with and without code.
     each = (EMPTY, IDENTITY, CALLEE, EMPTY, CALLEE)
     outer = b"".join(call_to(at) + code("POP") + NOTHING + POOR for at in each)
     async with dev_chain(executor=executor) as ask:

@@ -1,4 +1,4 @@
-"""Links between validators, and processes that end with their parent."""
+"""Tests of links between validators, and of processes that exit with their parent."""
 
 import asyncio
 import signal
@@ -21,7 +21,7 @@ async def test_a_mended_link_ends_what_was_cut_and_lets_new_connections_pass() -
         streams[1].write(b"held")
         assert await is_silent(streams[0])
         link.mend()
-        with suppress(ConnectionResetError):  # which tells the same
+        with suppress(ConnectionResetError):  # A reset also counts as closed.
             async with asyncio.timeout(PATIENCE_S):
                 assert await streams[0].read() == b""
         assert heard == [b"first"]
@@ -32,7 +32,7 @@ async def test_a_mended_link_ends_what_was_cut_and_lets_new_connections_pass() -
         await link.close()
 
 
-# A process that ends with its parent.
+# These tests check that a child process exits with its parent.
 
 SERVES = ("http.server", "--bind", "127.0.0.1", "0")
 TIMEOUT_S = 60

@@ -1,8 +1,8 @@
-"""The plugin as a user's suite meets it: in a pytest run of its own.
+"""Tests of the plugin in nested pytest runs, as a user's suite would use it.
 
-Runs that start networks or workers have a process of their own as well. The others
-share the process of the tests, which has imported what they use: it would be imported
-again for each, and compiled modules do not survive that.
+Runs that start networks or workers use a subprocess. The others run in this process,
+with their dependencies imported up front, because compiled modules cannot be imported
+again for each run.
 """
 
 import re
@@ -54,7 +54,7 @@ def suite(pytester: pytest.Pytester) -> pytest.Pytester:
 
 @pytest.fixture
 def origin() -> Iterator[InProcessChain]:
-    """Of another chain, for the example that forks one."""
+    """Yield a second chain for the example that forks one."""
     cache = ChainCache()
     chain = cache.get(executor="pyevm")
     chain.mine(3)
@@ -87,7 +87,7 @@ def test_the_examples_of_the_guide_pass_on_workers_with_chains_of_their_own(
     outcomes = result.parseoutcomes()
     assert set(outcomes) == {"passed"}
     assert outcomes["passed"] >= 16
-    # What the workers measured is told by the process that started them.
+    # The controller process reports the workers' measurements.
     result.stdout.fnmatch_lines(["*gas used on dev chains*", "(deployment) *"])
 
 
@@ -312,7 +312,7 @@ def test_a_run_that_ends_hard_leaves_no_validators(suite: pytest.Pytester) -> No
 
 
 def has_ended(process: int) -> bool:
-    """Whether it is gone, or waits for its new parent to notice that it is."""
+    """Return whether the process is gone or is a zombie."""
     try:
         return bool(psutil.Process(process).status() == psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:

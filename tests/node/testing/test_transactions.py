@@ -1,4 +1,6 @@
-"""A transaction does what its call does, and every failure is reported."""
+"""Tests that transactions behave like their calls, and that every failure
+is reported.
+"""
 
 import pytest
 
@@ -21,7 +23,7 @@ from tests.node.testing.handmade import (
 POOR = "0x" + "ab" * 20
 FILLS_TEN_SLOTS = "".join(f"600160{slot:02x}55" for slot in range(10))
 CALLS_ITS_ARGUMENT = returning("5f5f5f5f5f6004355af1")
-BURNS_ALL_GAS = "5f63ffffffff52"  # writes far out in memory
+BURNS_ALL_GAS = "5f63ffffffff52"  # writes at a huge memory offset
 CALLS_P256 = returning("5f5f60a05f6101005afa")
 
 

@@ -1,4 +1,4 @@
-"""Values cross the ABI unchanged, and compare as a test expects."""
+"""Tests that values survive ABI encoding and compare as users expect."""
 
 import copy
 import pickle

@@ -1,4 +1,4 @@
-"""Sending for accounts that a node does not know: clients of a network sign."""
+"""Tests that web3 clients sign locally for accounts that the node does not know."""
 
 import asyncio
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ TO = "0x" + "11" * 20
 @pytest.fixture(scope="module")
 def chain() -> Iterator[InProcessChain]:
     cache = ChainCache()
-    # Another mnemonic: it signs for none of the accounts that send here.
+    # With a different mnemonic, the node cannot sign for any sender in these tests.
     words = (
         "legal winner thank year wave sausage worth useful legal winner thank yellow"
     )

@@ -1,4 +1,4 @@
-"""What tests of the transport share."""
+"""Shared fixtures for the transport tests."""
 
 import logging
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from tests.node.transport.loopback import LogWatch
 
 @pytest.fixture
 def logged() -> Iterator[LogWatch]:
-    """The lines that the transport logs."""
+    """Capture the transport's log."""
     logger = logging.getLogger("chandlery.node.transport")
     watch = LogWatch()
     level = logger.level

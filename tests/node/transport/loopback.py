@@ -1,4 +1,4 @@
-"""Real meshes of one test process on loopback, on ports that the system chooses."""
+"""Helpers that run real meshes in one process, on ephemeral loopback ports."""
 
 import asyncio
 import contextlib
@@ -27,7 +27,7 @@ KEYS = sorted(
 def genesis_of(
     keys: Sequence[PrivateKey], chain_id: int = 7_001, is_open: bool = False
 ) -> Genesis:
-    """A genesis with these validators and nothing else."""
+    """Return a minimal genesis with these validators."""
     addresses = sorted(int.from_bytes(key.address, "big") for key in keys)
     slots = {0: len(keys)} | {at + 1: word for at, word in enumerate(addresses)}
     contract = GenesisAccount(code=b"\x00", storage=slots)
@@ -40,7 +40,7 @@ STATUS = Status(1, ZERO_HASH, 0)
 
 
 class Recorder:
-    """An inbox that keeps what it is told and wakes who waits for it."""
+    """An inbox that records events and lets tests wait for them."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[Address, WireMessage]] = []
@@ -65,14 +65,14 @@ class Recorder:
         self._changed = asyncio.Event()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that events here make true."""
+        """Wait until the condition holds, checking it after each event."""
         async with asyncio.timeout(DEADLINE_S):
             while not condition():
                 await self._changed.wait()
 
 
 class LogWatch(logging.Handler):
-    """Keeps what the transport logs and lets a test wait for a line."""
+    """A log handler that records lines and lets a test wait for one."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
@@ -88,7 +88,7 @@ class LogWatch(logging.Handler):
         return sum(part in line for line in self.lines)
 
     async def until(self, part: str) -> None:
-        """Wait for a line with this part in it."""
+        """Wait for a log line that contains this text."""
         async with asyncio.timeout(DEADLINE_S):
             while not self.count(part):
                 await self._changed.wait()
@@ -110,7 +110,7 @@ class TestNode:
 
 
 class Loopback:
-    """Starts nodes; each is told whom to dial by the nodes that stand already."""
+    """A factory for nodes, each of which can dial those started before it."""
 
     def __init__(self, directory: Path, keys: Sequence[PrivateKey]) -> None:
         self.directory = directory
@@ -129,7 +129,9 @@ class Loopback:
         invited: Callable[[], Iterable[Address]] = tuple,
         revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> TestNode:
-        """A started node that dials those; the caller waits for connections."""
+        """Start a node that dials the given nodes, without waiting for it
+        to connect.
+        """
         self._folders += 1
         folder = self.directory / f"tls-{self._folders}"
         self.directory.mkdir(exist_ok=True)
@@ -149,14 +151,14 @@ class Loopback:
         return node
 
     async def start_all(self, config: P2pConfig | None = None) -> list[TestNode]:
-        """A full mesh of all keys."""
+        """Start a node for every key and wait until they form a full mesh."""
         for key in self.keys:
             await self.start(key, config, dial=self.nodes[:])
         await self.connected()
         return self.nodes
 
     async def connected(self) -> None:
-        """Wait until everyone sees everyone."""
+        """Wait until every node is connected to all others."""
         for node in self.nodes:
             others = [other for other in self.nodes if other is not node]
             await node.inbox.until(lambda n=node, o=others: n.sees(*o))
@@ -170,7 +172,7 @@ class Loopback:
 async def loopback(
     directory: Path, keys: Sequence[PrivateKey] = KEYS[:2]
 ) -> AsyncIterator[Loopback]:
-    """Meshes that are stopped at the end whatever happens."""
+    """Yield a Loopback and stop all its meshes afterwards."""
     network = Loopback(directory, keys)
     try:
         yield network
@@ -179,7 +181,7 @@ async def loopback(
 
 
 async def is_alive(network: Loopback, node: TestNode) -> None:
-    """The node takes a further peer and hears it."""
+    """Assert that the node still accepts a new peer and receives its messages."""
     other = await network.start(KEYS[0], dial=[node])
     await other.inbox.until(lambda: other.sees(node))
     other.mesh.broadcast(STATUS)
@@ -187,18 +189,18 @@ async def is_alive(network: Loopback, node: TestNode) -> None:
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    """Wait for what no event tells."""
+    """Poll a condition that no event signals."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 async def none_is_open(node: TestNode) -> None:
-    """The node holds no connection any more."""
+    """Wait until the node has no open connections."""
     await eventually(lambda: not node.mesh.open_connections)
 
 
 def bytes_read() -> int:
-    """By this process so far, in calls of read(2), which is what uvloop makes."""
+    """Return the bytes that this process has read with read(2), which uvloop uses."""
     lines = Path("/proc/self/io").read_text("ascii").splitlines()
     return int(dict(line.split(": ") for line in lines)["rchar"])

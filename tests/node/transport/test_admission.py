@@ -1,4 +1,4 @@
-"""Who may be a peer, and where followers find a place."""
+"""Tests of peer admission and of how followers find a slot."""
 
 import time
 from pathlib import Path
@@ -48,7 +48,7 @@ def test_a_removed_member_is_neither_dialled_nor_let_in_until_it_returns() -> No
     admission.set_members([A])
     assert not admission.may_connect(B)
     assert not admission.may_dial(B)
-    assert admission.may_dial(C)  # never a member: perhaps in a state to come
+    assert admission.may_dial(C)  # C was never a member, but may become one.
     admission.set_members([A, B])
     assert admission.may_dial(B)
 
@@ -93,13 +93,13 @@ def test_time_forgives() -> None:
     assert admission.penalize(A, MAX_SCORE, 2_000_000)
 
 
-# Moved peers are found, and followers find a place without loading validators.
+# Peers are found after they move, and followers find slots without loading validators.
 
 VALIDATOR, SECOND, *FOLLOWERS, _ = KEYS
 
 
 def tell(node: TestNode, network: Loopback, *others: tuple[PrivateKey, int]) -> None:
-    """The node hears at which port these are."""
+    """Give the node address records with the ports of these peers."""
     genesis = network.genesis
     domain, at_ms = SigningDomain(genesis.chain_id, genesis.digest), time.time_ns()
     for key, port in others:
@@ -149,18 +149,18 @@ async def test_who_finds_a_node_full_goes_where_it_is_sent(
         tell(validator, network, (FOLLOWERS[0], first.mesh.port))
         second = await network.start(FOLLOWERS[1], config, dial=[validator])
         await second.inbox.until(lambda: second.sees(first))
-        # The next one is sent from there to the end of the line.
+        # The next follower is redirected to the end of the chain of followers.
         tell(first, network, (FOLLOWERS[1], second.mesh.port))
         third = await network.start(FOLLOWERS[2], config, dial=[validator])
         await third.inbox.until(lambda: third.sees(second))
         assert [info.address for info in links(validator)] == [first.address]
-        # A member always has a place.
+        # A validator always gets a slot.
         member = await network.start(SECOND, dial=[validator])
         await member.inbox.until(lambda: member.sees(validator))
 
 
 class Follower:
-    """Decisions of a node that only follows, without sockets."""
+    """A follower's slot logic, without sockets."""
 
     def __init__(self) -> None:
         self.links: dict[Address, Any] = {}
@@ -171,7 +171,7 @@ class Follower:
         self.slots = FollowerSlots(OWN, settings, admission, self.book, self.links, 1.0)
 
     def hear(self, *keys: PrivateKey) -> None:
-        """Where these followers are."""
+        """Add address records for these followers."""
         domain = SigningDomain(7_001, ZERO_HASH)
         for key in keys:
             at_ms, place = time.time_ns() // 10**6, f"10.0.0.{key.address[0]}:1"
@@ -190,7 +190,7 @@ OWN = KEYS[-1].address
 
 def test_a_follower_prefers_others_that_bring_news() -> None:
     node = Follower()
-    assert not node.spares_validator(0)  # it knows nobody else
+    assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
     assert not node.spares_validator(limits.PREFER_S)
@@ -202,7 +202,7 @@ def test_a_follower_prefers_others_that_bring_news() -> None:
         node.links[target.address] = SimpleNamespace(inbound=False)
     node.slots.on_height(7, 10)
     assert node.spares_validator(10 + limits.STALE_S - 1)
-    # They may have lost the others themselves.
+    # The other followers may have lost their own connections.
     assert not node.spares_validator(10 + limits.STALE_S)
     node.slots.on_height(7, 30)
     assert not node.spares_validator(30)

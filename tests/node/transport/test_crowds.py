@@ -1,8 +1,7 @@
-"""Hundreds of followers find places without loading validators.
+"""Tests that hundreds of followers find slots without loading the validators.
 
-The decisions of every node (`FollowerSlots`) are real; connections are entries in
-tables, so that two hundred nodes fit into a second. tests/node/app/test_followers.py
-runs whole nodes.
+Each node uses the real `FollowerSlots`, but connections are table entries, so 200 nodes
+run in a second. tests/node/app/test_followers.py runs complete nodes.
 """
 
 import random
@@ -32,10 +31,10 @@ def address_of(number: int) -> Address:
 
 
 class Crowd:
-    """All nodes; the first are the validators."""
+    """A simulated network whose first nodes are the validators."""
 
     def __init__(self, unreachable: float) -> None:
-        """So large a part of the followers can only dial."""
+        """`unreachable` is the fraction of followers that cannot accept connections."""
         count = VALIDATORS + FOLLOWERS
         self.validators = [address_of(n) for n in range(1, VALIDATORS + 1)]
         self.nodes = {a: Node(a, self) for a in map(address_of, range(1, count + 1))}
@@ -46,7 +45,7 @@ class Crowd:
             node.introduce(node)
 
     def run(self) -> None:
-        """Everybody starts at once; ends when all get blocks."""
+        """Start all nodes together and run until all of them receive blocks."""
         for now_s in range(UNTIL_S):
             for node in random.sample(self.followers, FOLLOWERS):
                 node.act(now_s)
@@ -57,7 +56,7 @@ class Crowd:
                 self.nodes[address].slots.on_height(now_s + 1, now_s)
 
     def reached(self) -> set[Address]:
-        """Who gets the validators' blocks."""
+        """Return the nodes that have a path to a validator."""
         found, edge = set(self.validators), list(self.validators)
         while edge:
             more = [a for a in self.nodes[edge.pop()].links if a not in found]
@@ -67,7 +66,7 @@ class Crowd:
 
 
 class Node:
-    """One node's tables."""
+    """A simulated node with its links and address book."""
 
     def __init__(self, address: Address, crowd: Crowd) -> None:
         self.address, self.crowd = address, crowd
@@ -85,13 +84,13 @@ class Node:
         self.rests_until_s = dict.fromkeys(crowd.validators, 0.0)
 
     def introduce(self, other: "Node") -> None:
-        """Take over what the other knows."""
+        """Copy the other node's address and address book."""
         own = (other.address, RecordKind.PEERS, 1, other.endpoint, Signature(bytes(65)))
         self.book.restore([NodeRecord(*own)])
         self.book.restore(other.book.all(0))
 
     def act(self, now_s: float) -> None:
-        """What the dialer's tasks do within a second."""
+        """Simulate one second of the dialer's work."""
         for target in self.targets:
             is_due = now_s >= self.rests_until_s[target.address]
             is_wanted = not self.slots.spares(target.address, now_s)

@@ -1,4 +1,6 @@
-"""Frames: every message survives, everything else is refused cheaply."""
+"""Tests that every message round-trips as a frame, and invalid frames are rejected
+cheaply.
+"""
 
 import contextlib
 import tracemalloc
@@ -107,7 +109,7 @@ MESSAGES: list[WireMessage] = [
 
 
 def consensus() -> ConsensusDecoder:
-    """Of a peer that sends its first message."""
+    """Return the consensus decoder of a newly connected peer."""
     return ConsensusIntake(KEY.address, DOMAIN, Secp256k1Verifier()).decode
 
 
@@ -145,12 +147,14 @@ def test_a_frame_counts_by_what_it_costs() -> None:
     questions = (GetTransactions, GetBlocks, GetBlockByDigest, GetSignatures)
     assert [costs.pop(kind) for kind in questions] == [REQUEST_COST] * 4
     assert costs.pop(CollectSignatures) == COLLECTION_COST
-    assert costs.pop(NodeRecords) == 3  # each may have a signature to check
+    assert costs.pop(NodeRecords) == 3  # Each record may need a signature check.
     assert set(costs.values()) == {1}
 
 
 def test_frames_are_decoded_one_by_one() -> None:
-    """Whoever reads stops when it is too much: nothing behind is looked at."""
+    """Decoding is lazy, so a reader that stops early never parses the
+    remaining frames.
+    """
     found = decode(encode(MESSAGES[0]) + b"\xc1", consensus())
     assert next(found).message == MESSAGES[0]
     with pytest.raises(FrameError):
@@ -262,7 +266,7 @@ def test_a_frame_cut_anywhere_is_refused() -> None:
 
 
 def test_a_long_message_is_read_like_a_short_one() -> None:
-    """Frames lie across the ends of what the decoder copies at a time."""
+    """The frames straddle the boundaries of the chunks that the decoder copies."""
     sizes = (1, READ_BYTES - 20, 50, 3 * READ_BYTES, 0, READ_BYTES)
     messages = [BlockByDigest(size, b"\x91" * size) for size in sizes]
     data = b"".join(map(encode, messages))
@@ -297,7 +301,7 @@ def test_a_bomb_of_tiny_objects_takes_no_memory(filling: bytes) -> None:
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < count // 2  # not even a copy
+    assert peak < count // 2  # The input was not even copied.
 
 
 @given(st.binary(max_size=200))
@@ -329,7 +333,7 @@ HEADER = genesis_of([KEY]).header
 
 
 class Counting:
-    """The real verifier, and how often it was asked."""
+    """A real verifier that counts its calls."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -365,7 +369,7 @@ def test_what_comes_again_is_known_by_its_bytes(message: Message) -> None:
     intake, data = intake_of(verifier), encode_message(message)
     first, _ = intake.decode(data)
     recovered = verifier.count
-    again, cost = intake.decode(bytes(bytearray(data)))  # other bytes, equal ones
+    again, cost = intake.decode(bytes(bytearray(data)))  # an equal but distinct object
     assert first == again == message
     assert verifier.count == recovered > 0
     assert cost == rate_limits.REPEAT_COST

@@ -1,4 +1,4 @@
-"""The handshake's two sides, and which messages peers understand."""
+"""Tests of both sides of the handshake, and of wire version negotiation."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -173,7 +173,7 @@ def test_a_proof_cannot_be_turned_into_somebody_elses() -> None:
     ):
         with pytest.raises(HandshakeRefused, match="nonce was not issued"):
             side.verify(changed, 0)
-    # A server's signature is none of a client's: the role is signed.
+    # The role is signed, so a server's signature cannot be reflected as a client's.
     challenge = side.challenge(replace(HELLO, address=OTHER.address), 0)
     reflected = ClientProof(
         replace(HELLO, address=OTHER.address), challenge.nonce, challenge.signature
@@ -223,10 +223,10 @@ def test_a_hello_fits_its_limit_with_the_largest_numbers() -> None:
     assert decode_challenge(challenge.encode()) == challenge
 
 
-# Peers tell which messages they understand; the first release tells nothing.
+# Peers announce which messages they understand, but the first release does not.
 
 FIRST_RELEASE = "Python/3.11 aiohttp/3.12.15"
-"""What it calls itself, as client and as server."""
+"""The first release's agent string, as client and as server."""
 
 
 @pytest.mark.parametrize(
@@ -249,7 +249,7 @@ def test_whatever_a_peer_calls_itself_gives_a_version(agent: str, version: int) 
 async def test_a_peer_of_the_first_release_gets_only_what_it_knows(
     tmp_path: Path, side: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would take anything else for a fault, and end the connection."""
+    """The first release treats an unknown message as a violation and disconnects."""
     monkeypatch.setattr(side, "AGENT", FIRST_RELEASE)
     async with loopback(tmp_path) as network:
         one, other = await network.start_all()
@@ -268,7 +268,7 @@ async def test_a_peer_of_the_first_release_gets_only_what_it_knows(
 
 
 def test_who_cannot_run_a_hard_fork_does_not_look_as_if() -> None:
-    """The native executor may be of an older build than the node."""
+    """The native executor may be an older build than the node."""
     assert wire_version_with(max(Hardfork)) == NEWEST_WIRE >= max(SINCE_WIRE.values())
     change = Change.of(ConsensusConfig(), 50)
     for fork in (Hardfork.PRAGUE, Hardfork.OSAKA):
@@ -279,7 +279,7 @@ def test_who_cannot_run_a_hard_fork_does_not_look_as_if() -> None:
 
 
 async def test_a_node_calls_itself_what_its_settings_say(tmp_path: Path) -> None:
-    """As client and as server."""
+    """The agent string applies to both the client and the server role."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         older = await network.start(KEYS[0])
         older.mesh.settings = replace(older.mesh.settings, agent=AGENT_OF.format(4))

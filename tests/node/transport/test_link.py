@@ -1,4 +1,6 @@
-"""Whole messages pass however the stream is cut; fragments do not."""
+"""Tests that messages survive any split of the stream, and that WebSocket fragments are
+rejected.
+"""
 
 import asyncio
 from itertools import pairwise
@@ -14,7 +16,7 @@ from tests.node.transport.wire import BINARY, CONTINUATION, PING, frame
 
 
 class Written(asyncio.Transport):
-    """Keeps what is written."""
+    """A transport that records the bytes written to it."""
 
     def __init__(self) -> None:
         self.data = b""
@@ -33,7 +35,7 @@ def new_link() -> tuple[Link, Written]:
 
 
 def received(data: bytes, random: Random) -> list[bytes]:
-    """The payloads of a stream that arrives in random pieces."""
+    """Feed the stream in random pieces and return the payloads received."""
     link, _ = new_link()
     cuts = sorted(random.randrange(len(data)) for _ in range(random.randrange(12)))
     payloads = []
@@ -51,7 +53,7 @@ async def test_messages_are_the_same_however_the_stream_is_cut(seed: int) -> Non
     data = b"".join(frame(BINARY, each, mask=random.randbytes(4)) for each in payloads)
     found = received(data, random)
     assert found == payloads
-    assert {type(each) for each in found} == {bytes}  # they are used as keys
+    assert {type(each) for each in found} == {bytes}  # They must be hashable.
 
 
 @pytest.mark.parametrize("piece", [(BINARY, False), (CONTINUATION, True)])

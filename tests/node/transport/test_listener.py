@@ -1,4 +1,6 @@
-"""What strangers and hostile peers get from a node, over real sockets."""
+"""Tests of how a node treats unauthenticated clients and hostile peers, over real
+sockets.
+"""
 
 import asyncio
 import contextlib
@@ -66,11 +68,11 @@ from tests.node.transport.loopback import (
 )
 from tests.node.transport.wire import BINARY, frame
 
-# A client that may misbehave at every step of the handshake and after it.
+# This client can misbehave at every step of the handshake and after it.
 
 
 class Hostile:
-    """Speaks to one node with a key of its choice."""
+    """A client that connects to one node with any key."""
 
     def __init__(
         self, network: Loopback, node: TestNode, session: aiohttp.ClientSession
@@ -82,19 +84,19 @@ class Hostile:
         self._url = f"https://127.0.0.1:{node.mesh.port}"
 
     async def post(self, data: object, path: str = "/hello") -> tuple[int, bytes]:
-        """(status, body) of a POST."""
+        """Send a POST and return the status and body."""
         async with self._session.post(self._url + path, data=data) as response:
             return response.status, await response.read()
 
     async def get(self, path: str, **headers: str) -> tuple[int, str]:
-        """(status, body) of a plain GET."""
+        """Send a plain GET and return the status and body."""
         async with self._session.get(self._url + path, headers=headers) as response:
             return response.status, await response.text()
 
     async def prove(
         self, key: PrivateKey, signing: PrivateKey | None = None
     ) -> ClientProof:
-        """A proof for the key's address, made with another key perhaps."""
+        """Return a proof for the key's address, optionally signed with another key."""
         hello = Hello(self.identity, key.address, os.urandom(32))
         status, body = await self.post(hello.encode())
         assert status == 200, body
@@ -107,7 +109,7 @@ class Hostile:
     async def upgrade(
         self, header: str, autoping: bool = True
     ) -> aiohttp.ClientWebSocketResponse:
-        """Raises aiohttp.WSServerHandshakeError when the node refuses."""
+        """Open the WebSocket. Raises aiohttp.WSServerHandshakeError if refused."""
         websocket = await self._session.ws_connect(
             f"{self._url}/peer",
             headers={"Authorization": header},
@@ -120,7 +122,7 @@ class Hostile:
     async def connect(
         self, key: PrivateKey, autoping: bool = True
     ) -> aiohttp.ClientWebSocketResponse:
-        """An authenticated connection: the handshake done right."""
+        """Complete a correct handshake and return the authenticated connection."""
         proof = await self.prove(key)
         websocket = await self.upgrade(proof.header(), autoping)
         await self.node.inbox.until(
@@ -131,7 +133,7 @@ class Hostile:
 
 @contextlib.asynccontextmanager
 async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
-    """A hostile client, closed at the end."""
+    """Yield a hostile client and close it afterwards."""
     connector = aiohttp.TCPConnector(ssl=client_context(), force_close=True)
     async with aiohttp.ClientSession(connector=connector) as session:
         client = Hostile(network, node, session)
@@ -147,7 +149,7 @@ def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def transport_of(websocket: aiohttp.ClientWebSocketResponse) -> asyncio.Transport:
-    """What is below the WebSocket's frames."""
+    """Return the WebSocket's underlying transport."""
     connection = websocket._conn
     assert connection is not None
     assert connection.transport is not None
@@ -186,10 +188,12 @@ async def test_a_malformed_hello_is_refused(tmp_path: Path, body: bytes) -> None
 
 @contextlib.contextmanager
 def watching(*kinds: type) -> Iterator[Callable[[], bool]]:
-    """Without the collector; gives whether any new object of these kinds is held."""
+    """Disable the garbage collector, and yield a check for new live objects of these
+    types.
+    """
 
     def alive() -> list[object]:
-        # `isinstance` asks each object, and a weak proxy that another test left raises.
+        # Avoid `isinstance`, which raises on a dead weak proxy left by another test.
         return [x for x in gc.get_objects() if issubclass(type(x), kinds)]
 
     earlier = alive()
@@ -201,14 +205,14 @@ def watching(*kinds: type) -> Iterator[Callable[[], bool]]:
 
 
 async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
-    """One connection that comes to nothing, in one of the ways there are."""
+    """Make one connection that fails in the given way."""
     if way == "bad hello":
         async with hostile(network, node) as client:
             await client.post(b"\x91" * 100)
         return
     tls = client_context() if way.endswith("in TLS") else None
     reader, writer = await asyncio.open_connection("127.0.0.1", node.mesh.port, ssl=tls)
-    await asyncio.sleep(0.05)  # not in one piece with the end of the handshake
+    await asyncio.sleep(0.05)  # Send this separately from the TLS handshake.
     is_junk, is_endless = way.startswith("junk"), way.startswith("endless")
     writer.write(b"\x00 \r\n\r\n" if is_junk else b"P" if tls else b"\x16")
     if is_endless:
@@ -217,7 +221,7 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         try:
             await reader.read()
         except OSError as error:
-            drop_frames(error)  # or this side would be held
+            drop_frames(error)  # The traceback would keep the client alive.
     writer.transport.abort()
 
 
@@ -241,7 +245,7 @@ def test_a_refused_stranger_is_forgotten_at_once(
     kind: type,
     way: str,
 ) -> None:
-    """Not when cycles are collected next: its connection has large buffers."""
+    """Its connection has large buffers, so it must not wait for garbage collection."""
     if way.startswith("late"):
         monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.2)
 
@@ -272,8 +276,9 @@ ENDS = {
 def test_a_peer_that_is_gone_is_forgotten_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    """It holds megabytes of its last message, and where anybody may follow, keys cost
-    nothing."""
+    """A peer may hold megabytes of its last message, and on an open network anyone can
+    create new peers.
+    """
     be_strict(monkeypatch)
 
     async def scenario() -> None:
@@ -287,7 +292,7 @@ def test_a_peer_that_is_gone_is_forgotten_at_once(
                     if way.startswith("hangs up"):
                         transport.close()
                     await node.inbox.until(lambda: node.inbox.disconnections != [])
-                drop_frames(client.sockets[0].exception())  # of this side
+                drop_frames(client.sockets[0].exception())  # the client's own traceback
                 del client, transport
                 await eventually(lambda: not is_held())
 
@@ -326,7 +331,7 @@ def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -
 
 
 def test_a_peer_that_misbehaved_is_not_read_on(tmp_path: Path) -> None:
-    """Though it ignores the goodbye and sends as fast as it can."""
+    """The peer ignores the close frame and keeps sending as fast as it can."""
 
     async def scenario() -> None:
         async with loopback(tmp_path, KEYS[:3]) as network:
@@ -370,7 +375,7 @@ async def test_a_signature_of_another_key_proves_nothing(tmp_path: Path) -> None
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
                 await client.upgrade(proof.header())
             assert refused.value.status == 403
-            # Nor does the proof of an admitted peer with another address in it.
+            # An admitted peer's proof with a substituted address is rejected too.
             good = await client.prove(KEYS[2])
             stolen = replace(good, hello=replace(good.hello, address=KEYS[0].address))
             with pytest.raises(aiohttp.WSServerHandshakeError):
@@ -478,7 +483,7 @@ async def test_a_malformed_frame_costs_the_connection_and_then_a_ban(
             assert logged.count("banned for 60 s") == 1
             with pytest.raises(AssertionError, match="is banned for a while"):
                 await client.prove(KEYS[2])
-        # What came whole before it was heard, nothing else.
+        # Only the complete messages before the bad data were delivered.
         heard = 2 if name == "trailing" else 0
         assert node.inbox.messages == [(KEYS[2].address, STATUS)] * heard
         await is_alive(network, node)
@@ -529,7 +534,7 @@ BURSTS = {
     "many transactions": (encode(TransactionBatch((b"x",) * 64)) * 4, 4),
     "a long message": (encode(Blocks(1, ((bytes(2_000_000), b""),))), 1),
 }
-"""One WebSocket message, and the frames in it."""
+"""Each value is one WebSocket message and the frames that it contains."""
 
 
 @pytest.mark.parametrize("burst", list(BURSTS))
@@ -645,7 +650,7 @@ async def test_a_ping_is_answered_and_no_offence(tmp_path: Path) -> None:
             websocket = await client.connect(KEYS[2], autoping=False)
             await websocket.ping(b"there?")
             async with asyncio.timeout(DEADLINE_S):
-                # The others tell what runs there, and measure the way.
+                # Skip the node's own pings, which identify it and measure latency.
                 while (answer := await websocket.receive()).data != b"there?":
                     assert not websocket.closed
             assert answer.type is aiohttp.WSMsgType.PONG
@@ -676,7 +681,7 @@ async def test_a_message_that_trickles_in_is_not_waited_for(
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
             transport = transport_of(websocket)
-            # The header of a frame of a megabyte, and a little of it.
+            # Send the header of a one-megabyte frame and only a few payload bytes.
             size = (1_000_000).to_bytes(8, "big")
             transport.write(b"\x82\xff" + size + bytes(4 + 10))
             await node.inbox.until(lambda: node.inbox.disconnections != [])
@@ -699,7 +704,7 @@ def prepare_of(
 
 
 def justified_by_many(round_: int) -> bytes:
-    """A ROUND_CHANGE with as many PREPAREs as fit takes a hundred times as long."""
+    """Return a ROUND_CHANGE with the most PREPAREs, which is 100 times as costly."""
     prepares = (prepare_of(KEYS[2]).signed,) * MAX_JUSTIFICATION
     draft = RoundChangeDraft(RoundChange(1, round_, 0, ZERO_HASH), prepares)
     return encode(sign_draft(draft, DOMAIN, KEYS[2]))
@@ -713,14 +718,14 @@ COSTLY: dict[str, tuple[Callable[[int], bytes], int]] = {
     "repeated": (lambda _: encode(prepare_of(KEYS[2])), rate_limits.REPEAT_COST),
     "foreign": (lambda n: encode(prepare_of(KEYS[0], n)), rate_limits.FOREIGN_COST),
 }
-"""The frame of each number, and what it counts."""
+"""Each value is a function that builds the n-th frame, and that frame's cost."""
 
 
 @pytest.mark.parametrize("name", list(COSTLY))
 async def test_consensus_messages_count_for_what_they_cost(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """Fewer than FRAMES_BURST of them are a flood."""
+    """Costly messages count as a flood even if there are fewer than FRAMES_BURST."""
     be_strict(monkeypatch)
     made, cost = COSTLY[name]
     count = 2 + 2 * rate_limits.FRAMES_BURST // cost
@@ -755,7 +760,9 @@ async def test_a_followers_votes_are_passed_over_and_count_all_the_same(
 
 
 async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
-    """As often as it does while this node stands still for a minute."""
+    """It sends as many repeats as would queue up while this node is paused for a
+    minute.
+    """
     vote, count = prepare_of(KEYS[2]), 4 * 60
     allowed = rate_limits.FRAMES_BURST + rate_limits.FRAMES_PER_S * rate_limits.FLOOD_S
     assert rate_limits.REPEAT_COST * count < allowed
@@ -771,7 +778,9 @@ async def test_a_waiting_validator_may_repeat_itself(tmp_path: Path) -> None:
 async def test_a_signature_for_another_chain_names_another_author(
     tmp_path: Path,
 ) -> None:
-    """The engine refuses an author that is no validator; the mesh passes it on."""
+    """The mesh delivers the message, and the engine rejects its
+    non-validator author.
+    """
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -786,8 +795,7 @@ async def test_a_signature_for_another_chain_names_another_author(
 async def test_a_relay_with_its_own_certificate_is_found_out(
     tmp_path: Path, logged: LogWatch
 ) -> None:
-    """Somebody in between passes the handshake on and is refused by the pinned
-    certificate."""
+    """A man in the middle who relays the handshake fails the certificate pinning."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         create_certificate(tmp_path / "relay")
@@ -827,13 +835,13 @@ async def test_a_relay_with_its_own_certificate_is_found_out(
         await asyncio.wait(relays)
 
 
-# What is read of who has proven nothing, over real sockets.
+# These tests check how much is read from unauthenticated connections.
 
 MOST = limits.MAX_UNAUTHENTICATED_BYTES
 
 
 class Heard(asyncio.Protocol):
-    """What came through to whoever serves the stranger."""
+    """A protocol that records the data passed on from an unauthenticated connection."""
 
     def __init__(self) -> None:
         self.data = b""
@@ -855,7 +863,7 @@ class Heard(asyncio.Protocol):
 
 
 class Meeting:
-    """A stranger on a socket, from both ends."""
+    """Both ends of an unauthenticated connection."""
 
     def __init__(self) -> None:
         self.heard = Heard()
@@ -869,7 +877,7 @@ class Meeting:
 
 @contextlib.asynccontextmanager
 async def meeting() -> AsyncIterator[Meeting]:
-    """Connected, and closed at the end."""
+    """Yield an open connection and close it afterwards."""
     made = Meeting()
     loop = asyncio.get_running_loop()
     server = await loop.create_server(lambda: made.stranger, "127.0.0.1", 0)
@@ -913,7 +921,7 @@ async def test_a_stranger_has_little_time(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_strangers_cannot_fill_the_table_of_refusals(tmp_path: Path) -> None:
-    """Whatever address, network or nonsense each of them makes up."""
+    """The table stays bounded, whatever addresses, networks or garbage clients send."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -941,7 +949,9 @@ LONG_HELLO = b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999\r\n\r
 def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
     tmp_path: Path, logged: LogWatch
 ) -> None:
-    """On the loop that nodes run on: its TLS reads ahead, and on after a refusal."""
+    """This uses the nodes' event loop, whose TLS layer reads ahead even after a
+    refusal.
+    """
 
     async def flood(writer: asyncio.StreamWriter) -> None:
         writer.write(LONG_HELLO)
@@ -959,7 +969,7 @@ def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
                 )
                 with pytest.raises(ConnectionError):
                     await flood(writer)
-            # Each once more for what the clients read.
+            # The factor of two allows for what the clients read in this process.
             assert bytes_read() - before < 2 * 5 * limits.MAX_UNAUTHENTICATED_BYTES
             assert logged.count("more bytes than a handshake has") == 1
             await none_is_open(node)
@@ -971,8 +981,9 @@ def test_a_stranger_that_sends_without_end_is_cut_and_not_read(
 def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On the loop that nodes run on. TLS waits for its goodbye, and nothing is read
-    of it any more: without an end from here it would hold its memory for long."""
+    """This uses the nodes' event loop, whose TLS layer waits for the client's
+    close_notify. Nothing more is read, so only an abort frees the memory.
+    """
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 3.0)
     monkeypatch.setattr(limits, "CLOSE_TIMEOUT_S", 10 * DEADLINE_S)
 
@@ -984,7 +995,7 @@ def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
             )
             writer.write(LONG_HELLO)
             assert b"403" in await reader.readline()
-            writer.transport.pause_reading()  # it answers no goodbye
+            writer.transport.pause_reading()  # The client ignores the TLS shutdown.
             await none_is_open(node)
             writer.transport.abort()
 
@@ -994,7 +1005,7 @@ def test_a_refused_stranger_that_does_not_hang_up_is_cut_off(
 async def test_slow_strangers_are_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their time passes at once, when all four have come as far as they will."""
+    """The timeout is triggered once all four clients have stalled."""
     allowed_s = 3 * DEADLINE_S
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", allowed_s)
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -1002,7 +1013,7 @@ async def test_slow_strangers_are_cut_off(
         port = node.mesh.port
         silent, silent_writer = await asyncio.open_connection("127.0.0.1", port)
         half, half_writer = await asyncio.open_connection("127.0.0.1", port)
-        half_writer.write(b"\x16\x03\x01")  # a TLS handshake begins so
+        half_writer.write(b"\x16\x03\x01")  # the start of a TLS handshake
         drip, drip_writer = await asyncio.open_connection(
             "127.0.0.1", port, ssl=client_context()
         )
@@ -1030,7 +1041,7 @@ async def test_slow_strangers_are_cut_off(
 async def test_a_tcp_handshake_that_is_not_completed_is_soon_forgotten(
     tmp_path: Path,
 ) -> None:
-    """By the system, which needs packets that get lost to show it; so asked for."""
+    """Observing this would need packet loss, so the test checks the socket option."""
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         listening = node.mesh._listener._socket
@@ -1061,7 +1072,7 @@ async def test_with_too_many_strangers_the_oldest_makes_room(
 async def shakes_hands(
     node: TestNode, source: str = "127.0.0.1", group: str = GROUP
 ) -> bool:
-    """Whether a stranger gets through TLS."""
+    """Return whether an unauthenticated client completes the TLS handshake."""
     context = client_context()
     context.set_ecdh_curve(group)
     try:
@@ -1094,7 +1105,7 @@ async def test_an_address_that_proves_nothing_uses_up_its_turns_and_no_others(
         assert tries == [True, True, True, False, False]
         async with hostile(network, node) as client:
             await client.connect(KEYS[2])
-            await is_alive(network, node)  # four connections, of peers
+            await is_alive(network, node)  # All four connections are peers.
 
 
 @pytest.mark.parametrize(("turns", "left"), [(2, 0), (4, 0), (5, 1)])

@@ -1,4 +1,4 @@
-"""Meshes that talk to one another over real sockets and TLS."""
+"""Tests of meshes that communicate over real sockets and TLS."""
 
 import asyncio
 import ssl
@@ -76,7 +76,8 @@ async def test_frames_for_a_follower_wait_for_its_flush_timer_and_a_validators_d
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 1)
 
         monkeypatch.setattr(limits, "FOLLOWER_FLUSH_S", 3600.0)
-        a.mesh.send(follower.address, Blocks(1, ((b"b", b"c"),)))  # sync never waits
+        # Sync responses are never delayed.
+        a.mesh.send(follower.address, Blocks(1, ((b"b", b"c"),)))
         await follower.inbox.until(lambda: len(follower.inbox.messages) == 2)
         for count in (2, 3):
             a.mesh.broadcast(STATUS)
@@ -128,7 +129,7 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
-        # A higher one is connected to a lower one, which then dials it, too.
+        # The higher address connects to the lower one, which then dials back.
         low = await network.start(KEYS[0])
         port = low.mesh.port
         high = await network.start(KEYS[1], dial=[low])
@@ -136,7 +137,7 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
         assert not high.mesh.peers()[0].inbound
         await low.mesh.stop()
         low = await network.start(KEYS[0], dial=[high], port=port)
-        # On a slow machine the higher one is through first, and is replaced.
+        # On a slow machine the higher one connects first, and its link is replaced.
         await low.inbox.until(lambda: any(not p.inbound for p in low.mesh.peers()))
         await high.inbox.until(lambda: any(p.inbound for p in high.mesh.peers()))
         (info,) = high.mesh.peers()
@@ -147,7 +148,7 @@ async def test_a_pair_that_dials_both_ways_keeps_the_lower_ones_connection(
 
 
 def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So many pings and pongs are no flood, however long a test has to wait."""
+    """Ping frequently and at no cost, so that a long wait never counts as a flood."""
     monkeypatch.setattr(limits, "INTRODUCTION_S", 0.05)
     monkeypatch.setattr(rate_limits, "PING_COST", 0)
 
@@ -206,7 +207,7 @@ async def test_two_nodes_with_one_key_are_noticed(
         key = twins[0].address
         known = a.mesh.peer_details
         await eventually(lambda: known().get(key, CLOSED_PORT).is_doubled)
-        # So do both of them.
+        # Both twins detect the duplicate key too.
         for twin in twins:
             of_twin = twin.mesh.peer_details
             await eventually(lambda of=of_twin: of().get(key, CLOSED_PORT).is_doubled)
@@ -416,7 +417,7 @@ async def test_a_peer_that_does_not_read_is_dropped_when_its_queue_is_full(
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
         large = Blocks(1, ((b"b" * 4_000_000, b"c"),))
-        # All in one turn of the loop: nothing can be written in between.
+        # Send without yielding to the event loop, so the queue cannot drain.
         for _ in range(1 + limits.MAX_QUEUE_BYTES // 4_000_000):
             a.mesh.send(b.address, large)
         await a.inbox.until(lambda: a.inbox.disconnections == [b.address])
@@ -433,7 +434,7 @@ async def test_transactions_never_cost_a_slow_peer_its_connection(
             a.mesh.send(b.address, batch)
         a.mesh.send(b.address, STATUS)
         await b.inbox.until(lambda: (a.address, STATUS) in b.inbox.messages)
-        # What waited for room was overtaken, what was too much was not sent.
+        # The status overtook the queued batches, and the excess batches were dropped.
         before = b.inbox.messages.index((a.address, STATUS))
         assert before < limits.DROP_BYTES // 100_000
         sent = a.mesh.counters()["peer_messages_sent"]["TransactionBatch"]
@@ -488,7 +489,7 @@ async def test_the_port_speaks_tls_1_3_and_nothing_older(tmp_path: Path) -> None
         await writer.wait_closed()
 
 
-# What the mesh counts.
+# These tests cover the mesh's counters.
 
 
 def test_messages_and_bytes_are_counted_by_kind() -> None:

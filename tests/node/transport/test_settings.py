@@ -1,4 +1,4 @@
-"""What the mesh reads: the `[p2p]` section, its certificate, invitations."""
+"""Tests of the mesh's inputs: the `[p2p]` settings, its certificate and invitations."""
 
 import os
 from pathlib import Path
@@ -115,7 +115,7 @@ def test_a_missing_or_damaged_certificate_says_what_to_do(tmp_path: Path) -> Non
         fingerprint_of(tmp_path)
 
 
-# Who an operator invited, in a file that is read while the node runs.
+# Invitations are stored in a file that the node rereads while it runs.
 
 
 def test_an_invitation_holds_from_the_moment_it_is_written(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The queue of an address, where tokens come back only when a test gives them."""
+"""Tests of the per-address handshake queue, with tokens refilled only by the test."""
 
 import socket
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ HERE, THERE = "127.0.0.2", "127.0.0.3"
 
 
 class Port:
-    """Connections by their number, and what became of them."""
+    """A fake listener that numbers its connections and records their outcomes."""
 
     def __init__(self) -> None:
         self.sockets: list[socket.socket] = []

@@ -10,7 +10,7 @@ NO_MASK = bytes(4)
 def frame(
     opcode: int, payload: bytes, fin: bool = True, mask: bytes = NO_MASK
 ) -> bytes:
-    """RFC 6455, 5.2."""
+    """Encode a frame as specified in RFC 6455, section 5.2."""
     size = len(payload)
     if size < 126:
         length = bytes([0x80 | size])

@@ -1,4 +1,4 @@
-"""Transactions for pool tests, made from few numbers."""
+"""Helpers that build pools and fake transactions for the pool tests."""
 
 from typing import TypeAlias
 
@@ -16,7 +16,7 @@ Transaction: TypeAlias = tuple[TxInfo, bytes]
 
 
 class Bench:
-    """A pool with accounts around it, so that a test line says only what matters."""
+    """A pool with its account state, which keeps the tests short."""
 
     def __init__(
         self, limits: PoolLimits | None = None, zero_base_fee: bool = False
@@ -28,7 +28,7 @@ class Bench:
         self.dropped: list[tuple[bytes, str]] = []
 
     def add(self, *transactions: Transaction, is_local: bool = False) -> list[str]:
-        """Add as one batch; the refusals' words, "" for an admitted one."""
+        """Add one batch. Return each rejection message, or "" if admitted."""
         result = self.pool.add(
             transactions, self.accounts, self.base_fee, self.at_ms, is_local
         )
@@ -36,7 +36,7 @@ class Bench:
         return [a.refusal.value if a.refusal else "" for a in result.admissions]
 
     def selected(self, gas: int = 10**12, max_bytes: int = 10**9) -> list[bytes]:
-        """Hashes that a block would get, in order."""
+        """Return the hashes that would be selected for a block, in order."""
         return list(self.pool.select(gas, max_bytes, self.base_fee).hashes)
 
 
@@ -51,7 +51,7 @@ def tx(
     cost: int = 1_000,
     gas: int = 21_000,
 ) -> Transaction:
-    """A new transaction: every call makes another hash."""
+    """Return a new transaction with a unique hash."""
     serial = next(_serial)
     priority = fee if tip is None else tip
     tx_hash = Hash32(serial.to_bytes(32, "big"))
@@ -60,5 +60,4 @@ def tx(
 
 
 def hash_of(transaction: Transaction) -> bytes:
-    """Its hash."""
     return transaction[0].hash

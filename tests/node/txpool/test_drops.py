@@ -1,4 +1,4 @@
-"""Every dropped transaction has a reason, and can be admitted again."""
+"""Tests that each dropped transaction has a reason and can be admitted again."""
 
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.drops import MAX_REMEMBERED, RecentDrops

@@ -1,8 +1,8 @@
-"""Four pools under three times the load that blocks can take, in simulated time.
+"""Tests of four pools under three times the block capacity, in simulated time.
 
-Customers offer one order after the other to the node they know, and offer a refused one
-again. What a pool admits of a client is told to the other three; each block comes from
-the next pool in turn. The network must go on at full blocks, and keep what it admitted.
+Each customer submits orders sequentially to one node and retries rejected ones. A pool
+gossips what it admits to the other three, and the pools take turns building blocks.
+Blocks must stay full, and no admitted transaction may be lost.
 """
 
 from collections import deque
@@ -22,7 +22,7 @@ LIMITS = PoolLimits(transactions=800)
 
 
 class Customer:
-    """A sender who knows the nonce at the head and the next one to offer."""
+    """A sender that tracks its confirmed nonce and the next nonce to submit."""
 
     def __init__(self, number: int) -> None:
         self.address = Address(number.to_bytes(20, "big"))
@@ -34,7 +34,7 @@ class Customer:
 
 
 class Overload:
-    """The network."""
+    """A simulated network of pools and customers."""
 
     def __init__(self) -> None:
         self.pools = [TxPool(LIMITS) for _ in range(VALIDATORS)]
@@ -48,7 +48,7 @@ class Overload:
         self.at_ms = 0
 
     def step(self, number: int) -> int:
-        """Customers offer, nodes tell each other, a block; how many it holds."""
+        """Submit, gossip and build one block. Return its number of transactions."""
         self.at_ms += 300
         news = [self._offer(at) for at in range(VALIDATORS)]
         for at, pool in enumerate(self.pools):

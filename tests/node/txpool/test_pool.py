@@ -1,4 +1,4 @@
-"""The pool: admission, inclusion, quarantine, lifetimes, eviction and replacement."""
+"""Tests of pool admission, inclusion, quarantine, expiry, eviction and replacement."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -274,7 +274,7 @@ def test_look_ups_by_hash_by_age_and_by_sender() -> None:
     assert bench.pool.content_from(b"\x01" * 20).pending == {}
 
 
-# Who leaves a full pool, and that it is said.
+# These tests check which transactions a full pool evicts, and that it reports them.
 
 DAVE = Address(b"\xdd" * 20)
 FOUR = PoolLimits(transactions=4)
@@ -284,7 +284,7 @@ def test_a_better_paid_transaction_takes_the_place_of_the_worst() -> None:
     bench = Bench(FOUR)
     low = tx(BOB, 0, fee=1)
     bench.add(tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=5), low, tx(BOB, 1, fee=7))
-    # Bob's last is what may leave of his, and at 7 it is better than Alice's.
+    # Only Bob's last transaction can be evicted, and its fee of 7 beats Alice's.
     assert bench.add(tx(CAROL, 0, fee=6)) == [""]
     assert len(bench.pool) == 4
     assert [reason for _, reason in bench.dropped] == ["EVICTED"]
@@ -324,7 +324,7 @@ def test_who_leaves_for_another_of_its_batch_is_refused_and_not_dropped() -> Non
 
 
 def test_at_one_price_only_who_holds_more_than_twice_as_much_gives_way() -> None:
-    """Senders who hold about the same do not push each other out."""
+    """Senders with similar numbers of transactions do not evict each other."""
     bench = Bench(PoolLimits(transactions=6))
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), tx(BOB, 0), tx(CAROL, 0))
     assert bench.add(tx(BOB, 1)) == ["txpool is full"]
@@ -368,7 +368,9 @@ def test_one_search_frees_a_bounded_part() -> None:
 
 
 def test_a_search_in_vain_is_not_made_again_before_the_next_block(monkeypatch) -> None:
-    """It walks all senders: thousands that have no room must not each cost that."""
+    """The search visits all senders, so it must not run for every
+    rejected transaction.
+    """
     searches: list[int] = []
 
     def counted(newcomer: Rank, *others: Any) -> Iterator[Any]:
@@ -382,7 +384,8 @@ def test_a_search_in_vain_is_not_made_again_before_the_next_block(monkeypatch) -
     full = ["txpool is full"]
     assert bench.add(tx(CAROL, 1, fee=5)) == full
     assert bench.add(tx(CAROL, 1, fee=5)) == bench.add(tx(CAROL, 1, fee=4)) == full
-    assert bench.add(tx(DAVE, 0, fee=5)) == full  # who holds less than any before
+    # Dave has fewer than any earlier sender.
+    assert bench.add(tx(DAVE, 0, fee=5)) == full
     assert searches == [5]
     assert bench.add(tx(CAROL, 1, fee=6)) == [""]
     assert searches == [5, 6]
@@ -401,7 +404,7 @@ def test_a_search_in_vain_keeps_nobody_out_for_whom_the_worst_would_leave() -> N
     assert [reason for _, reason in bench.dropped] == ["EVICTED"]
 
 
-# What this node's own clients were told is accepted.
+# These tests cover transactions that the node accepted from its own clients.
 
 HALF_RESERVED = PoolLimits(transactions=8, reserved_share=0.5)
 
@@ -454,7 +457,7 @@ def test_overdue_is_what_was_accepted_here_long_ago_and_could_be_in_a_block() ->
     assert list(bench.pool.overdue(0)) == [hash_of(waiting)]
 
 
-# Replacing a waiting transaction.
+# These tests cover replacing a pending transaction.
 
 
 def test_ten_percent_more_on_both_fees_replaces_with_a_trace() -> None:
@@ -513,5 +516,5 @@ def test_with_a_zero_base_fee_a_stuck_free_transaction_can_be_replaced() -> None
     new = tx(ALICE, 0, fee=0)
     assert bench.add(new) == [""]
     assert bench.selected() == [hash_of(new)]
-    # The newcomer has not been stuck yet: churn is bounded by time.
+    # The replacement is not stuck yet, so it cannot be replaced for free again.
     assert bench.add(tx(ALICE, 0, fee=0)) == ["replacement transaction underpriced"]

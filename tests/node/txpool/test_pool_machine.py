@@ -1,4 +1,4 @@
-"""The pool against a naive model: a list of transactions and nothing cleverer."""
+"""Tests of the pool against a naive model, a plain list of transactions."""
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -24,7 +24,9 @@ fees = st.sampled_from([0, 1, 10, 11, 100])
 
 
 class PoolMachine(RuleBasedStateMachine):
-    """Every transaction ever admitted is in the model until its end is reported."""
+    """A state machine whose model keeps each transaction until its removal
+    is reported.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,7 +82,7 @@ class PoolMachine(RuleBasedStateMachine):
                 replaced = mine.get(info.nonce)
                 freed = self.held[replaced][0].max_cost if replaced else 0
                 assert spent - freed + cost > balance
-                # What waits behind a gap takes no money from an executable one.
+                # Transactions behind a nonce gap reserve no funds from executable ones.
                 ready = self.model_ready(sender)
                 if info.nonce <= nonce + len(ready):
                     needed = sum(self.held[h][0].max_cost for h in ready)

@@ -1,4 +1,4 @@
-"""The order in which transactions go into a block."""
+"""Tests of the order in which transactions are selected for a block."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def test_the_nonce_order_of_a_sender_outranks_the_price() -> None:
 def test_the_tip_is_what_the_base_fee_leaves_of_the_max_fee() -> None:
     bench = Bench()
     bench.base_fee = 10
-    capped = tx(ALICE, 0, fee=12, tip=9)  # leaves 2
+    capped = tx(ALICE, 0, fee=12, tip=9)  # The effective tip is 2.
     plain = tx(BOB, 0, fee=100, tip=3)
     bench.add(capped, plain)
     assert bench.selected() == [hash_of(plain), hash_of(capped)]
@@ -64,7 +64,7 @@ def test_a_sender_whose_next_does_not_fit_is_passed_over() -> None:
     small = tx(BOB, 0, fee=1)
     bench.add(big, after, small)
     assert bench.selected(gas=99_999) == [hash_of(small)]
-    # The first one may use only 21,000 gas, so the others are candidates too.
+    # The first one might use only 21,000 gas, so the others are candidates too.
     assert bench.selected(gas=100_000) == list(map(hash_of, (big, after, small)))
     assert bench.selected(max_bytes=len(big[1])) == [hash_of(big)]
     assert bench.selected(gas=20_999) == []
