@@ -29,6 +29,7 @@ from chandlery.shop_contract.rules import (
     Sku,
     Status,
 )
+from chandlery.shop_contract.rules.orders import FINAL
 
 _SNAPSHOT = """
 SELECT s.catalogue_version, s.paused, k.price, k.stock,
@@ -66,6 +67,9 @@ _PAGE_OF_ACCOUNT = (
 )
 _PAGE_BACKWARDS = (
     "SELECT * FROM orders WHERE account_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3"
+)
+_PAGE_OF_FINISHED = (
+    "SELECT * FROM orders WHERE status = ANY($1) AND id < $2 ORDER BY id DESC LIMIT $3"
 )
 _PAGE_OF_STATUS = (
     "SELECT * FROM orders WHERE status = $1 AND id > $2 ORDER BY id LIMIT $3"
@@ -315,6 +319,14 @@ async def page_of_status(
 ) -> list[StoredOrder]:
     """Return all buyers' orders in one status with ids above `after`, oldest first."""
     return _all(await database.read(_PAGE_OF_STATUS, status.value, after, limit))
+
+
+async def page_of_finished(
+    database: Readable, before: int, limit: int
+) -> list[StoredOrder]:
+    """Finished orders of all buyers with ids below `before`, newest first."""
+    statuses = [status.value for status in FINAL]
+    return _all(await database.read(_PAGE_OF_FINISHED, statuses, before, limit))
 
 
 def stored_order(row: Row) -> StoredOrder:

@@ -222,7 +222,7 @@ _ROUTES: tuple[Route, ...] = (
 _IDEMPOTENT = {("post", "/api/orders"), ("post", "/api/batches")}
 _QUERIES = {
     "/api/orders": ("reference", "after", "before", "limit"),
-    "/api/board": ("status", "after", "limit"),
+    "/api/board": ("status", "after", "before", "limit"),
 }
 
 

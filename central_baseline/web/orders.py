@@ -48,6 +48,8 @@ from chandlery.shop_contract.rules import (
 from chandlery.shop_contract.rules.reasons import MAX_BATCH
 
 PAGE = 100
+FINISHED = "finished"
+"""The board's name for all final statuses together."""
 MAX_ID = 2**63 - 1
 REPLAYED = "Idempotency-Replayed"
 # These body fields correspond to the fields of an `OrderRequest`.
@@ -202,12 +204,17 @@ async def read_board(request: web.Request) -> web.Response:
     reader = reader_of(request, account.id)
     if not account.roles & {Party.OWNER, Party.MOULDER, Party.COURIER}:
         raise shop_refusal(Reason.NOT_AUTHORIZED)
+    limit = max(1, query_integer(request, "limit", PAGE, PAGE))
+    if request.query.get("status") == FINISHED:
+        before = query_integer(request, "before", MAX_ID, MAX_ID)
+        page = await orders.page_of_finished(reader, before, limit)
+        return answer(page_document(page, limit, "next_before"))
     try:
         status = Status(request.query.get("status", Status.PAID))
     except ValueError as error:
-        raise malformed(f"'status' must be one of {', '.join(Status)}") from error
+        known = ", ".join((*Status, FINISHED))
+        raise malformed(f"'status' must be one of {known}") from error
     after = query_integer(request, "after", 0, MAX_ID)
-    limit = max(1, query_integer(request, "limit", PAGE, PAGE))
     page = await orders.page_of_status(reader, status, after, limit)
     return answer(page_document(page, limit))
 

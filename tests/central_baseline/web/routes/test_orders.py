@@ -99,6 +99,19 @@ async def test_orders_of_others_are_neither_read_nor_moved(shop: Client) -> None
     assert (await shop.ask("GET", "/api/board", token=eve)).reason == "not_authorized"
 
 
+async def test_staff_list_finished_orders_newest_first(shop: Client) -> None:
+    buyer = (await shop.provision())[0]
+    owner = (await shop.provision(roles=["moulder"]))[0]
+    ids = [(await shop.buy(buyer)).body["id"] for _ in range(3)]
+    for number in ids[:2]:
+        await shop.ask("POST", f"/api/orders/{number}/cancel", token=buyer)
+    path, before = "/api/board?status=finished&limit=1&before=", ids[2] + 1
+    for number in (ids[1], ids[0]):
+        page = (await shop.ask("GET", f"{path}{before}", token=owner)).body
+        assert [order["id"] for order in page["orders"]] == [number]
+        before = page["next_before"]
+
+
 async def test_own_orders_come_in_pages_and_by_reference(shop: Client) -> None:
     token = (await shop.provision())[0]
     price = await shop.price()
