@@ -56,6 +56,8 @@ return {
   is_loaded: document.readyState === "complete",
   is_busy: !!at("[aria-busy]"),
   title: text("#main h1"),
+  view: at("#main h1")?.dataset.view ?? "",
+  order: Number(at("#main h1[data-view='order']")?.dataset.number ?? 0),
   text: text("#main"),
   said: text("#status"),
   reason: at("#status [data-reason], #main [data-reason]")?.dataset.reason ?? "",
@@ -154,17 +156,14 @@ class Page:
     is_stranger: bool = False
     can_buy: bool = False
     can_retry: bool = False
-
-    @property
-    def order(self) -> int:
-        """The number of the order that is shown, or 0."""
-        number = self.title.removeprefix("Order ")
-        return int(number) if number != self.title and number.isdecimal() else 0
+    view: str = ""
+    order: int = 0
+    """The number of the order that is shown, or 0."""
 
     @property
     def is_open(self) -> bool:
         """Whether the shop lets anybody in."""
-        return self.title not in ("", "The shop is closed")
+        return self.view not in ("", "closed")
 
 
 Enter = Callable[["Shopper"], None]

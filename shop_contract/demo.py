@@ -134,7 +134,7 @@ def _open_shop(directory: Path) -> None:
     opening = Opening(default_catalogue(), staff, staff, key)
     deployment = deploy_shop(rpc, owner, opening, _say)
     _place_orders(rpc, bytes.fromhex(deployment.address[2:]), (owner, customers), key)
-    _fill_purse(rpc, customers[-1])
+    fill_purse(rpc, customers[-1])
     leave_notes(directory, deployment, PAGE_FACTS)
 
 
@@ -166,7 +166,8 @@ def _place_orders(
             shopkeeper.receipt(sent)
 
 
-def _fill_purse(rpc: "JsonRpc", giver: "LocalAccount") -> None:
+def fill_purse(rpc: "JsonRpc", giver: "LocalAccount") -> None:
+    """Fund the account from which the page gives play money to new visitors."""
     from eth_account import Account
 
     from chandlery.common.ethereum.keccak import keccak256

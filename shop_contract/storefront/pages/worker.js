@@ -1,16 +1,19 @@
-// Answers for the page's own files while their server does not.
+// A service worker that serves the page's own files while their server is down.
 //
-// The page keeps its files all at once, when it has shown the shop (app.js): they belong
-// together, so one that has changed since makes the others worthless.
+// The page caches all its files together (main.js). They belong to one version, so the cache
+// is dropped as soon as one of them has changed.
 
-const PATIENCE_MS = 700; // with a file that is kept
-const REST_MS = 10_000; // for which nobody waits for a server that was silent
-let restsUntil = 0;
+/// <reference lib="webworker" />
 
-self.addEventListener("install", () => self.skipWaiting());
-self.addEventListener("activate", (event) => event.waitUntil(self.clients.claim()));
+const worker = /** @type {ServiceWorkerGlobalScope} */ (/** @type {unknown} */ (self));
+const TIMEOUT_MS = 700; // Before the cached copy of a file is used.
+const BACKOFF_MS = 10_000; // A silent server is not tried again for this long.
+let backoffUntil = 0;
 
-self.addEventListener("fetch", (event) => {
+worker.addEventListener("install", () => worker.skipWaiting());
+worker.addEventListener("activate", (event) => event.waitUntil(worker.clients.claim()));
+
+worker.addEventListener("fetch", (event) => {
   const { method, mode, url } = event.request;
   const { origin, pathname } = new URL(url);
   const isFile = mode === "navigate" || pathname.includes("/static/");
@@ -18,24 +21,25 @@ self.addEventListener("fetch", (event) => {
     event.respondWith(answer(event.request));
 });
 
+/** @param {Request} request */
 async function answer(request) {
-  // What follows the ? names the shop; the page is the same.
+  // The query names the shop; the page is the same for all of them.
   const ignoreSearch = request.mode === "navigate";
   const kept = await caches.match(request, { ignoreVary: true, ignoreSearch });
   if (!kept) return fetch(request);
-  if (Date.now() < restsUntil) return kept;
+  if (Date.now() < backoffUntil) return kept;
   try {
-    // By its address: a browser's request for a page takes no settings of ours.
-    const signal = AbortSignal.timeout(PATIENCE_MS);
+    // Fetched by URL, because a navigation request accepts no options.
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
     const fresh = await fetch(request.url, { signal, cache: "no-cache" });
     if (fresh.status >= 500) return kept;
-    // Whole, or the time that runs out would cut it off on its way to the page.
+    // Read the whole body now, or the timeout would cut it off on its way to the page.
     const body = await fresh.blob();
     if (fresh.headers.get("ETag") !== kept.headers.get("ETag"))
       await caches.delete("chandlery shop");
     return new Response(body, fresh);
   } catch {
-    restsUntil = Date.now() + REST_MS;
+    backoffUntil = Date.now() + BACKOFF_MS;
     return kept;
   }
 }

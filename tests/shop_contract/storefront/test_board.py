@@ -14,6 +14,7 @@ from tests.shop_contract.storefront.conftest import (
     order_number,
     view_of,
 )
+from tests.shop_contract.storefront.persistent import SHAPES
 
 ADDRESS = "Ada Wick\n12 Tallow Lane"
 
@@ -48,14 +49,18 @@ def work_through(board: Shopper, number: int) -> None:
         board.click(f"#{action}-{number}")
         assert mentions(notice(board, action), str(number))
     board.until(lambda: not board.find(f"[data-order='{number}']"), "an empty queue")
+    board.click("#finished summary")
+    assert "Delivered" in board.text(f"#finished [data-order='{number}']")
 
 
 def change_shelf(board: Shopper) -> None:
     """Raise a price, add stock, pause and resume."""
-    board.type("#price-2-5", "0.02")
+    board.type("#price-2-5", "50")
     board.type("#stock-2-5", "-7")
     before = board.text("#main tr:has(#price-2-5) td:nth-child(3)")
     board.click("#save-shelf")
+    assert mentions(board.text("dialog"), "large pillar", "€23.38", "€50.00")
+    board.click("#yes")
     assert mentions(notice(board, "shelf-saved"), "prices", "stock")
     after = "#main tr:has(#price-2-5) td:nth-child(3)"
     board.until(lambda: int(board.text(after)) == int(before) - 7, "the new stock")
@@ -69,8 +74,9 @@ def change_shelf(board: Shopper) -> None:
     design(board, "pillar", "large", "orange", 2)
     assert "€100." in board.text("#total")
     board.go("board")
-    board.type("#price-2-5", "0.00935")
+    board.type("#price-2-5", "23,38")
     board.click("#save-shelf")
+    board.click("#yes")
     assert mentions(notice(board, "shelf-saved"), "prices")
 
 
@@ -88,6 +94,42 @@ def test_the_board_on_chain(
     assert owner.text("#owed") != "€0.00"
     owner.click("#withdraw")
     notice(owner, "paid-out")
+
+
+def test_edits_are_kept_until_saved_and_a_wrong_row_is_named(
+    central_shop: CentralShop, visit: Visit
+) -> None:
+    def value(css: str) -> str:
+        return str(board.wait_for(css).get_property("value"))
+
+    def show_shape(name: str) -> None:
+        board.wait_for("#shelf").send_keys(name)
+        board.wait_for(f"#shelf option[selected][value='{SHAPES.index(name)}']")
+
+    token = central_shop.staff_token("edits-")
+    before = central_shop.ask("/api/catalogue", token)["skus"]
+    board = visit(central_shop.url + "/", f"#token={token}")
+    assert value("#price-0-0") == "10.00"
+    board.type("#price-0-0", "1250")
+    board.type("#price-1-1", "1,250")
+    board.driver.refresh()
+    show_shape("jar")
+    assert value("#price-0-0") == "12.50"
+    board.click("#save-shelf")
+    assert "medium pillar with vanilla" in notice(board, "wrong_price")
+    assert board.focused() == board.find("#price-1-1[aria-invalid]")
+    board.type("#price-1-1", "€ 16")
+    board.type("#stock-2-2", "-99999999")
+    board.click("#save-shelf")
+    assert "large pillar with lavender" in notice(board, "wrong_stock")
+    board.type("#stock-2-2", "0")
+    board.click("#save-shelf")
+    assert "medium" not in board.text("dialog"), "that change is small"
+    board.click("#no")
+    assert (value("#price-0-0"), value("#price-1-1")) == ("1250", "€ 16")
+    board.click("#discard-shelf")
+    board.until(lambda: value("#price-0-0") == "10.00", "the saved price")
+    assert central_shop.ask("/api/catalogue", token)["skus"] == before
 
 
 def test_a_customer_sees_no_board(chain_shop: ChainShop, buyer: Shopper) -> None:

@@ -41,16 +41,16 @@ const design = { shape: 2, size: 0, scent: 3 };
 const { skus } = await world.catalogue();
 const { price } = skus.find((sku) => sku.shape === 2 && !sku.size && sku.scent === 3);
 const reference = crypto.getRandomValues(new Uint8Array(32));
-const bought = await world.buy({
-  design, quantity: 1, price, reference, address: "12 Tallow Lane",
-  earlier: [], note: () => {},
-});
-const { buyer, status } = await world.order(bought.id);
-return [bought.id, buyer === world.who, status];
+const bought = await world.buyAll(
+  [{ design, quantity: 1, price, reference }],
+  { address: "12 Tallow Lane", earlier: [], note: () => {} },
+);
+const { buyer, status } = await world.order(bought.ids[0]);
+return [bought.ids[0], buyer === world.who, status];
 """
 OWN_ORDERS = """
 const { orders } = await world.ownOrders(1);
-return [bought.id, orders.map(({ id }) => id)];
+return [bought.ids[0], orders.map(({ id }) => id)];
 """
 
 

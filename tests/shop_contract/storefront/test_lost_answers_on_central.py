@@ -123,7 +123,7 @@ def test_only_the_shops_own_no_is_certain(in_modules: Callable[..., Any]) -> Non
             if (!status) throw new TypeError("Failed to fetch");
             return new Response(body, { status });
           };
-          const result = await world.buy(purchase).catch((error) => error);
+          const result = await world.buyAll([purchase], {}).catch((error) => error);
           names.push(result.constructor.name);
         }
         window.fetch = real;
@@ -244,7 +244,7 @@ def test_what_was_done_without_an_answer_is_shown_and_not_done_again(
     break_network(shopper, Fault("POST /api/stock", arrives=True))
     shopper.click("#save-shelf")
     said = notice(shopper, "outcome_unknown")
-    assert mentions(said, "stock", "small, none", str(before), "7")
+    assert mentions(said, "stock", "small pillar without scent", str(before), "7")
     assert int(shopper.text(stock)) == before + 7
     shopper.click("#save-shelf")
     notice(shopper, "shelf-unchanged")

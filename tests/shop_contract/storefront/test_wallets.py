@@ -47,6 +47,7 @@ class Wallet {
     this.asked.push({ method, params });
     const [{ chainId } = {}] = params ?? [];
     if (method === "eth_requestAccounts") return [this.address];
+    if (method === "eth_accounts") return [this.address];
     if (method === "eth_chainId") return "0x" + this.chain.toString(16);
     if (method === "wallet_addEthereumChain") this.chains.push(Number(chainId));
     if (method === "wallet_switchEthereumChain") {
@@ -133,6 +134,21 @@ def test_a_wallet_is_asked_once_for_a_basket(shopper: Shopper) -> None:
     assert sent["data"].startswith("0x" + encode_call("place_batch", []).hex()[:8])
     shopper.open("#design")
     assert "3 \u00d7 small jar" in shopper.text("#basket")  # nothing was ordered
+
+
+def test_a_wallet_stays_connected_without_a_prompt_until_its_owner_signs_out(
+    shopper: Shopper,
+) -> None:
+    shopper.click("#wallet")
+    notice(shopper, "signed-in")
+    shopper.open("#account")
+    assert ONE in shopper.text("#who")
+    assert asked(shopper, "eth_requestAccounts") == []
+    shopper.click("#leave")
+    notice(shopper, "signed-out")
+    shopper.open("#account")
+    shopper.wait_for("#wallet")
+    assert asked(shopper, "eth_accounts") == []
 
 
 def test_the_page_follows_the_wallets_account(shopper: Shopper) -> None:

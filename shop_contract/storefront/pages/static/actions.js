@@ -1,4 +1,4 @@
-// Which actions an account may take on an order now, and what a timeline can say.
+// The actions that an account may take on an order now, and the steps that are still ahead.
 
 import RULES from "./rules.js";
 
@@ -26,7 +26,7 @@ function isTime(timing, deadline, now) {
   return true;
 }
 
-// What is still to come if all goes well.
+// The statuses that the order will pass through if all goes well.
 export function stepsAhead(order) {
   const way = ["placed", "paid", "moulding", "shipped", "delivered"];
   return isFinal(order) ? [] : way.slice(way.indexOf(order.status) + 1);

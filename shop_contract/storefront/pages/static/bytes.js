@@ -1,4 +1,4 @@
-// Bytes and how they are written: hex, UTF-8, big-endian numbers.
+// Converts bytes to and from hex, UTF-8 and big-endian numbers.
 
 export function fromHex(text) {
   const digits = text.startsWith("0x") ? text.slice(2) : text;
@@ -11,7 +11,7 @@ export function fromHex(text) {
   return bytes;
 }
 
-// Proofs are long: this takes a tenth of the time of parseInt.
+// Ten times as fast as parseInt, which matters for long proofs.
 function valueOf(digits, at) {
   const code = digits.charCodeAt(at);
   return code < 58 ? code - 48 : (code | 32) - 87;
@@ -39,7 +39,7 @@ export const utf8 = (text) => new TextEncoder().encode(text);
 
 export const textOf = (bytes) => new TextDecoder("utf-8", { fatal: true }).decode(bytes);
 
-// A BigInt as the shortest big-endian bytes; 0 is no bytes at all.
+// A BigInt in as few big-endian bytes as possible; 0 is the empty array.
 export function minimalBytes(number) {
   if (number === 0n) return new Uint8Array();
   const digits = number.toString(16);

@@ -1,11 +1,11 @@
-// A candle drawn from its design: the shape gives the body, the size its height, the
-// scent its colour and an ornament. Names that are not known here get a plain pillar.
+// Draws a candle: the shape sets its body, the size its height, and the scent its colour and
+// ornament. An unknown shape is drawn as a plain pillar.
 
 import { svg } from "./dom.js";
 
 const SIZES = { small: 0.72, medium: 0.88, large: 1.04 };
 
-// wax, shade, ornament
+// The wax colour, its shade, and the ornament.
 const SCENTS = {
   none: ["#f6ecd6", "#dcc9a3", null],
   vanilla: ["#f7dfa5", "#d8b368", "blossom"],
@@ -16,8 +16,7 @@ const SCENTS = {
 };
 const OTHERS = ["#d98c8c", "#8fb8a0", "#8aa9c9", "#c9a0b8"];
 
-// Each shape: where the wick stands (x, y) and how its body is drawn, around the foot
-// at (0, 0), upwards.
+// The dimensions of each body, which is drawn upwards from its foot at (0, 0).
 const SHAPES = {
   pillar: { width: 62, height: 128 },
   taper: { width: 24, height: 158, holder: "stick" },

@@ -1,13 +1,13 @@
-// Sealing a delivery address so that only the shop can read it.
+// Encrypts ("seals") a delivery address so that only the shop can read it.
 //
-// The same envelope as shop_contract/keys.py makes, and tests hold the two together:
+// The envelope is the same as in shop_contract/keys.py, and tests compare the two:
 //   01 | ephemeral P-256 public key, 65 bytes | AES-256-GCM ciphertext and tag
-// Key: HKDF-SHA256 of the ECDH secret, salted with both public keys, used once (so the
-// nonce is zeros). The text is padded to a multiple of 64 bytes: its length tells little.
-// The context (shop and buyer) is authenticated: a copied envelope does not open.
+// The key is HKDF-SHA256 of the ECDH secret, salted with both public keys. It is used once, so
+// the nonce is zero. The text is padded to a multiple of 64 bytes to hide its length. The
+// context (shop and buyer) is authenticated, so a copied envelope does not open.
 
 import { concat, textOf, utf8 } from "./bytes.js";
-import { Refused } from "./errors.js";
+import { refusal, Refused } from "./errors.js";
 
 const SEALED = 1;
 const POINT_BYTES = 65;
@@ -17,6 +17,7 @@ const CURVE = { name: "ECDH", namedCurve: "P-256" };
 export const MAX_TEXT_BYTES = 382;
 
 export async function seal(text, shopKey, context) {
+  if (!isSecureContext) throw refusal("no_secure_context");
   const data = utf8(text);
   if (data.length < 1 || data.length > MAX_TEXT_BYTES) {
     const reason = data.length ? "delivery_too_long" : "missing_delivery";
@@ -33,10 +34,10 @@ export async function seal(text, shopKey, context) {
   return concat(Uint8Array.of(SEALED), point, new Uint8Array(ciphertext));
 }
 
-// `shop` is what `openingKey` made of the shop's PEM file.
+// `shop` is the result of `openingKey`.
 export async function unseal(envelope, shop, context) {
   if (envelope[0] !== SEALED || envelope.length <= 1 + POINT_BYTES) {
-    throw new Error("this is no sealed address");
+    throw new Refused("this is not a sealed address", "unreadable_address");
   }
   const point = envelope.slice(1, 1 + POINT_BYTES);
   const key = await cipherKey(shop.privateKey, point, concat(point, shop.publicBytes));
@@ -45,21 +46,21 @@ export async function unseal(envelope, shop, context) {
     const ciphertext = envelope.slice(1 + POINT_BYTES);
     padded = new Uint8Array(await crypto.subtle.decrypt(gcm(context), key, ciphertext));
   } catch {
-    throw new Error("not sealed for this key, this shop and this buyer");
+    throw new Refused("not sealed for this key, this shop and this buyer", "unreadable_address");
   }
   return textOf(padded.slice(2, 2 + padded[0] * 256 + padded[1]));
 }
 
-// A P-256 private key in PEM (PKCS 8), as `chandlery shop deploy` leaves it.
+// Reads a P-256 private key in PEM (PKCS 8), as `chandlery shop deploy` writes it.
 export async function openingKey(pem) {
   const body = pem.match(/-----BEGIN PRIVATE KEY-----([\s\S]+)-----END PRIVATE KEY-----/);
-  if (!body) throw new Error("this is no private key in PEM");
-  const der = Uint8Array.from(atob(body[1].replace(/\s/g, "")), (c) => c.charCodeAt(0));
+  if (!body) throw new Refused("this is no private key in PEM", "wrong_key_file");
   let privateKey;
   try {
+    const der = Uint8Array.from(atob(body[1].replace(/\s/g, "")), (c) => c.charCodeAt(0));
     privateKey = await crypto.subtle.importKey("pkcs8", der, CURVE, true, ["deriveBits"]);
   } catch {
-    throw new Error("this is no P-256 private key");
+    throw new Refused("this is no P-256 private key", "wrong_key_file");
   }
   const { x, y } = await crypto.subtle.exportKey("jwk", privateKey);
   return { privateKey, publicBytes: concat(Uint8Array.of(4), base64Url(x), base64Url(y)) };

@@ -1,8 +1,15 @@
-// Making elements: h("button", { class: "big", onclick: buy }, "Buy").
-// Text is always text, never markup.
+// Creates elements: h("button", { class: "big", onclick: buy }, "Buy").
+// Strings always become text nodes, never markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
+/**
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {Record<string, any>} [attributes] Names that begin with "on" add event listeners.
+ * @param {...any} children Nested lists are flattened; null and undefined are skipped.
+ * @returns {HTMLElementTagNameMap[Tag]}
+ */
 export const h = (tag, attributes, ...children) =>
   fill(document.createElement(tag), attributes, children);
 
@@ -23,18 +30,18 @@ function fill(element, attributes, children) {
   return element;
 }
 
-// Puts other content into an element. The focus stays where it was, if that is still there.
+// Replaces an element's content, and keeps the focus if its control is still there.
 export function renew(element, ...children) {
   const focused = document.activeElement;
   const hadFocus = element.contains(focused);
-  const said = element.querySelector("#status"); // to be read still
+  const said = element.querySelector("#status"); // The current notice stays.
   element.replaceChildren(...[said, ...children].flat(Infinity).filter(Boolean));
   if (!hadFocus) return;
   const same = focused.id && document.getElementById(focused.id);
   (same || document.querySelector("#main h1")).focus({ preventScroll: true });
 }
 
-// Whether the shopper says yes to what cannot be taken back. `near` is the control that asks.
+// Asks for confirmation in a dialog, and resolves to the answer. `near` is the control that asks.
 export function confirmed(near, question, yes, no) {
   const answer = (id, text, kind) => {
     const onclick = () => dialog.close(id);
@@ -57,7 +64,7 @@ export function confirmed(near, question, yes, no) {
   );
 }
 
-// Whether something that a control asked for is under way.
+// Whether a control's action is in progress.
 export const isBusy = () => document.querySelector("#main button[aria-busy]") !== null;
 
 // The title of a view. `view` names it, so that programs need not depend on the wording.
@@ -67,7 +74,7 @@ export const heading = (view, text, attributes = {}) =>
 export const button = (text, id, kind = "") =>
   h("button", { type: "button", id, class: kind }, text);
 
-// Shown to who opens it by its title.
+// A section that is collapsed until its title is clicked.
 export const folded = (id, title, ...parts) =>
   h("details", { class: "panel", id }, h("summary", {}, title), parts);
 
@@ -78,7 +85,7 @@ export function field(label, control, hint) {
   return h("div", { class: "field" }, h("label", { for: id }, label), control, note);
 }
 
-// A time as people write it, and as machines do.
+// A <time> element for a Unix time in seconds.
 export function time(seconds) {
   const date = new Date(seconds * 1000);
   const words = date.toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });

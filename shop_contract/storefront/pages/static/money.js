@@ -1,4 +1,4 @@
-// Amounts are whole numbers of the smallest unit, 10^-18 of what is shown.
+// Amounts are integers in the smallest unit: 10^-18 of an ether or coin.
 
 const DECIMALS = 18;
 
@@ -9,20 +9,27 @@ export function shown(amount, unit) {
   return `${fraction ? `${whole}.${fraction}` : whole} ${unit}`;
 }
 
-const MICRO = 10n ** 12n; // what rough amounts are rounded down to
+const MICRO = 10n ** 12n; // Rough amounts are rounded down to a multiple of this.
 
 export const rounded = (amount) => (amount > MICRO ? amount - (amount % MICRO) : amount);
 
-// In money that people know, at the shop's own rate: {currency, per_coin}; without one in
-// the world's own.
+/**
+ * An amount in the shop's display currency, or without a rate in the backend's own unit.
+ * @param {bigint} amount
+ * @param {{unit: string, rate?: {currency: string, per_coin: number}}} world
+ */
 export function familiar(amount, { unit, rate }) {
   if (!rate) return shown(rounded(amount), unit);
-  const format = { style: "currency", currency: rate.currency };
-  const value = (Number(amount) / 10 ** DECIMALS) * rate.per_coin;
-  return new Intl.NumberFormat(undefined, format).format(value);
+  return formatOf(rate).format(inCurrency(amount, rate));
 }
 
-// As a shopper is told it: who pays from a wallet sees what the wallet will ask, too.
+const formatOf = ({ currency }) => new Intl.NumberFormat(undefined, { style: "currency", currency });
+
+const inCurrency = (amount, rate) => (Number(amount) / 10 ** DECIMALS) * rate.per_coin;
+
+const decimalsOf = (rate) => formatOf(rate).resolvedOptions().maximumFractionDigits;
+
+// An amount for a shopper. Wallet users also see the amount that their wallet will ask for.
 export const price = (amount, world) =>
   world.paysFromWallet ? exact(amount, world) : familiar(amount, world);
 
@@ -31,11 +38,27 @@ const exact = (amount, world) =>
     ? `${familiar(amount, world)} (${shown(rounded(amount), world.unit)})`
     : shown(rounded(amount), world.unit);
 
-// "0.0043" as a BigInt. Throws on anything else.
-export function parsed(text) {
-  const found = text.trim().match(/^(\d{1,12})(?:[.,](\d{1,18}))?$/);
-  if (!found) throw new Error("a price is a number such as 0.0043");
-  return BigInt(found[1] + (found[2] ?? "").padEnd(DECIMALS, "0"));
+// A decimal such as "0.0043" or "12,50" in the smallest unit; null for anything else.
+export function parsed(text, maxDecimals = DECIMALS) {
+  const [, whole, fraction = ""] = text.trim().match(/^(\d{1,12})(?:[.,](\d+))?$/) ?? [];
+  if (whole === undefined || fraction.length > maxDecimals) return null;
+  return BigInt(whole + fraction.padEnd(DECIMALS, "0"));
 }
 
-export const plain = (amount) => shown(amount, "").trim();
+// A price as the owner edits it: the number that customers see, without a currency sign.
+export function editable(amount, { rate }) {
+  if (!rate) return shown(amount, "").trim();
+  const digits = decimalsOf(rate);
+  const format = { useGrouping: false, minimumFractionDigits: digits, maximumFractionDigits: digits };
+  return inCurrency(amount, rate).toLocaleString("en", format);
+}
+
+// The inverse of `editable`; null if the text is not a price. More decimals than the currency
+// has are refused, because "1,250" may mean either a thousand or one and a quarter.
+export function entered(text, { rate }) {
+  if (!rate) return parsed(text);
+  const sign = formatOf(rate).formatToParts(0).find(({ type }) => type === "currency").value;
+  const value = parsed(text.replace(rate.currency, "").replace(sign, ""), decimalsOf(rate));
+  const scale = 1e9; // The rate need not be an integer.
+  return value === null ? null : (value * BigInt(scale)) / BigInt(Math.round(rate.per_coin * scale));
+}

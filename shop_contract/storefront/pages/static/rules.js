@@ -1,5 +1,5 @@
-// The rules that the page needs to know which buttons to show. The contract and the web
-// API decide; a test holds this table to shop_contract/rules.
+// The rules that decide which buttons the page shows. The contract and the web API enforce them,
+// and a test compares this table with shop_contract/rules.
 
 export default {
   statuses: [

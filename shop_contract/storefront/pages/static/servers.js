@@ -1,32 +1,32 @@
-// Servers of which any will do: nodes of a chain, entrances of a shop. Where one is late the
-// next is asked as well, and the quickest counts. One that is silent is asked last from then
-// on: it costs a moment, not a time-out.
+// Hedged requests to interchangeable servers: a chain's nodes, or a shop's entrances. If one is
+// late, the next is asked too, and the first response wins. A silent server moves to the back of
+// the list, so it costs a short delay rather than a timeout.
 
 import { NoAnswer } from "./errors.js";
 import { inTab } from "./kept.js";
 
 const LATE_MS = 300;
-const SILENCE_MS = 1_000; // until one is said to be gone
-const REST_MS = 5_000; // for which it counts as gone
-const SLOWER = 4; // times than usual: until then a server is no worse than others
-const LONGEST_MS = 3_000; // that this makes of any wait
-const FAR_MS = 50; // later than the nearest, and twice as late: it is asked first no more
+const SILENCE_MS = 1_000; // A server that is silent for this long is reported as down.
+const REST_MS = 5_000; // How long it then counts as down.
+const SLOWER = 4; // A server is late only if it takes this many times the usual latency.
+const LONGEST_MS = 3_000; // The longest wait that SLOWER may cause.
+const FAR_MS = 50; // The first server loses its place if it is this much slower, and twice as slow.
 const MAX_SERVERS = 16;
-const PREFERRED = "chandlery server"; // in this tab
+const PREFERRED = "chandlery server"; // The first server's URL, in sessionStorage.
 const MOVED =
-  "One of the shop's computers is out of order. This page asks another one now: you can go on.";
+  "One of the shop's computers is out of order. This page now uses another one, so you can carry on.";
 
 export class Servers {
-  #resting = new Map(); // until when, by URL
+  #resting = new Map(); // By URL: until when the server counts as down.
   #first;
-  #named; // the one that the shopper was told of last
+  #named; // The server that the page last reported as the current one.
   #moved;
-  #usual = wayHere(); // milliseconds until the quickest answers
-  #took = new Map(); // milliseconds until each answered what all were asked at once, by URL
+  #usual = wayHere(); // The moving average of the fastest response, in milliseconds.
+  #took = new Map(); // By URL: the latency of the last request that went to all servers.
 
-  // `all`: [{name, url}], the preferred one first, unless this tab has gone on to another.
-  // `moved` is told that another is asked from now on, in words for shoppers and with names;
-  // nothing once it is the first again: then all were late together, or it is back.
+  // `all` is [{name, url}], the preferred one first unless this tab has switched to another.
+  // `moved(words, names)` reports a switch, for shoppers and with the servers' names. Both are
+  // empty when the first server is used again.
   constructor(all, moved) {
     const preferred = all.find(({ url }) => url === inTab.get(PREFERRED)) ?? all[0];
     this.all = [preferred, ...all.filter((server) => server !== preferred)];
@@ -39,21 +39,21 @@ export class Servers {
     if (!isKnown && this.all.length < MAX_SERVERS) this.all.push(server);
   }
 
-  // How many were not silent just now.
+  // The number of servers that do not count as down.
   get present() {
     const now = Date.now();
     return this.all.filter(({ url }) => !(this.#resting.get(url) > now)).length;
   }
 
-  // So many milliseconds, or more where all servers, or this computer, are slow: asking more
-  // of them would make it worse.
+  // `wait`, or longer if all servers or this computer are slow, since more requests would make that
+  // worse.
   patience(wait) {
     return Math.max(wait, Math.min(SLOWER * this.#usual, LONGEST_MS));
   }
 
-  // What `ask(server)` finds first, the errors of those that failed before, by server, and
-  // those that have not answered so far: {found, failed, late}. Throws the errors where all
-  // fail. Each next one is asked after twice as long.
+  // Resolves to {found, failed, late}: the first result of `ask(server)`, the errors so far by
+  // server, and the servers that have not responded yet. Rejects with the errors if all fail. The
+  // wait doubles before each further server.
   async quickest(ask, servers = this.all, wait = LATE_MS) {
     const first = await hedged(servers, ask, this.patience(wait));
     const { late, took } = first;
@@ -63,7 +63,7 @@ export class Servers {
     return first;
   }
 
-  // A server answered what all were asked at once. The nearest is asked first from then on.
+  // Records the latency of a request that went to all servers, and prefers the nearest.
   timed(server, took) {
     this.#took.set(server.url, took);
     const [first] = this.all;
@@ -75,7 +75,7 @@ export class Servers {
     if (this.#named === first) this.#named = nearest;
   }
 
-  // The answer of a server, which is said to be gone while it is silent.
+  // Awaits a server's response, and reports the server as down while it is silent.
   async watch(server, answer, silence = SILENCE_MS) {
     const rest = () => {
       this.#resting.set(server.url, Date.now() + REST_MS);
@@ -92,7 +92,7 @@ export class Servers {
     }
   }
 
-  // Has it asked last from now on, if there are others.
+  // Moves a server to the back of the list, if there are others.
   demote(server, hasLied = false) {
     this.#took.delete(server.url);
     const others = this.all.filter((other) => other !== server);
@@ -101,13 +101,13 @@ export class Servers {
     if (this.#named !== server) return;
     const [next] = others;
     this.#named = next;
-    const why = hasLied ? "said what it cannot prove" : "does not answer";
+    const why = hasLied ? "sent a response that it cannot prove" : "does not answer";
     if (next === this.#first) this.#moved("", "");
-    else this.#moved(MOVED, `${server.name} ${why}: ${next.name} is asked now`);
+    else this.#moved(MOVED, `${server.name} ${why}: ${next.name} is used now`);
   }
 }
 
-// How long the page's configuration was on its way: a far server is not a late one.
+// The time it took to fetch the configuration, so that a distant server does not seem late.
 function wayHere() {
   const files = performance.getEntriesByType("resource");
   const { duration = 0 } = files.find(({ name }) => name.endsWith("/config.json")) ?? {};

@@ -1,19 +1,20 @@
-// Reasons and statuses in plain words. The names are the shop's own; a test checks that
-// each of them is explained here.
+// Reasons and statuses in everyday words. The keys are the shop's own names, and a test checks
+// that each of them is explained here.
 
+import { ShopError } from "./errors.js";
 import RULES from "./rules.js";
 
 const CLAIM_DAYS = RULES.claim_window_s / 86_400;
 
 export const REASONS = {
-  already_placed: "This order has been placed already. It is under “My orders”.",
+  already_placed: "Some of this had already been ordered, and is under “My orders”. Nothing else was ordered: check your basket before you pay again.",
   missing_reference:
-    "Something of the order was lost on its way. Reload the page and try again.",
-  paused: "The shop takes no new orders at the moment.",
+    "Part of the order was lost on its way. Reload the page and try again.",
+  paused: "The shop is not taking new orders at the moment.",
   unknown_option: "There is no such shape, size or scent. Reload the page.",
   not_for_sale: "This candle is not for sale.",
   zero_quantity: "Order at least one candle.",
-  quantity_too_large: "At most 1,000 candles go into one order.",
+  quantity_too_large: "You can order at most 1,000 candles of one kind.",
   price_above_maximum: "The price has risen since you saw it. This attempt ordered nothing.",
   out_of_stock: "There are not that many of these candles left.",
   missing_delivery: "Where should it go? Please enter a delivery address.",
@@ -23,8 +24,8 @@ export const REASONS = {
   batch_too_large: "That is too much at once.",
   unknown_order: "There is no such order.",
   not_your_order: "Only the buyer of this order can do that.",
-  not_authorized: "That is for others who work at the shop.",
-  wrong_status: "The order has moved on: its status says how far.",
+  not_authorized: "Your role at the shop does not allow that.",
+  wrong_status: "The order has moved on in the meantime. See its status.",
   deadline_passed: "It is too late for that: this order can only be refunded now.",
   too_early: "It is too early for that: the other side still has time.",
   nothing_owed: "The shop owes you nothing at the moment.",
@@ -33,37 +34,60 @@ export const REASONS = {
   price_too_large: "That price is too large.",
   stock_too_large: "That stock is too large.",
   too_many_options: "There is no room for another option of this kind.",
-  invalid_name: "A name has 1 to 32 bytes.",
-  // Reasons of the web, not of the shop
-  not_signed_in: "Name or password is wrong, or you have been signed out meanwhile.",
+  invalid_name: "That name is empty or too long.",
+  // Reasons that the web API adds.
+  not_signed_in: "The name or password is wrong, or you have been signed out.",
   wrong_password: "The password, or the shop's code, is not right for this name.",
   account_in_use:
-    "Not yet: wait for your orders or cancel them, withdraw what the shop owes you, and hand over a shop that is yours.",
+    "You cannot close the account yet. First wait for your orders or cancel them, take what the shop owes you, and hand over the shop if you own it.",
   csrf_token_missing: "You are not signed in here any more. Sign in again.",
   name_taken:
-    "This name is taken, perhaps in other capitals. If it is yours, sign in; else choose another.",
+    "This name is taken, perhaps with different capitals. If it is yours, sign in; otherwise choose another.",
   too_many_attempts: "Too many attempts. Wait a minute.",
   overloaded: "The shop is overloaded. This attempt did nothing; try again in a moment.",
   database_unavailable:
     "The shop cannot reach its books. This attempt did nothing; try again in a moment.",
   outcome_unknown:
-    "There was no certain answer: this may have been done or not. Look at how things are now before you do it again.",
-  no_answer: "The shop does not answer at the moment. Try again later.",
-  reference_closed: "This order was given up, perhaps in another tab. Order it anew.",
-  // Reasons of this page and of wallets
+    "The shop gave no clear answer, so this may or may not have been done. Check before you do it again.",
+  no_answer: "The shop is not answering at the moment. Try again later.",
+  reference_closed: "That attempt was called off, perhaps in another tab, and ordered nothing. Please order again.",
+  wrong_account_name: "Use your e-mail address, or a name of at least 3 letters or digits without spaces.",
+  wrong_new_password: "A password needs 10 to 128 characters.",
+  // Reasons that this page and wallets add.
+  basket_full: "The basket holds at most 16 kinds of candles.",
+  basket_changed: "Your basket has changed in another tab, so this attempt ordered nothing. Check it and pay again.",
+  page_changed: "The page changed just as you pressed, so nothing was paid. Check it and press again.",
+  no_play_money: "No play money arrived, so this attempt ordered nothing. Please try again.",
+  no_delivery_key: "The shop cannot accept delivery addresses yet.",
+  broken_link: "The link to this shop is incomplete. Ask the shop for it again.",
+  wrong_key_file: "This is not the shop's key file. Choose the one named delivery.pem.",
+  wrong_demo_key: "This is not a key. A key has 64 hexadecimal digits.",
+  unreadable_address: "This address cannot be read with the key file that you chose.",
+  history_pruned: "This order is so old that the shop's computers no longer keep its history.",
+  unproven: "The shop's answer could not be verified, so it is not shown. Try again later.",
+  refused: "The shop refused this, and this attempt did nothing.",
+  unexpected: "Something went wrong on this page. Reload it, and check “My orders” if you were ordering.",
   earlier_order_open:
-    "Nothing was ordered now: first see what became of your earlier order, at the top.",
+    "Nothing was ordered this time. First look at your earlier order at the top of the page.",
   still_under_way:
     "An earlier attempt is still being recorded, so this one sent nothing. Wait a little.",
+  no_wallet_account: "Your wallet did not share an account with this page.",
   declined: "You declined in the wallet: this attempt did nothing.",
   wrong_chain:
-    "Your wallet stays on another network, so nothing was sent. Choose this shop's network there.",
+    "Your wallet is on another network, so nothing was sent. Choose this shop's network in the wallet.",
   insufficient_funds: "The account does not hold enough money for this and its fee.",
   no_secure_context:
-    "You cannot order here: this page came by a connection that is not secure, and could not protect your address. Open it by https, or on the computer that runs the shop.",
+    "You cannot order here, because this connection is not secure enough to protect your address. Open the page with https, or on the computer that runs the shop.",
 };
 
-// Which field of a form an answer is about, by its id.
+// Why a basket line cannot be ordered, given the stock of its design.
+export const OBSTACLES = {
+  "not-for-sale": () => "This candle is no longer for sale",
+  "sold-out": () => "This candle is sold out",
+  "too-few": (stock) => `Only ${stock} of these can be made`,
+};
+
+// The ids of the form fields that a reason can be about.
 export const FIELDS = {
   missing_delivery: ["address", "redirect", "profile-address"],
   delivery_too_long: ["address", "redirect", "profile-address"],
@@ -72,6 +96,8 @@ export const FIELDS = {
   out_of_stock: ["quantity"],
   name_taken: ["name"],
   invalid_name: ["name"],
+  wrong_account_name: ["name", "password-of"],
+  wrong_new_password: ["password", "new-password"],
   not_signed_in: ["password"],
   wrong_password: ["closing-password", "present-password", "password"],
 };
@@ -95,16 +121,16 @@ export const STEPS = {
   delivered: "Delivered",
   cancelled: "Cancelled: the buyer gets the money back",
   refunded: "Refunded: the buyer gets the money back",
-  expired: "Ended, since it took too long: the buyer gets the money back",
+  expired: "Ended because it took too long: the buyer gets the money back",
 };
 
-// What a buyer may expect; `by` is the day until which it has to happen.
+// What a buyer can expect next; `by` is the deadline for it.
 export const NEXT = {
-  placed: (by) => `It waits to be paid, until ${by}.`,
+  placed: (by) => `Please pay by ${by}.`,
   paid: (by) =>
-    `The shop makes your candle. Until it begins, you can cancel and get back what the candle cost. If it has not begun by ${by}, a button here gives you that money back, too.`,
+    `The shop will make your candle. Until it starts, you can cancel and get back what the candle cost. If it has not started by ${by}, you can also get that money back here.`,
   moulding: (by) =>
-    `The shop is making your candle, and then hands it to the courier. If that has not happened by ${by}, a button here gives you back what the candle cost.`,
+    `The shop is making your candle, and will then hand it to the courier. If that has not happened by ${by}, you can get back what the candle cost here.`,
   shipped: (by) =>
     `Your candle is on its way. Once you have it, click “Confirm delivery”: then the shop gets its money. If it has not come by ${by}, you have ${CLAIM_DAYS} days to take your money back here. After that, the shop may take it.`,
   delivered: () => "Your candle is with you, and the shop is paid. Enjoy the light.",
@@ -125,7 +151,7 @@ export const ACTIONS = {
   redirect: "Change the address",
 };
 
-// What an order is once that is done.
+// Completes "Order 7 …" after an action.
 export const DONE = {
   pay: "is paid",
   cancel: "is cancelled",
@@ -142,14 +168,14 @@ export const PLAY_MONEY = "Play money, which is worth nothing";
 
 export const NOTHING_SENT = "This shop is a demonstration: no candle is sent.";
 
-// What strangers learn of orders.
+// What other people can learn about orders.
 export const SEEN = {
   chain:
     "Others can see which candles are ordered, when and for how much, but no names and no addresses.",
   central: "Only you and the shop can see your orders.",
 };
 
-// What is asked before something that cannot be taken back, and the way out.
+// The question before an irreversible action, and the label of the button that declines.
 export const CONFIRMED = {
   cancel: (id, total, hasFee) => [
     `Cancel order ${id}? You get ${total} back${hasFee ? ", but not the payment fee" : ""}.`,
@@ -161,31 +187,31 @@ export const CONFIRMED = {
   ],
 };
 
-// What is said of purchases without a certain answer.
+// Messages about purchases whose outcome is not known.
 export const PURCHASES = {
   unknown:
-    "There was no certain answer: it is not known yet whether your order was placed. See at the top what you can do.",
+    "The shop gave no clear answer, so it is not known yet whether your order was placed. See the top of the page for what you can do.",
   open: "It is not known yet whether this order was placed:",
   again:
     "Ordering the same again on this page is safe: however often you try, it is placed and paid once.",
   elsewhere:
     "In another browser it could become a second order: look under “My orders” there first. It may take a while to be listed.",
   unkept:
-    "This browser lets the page keep nothing: leave this tab open, and do not reload it, until you know.",
-  known: "It is known now what became of your earlier order: see at the top.",
-  notThere: "The shop does not have this order so far. It may still arrive.",
+    "This browser does not let the page store anything. Keep this tab open, without reloading it, until you know.",
+  known: "There is news about your earlier order at the top of the page.",
+  notThere: "The shop does not have this order yet. It may still arrive.",
   placed: "An earlier order was placed after all.",
-  gone: "An earlier order was not placed, and nothing of it can arrive any more:",
+  gone: "An earlier order was not placed, and none of it can arrive any more:",
 };
 
-// An error as one sentence for people, and its name for those who look it up.
+// An error in words for a shopper, and its name for programs. Raw messages are never shown.
 export function explain(error) {
-  const reason = error.reason ?? guess(error);
-  const words = error.words ?? REASONS[reason];
-  if (words) return { words, reason };
-  const message = error.message || String(error);
-  return { words: message[0].toUpperCase() + message.slice(1) + ".", reason };
+  const reason = reasonOf(error);
+  return { words: error?.words ?? REASONS[reason], reason };
 }
 
-const guess = ({ message }) =>
-  /insufficient funds/.test(message) ? "insufficient_funds" : null;
+function reasonOf(error) {
+  if (!(error instanceof ShopError)) return "unexpected";
+  if (error.reason && (error.words || Object.hasOwn(REASONS, error.reason))) return error.reason;
+  return "refused";
+}

@@ -1,5 +1,5 @@
-// The part of Solidity's ABI that the shop's contract speaks: words, bytes, strings,
-// arrays and tuples. Types are written as in signatures: "(uint256,int256)[]".
+// The subset of the Solidity ABI that the shop's contract uses: words, bytes, strings, arrays and
+// tuples. Types are written as in signatures: "(uint256,int256)[]".
 
 import { concat, fromHex, minimalBytes, textOf, toHex, utf8 } from "../bytes.js";
 import { keccak_256 } from "../vendor/sha3.js";
@@ -9,7 +9,7 @@ const SIGN = 1n << 255n;
 
 export const selector = (signature) => keccak_256(utf8(signature)).slice(0, 4);
 
-// "place(uint256,bytes)" and its values as call data.
+// Encodes a signature such as "place(uint256,bytes)" and its arguments as call data.
 export function encodeCall(signature, values) {
   return concat(selector(signature), encodeTuple(argumentTypes(signature), values));
 }
@@ -18,7 +18,7 @@ export function argumentTypes(signature) {
   return split(signature.slice(signature.indexOf("(") + 1, -1));
 }
 
-// The values of some types, in their order: numbers as BigInt, bytes as Uint8Array.
+// Decodes values of these types: numbers as BigInt, bytes as Uint8Array.
 export function decode(types, data) {
   return decodeTuple(types, data, 0);
 }
@@ -110,7 +110,7 @@ const isDynamic = (type) =>
   type === "string" ||
   (type.startsWith("(") && split(type.slice(1, -1)).some(isDynamic));
 
-// Types at the top level of a list: commas inside parentheses do not part them.
+// Splits a list of types at the commas outside parentheses.
 function split(list) {
   const found = [];
   let depth = 0;

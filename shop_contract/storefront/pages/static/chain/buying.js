@@ -1,29 +1,29 @@
-// Buying on the chain, once: what is known of a purchase by its reference (`order_of`) and
-// by the transactions that were sent for it.
+// Places a purchase on the chain exactly once. Its outcome follows from its reference (`order_of`)
+// and from the transactions that were sent for it.
 //
-// An attempt is {at, hash, nonce} as far as known. Every transaction of an account has a
-// number of its own (nonce): once another one has taken it, it can come into no block.
+// An attempt is {at, hash, nonce}, as far as known. Once another transaction has used its nonce, it
+// can never be included in a block.
 
 import { fromHex, toHex } from "../bytes.js";
 import { OutcomeUnknown, Refused } from "../errors.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { check, numberOf, unrlp } from "./trie.js";
 
-const DAY_MS = 24 * 3_600_000; // for longer no wallet keeps a question open
+const DAY_MS = 24 * 3_600_000; // No wallet keeps a prompt open for longer.
 
-// Places and pays in one transaction: {ids, receipt}, or {ids} of orders that were there before.
-// `items`: [{design, quantity, price, reference}], all of which are placed, or none. `earlier`
-// are attempts whose fate is not known, `note` is told of the new one.
+// Places and pays `items`, [{design, quantity, price, reference}], in one transaction: all or none.
+// Returns {ids, receipt}; the receipt is null if the orders already existed. `earlier` lists
+// attempts with an unknown outcome, and `note` receives the details of the new one.
 export async function buy(contract, storage, signer, items, { envelope, earlier, note }) {
   const names = items.map(({ reference }) => toHex(reference));
   const orderIds = async () => {
-    await contract.state.renew(); // or one that has just come would be missed
+    await contract.state.renew(); // Otherwise an order in the newest block could be missed.
     return storage.ordersOf(signer.address, names);
   };
   if (earlier.length) {
     await awaitAll(contract, earlier);
     const ids = await orderIds();
-    if (ids.every(Boolean)) return { ids };
+    if (ids.every(Boolean)) return { ids, receipt: null };
   }
   const requests = items.map(({ design, quantity, price, reference }) => {
     const { shape, size, scent } = design;
@@ -34,29 +34,29 @@ export async function buy(contract, storage, signer, items, { envelope, earlier,
   const sent = {};
   const noted = (facts) => note(Object.assign(sent, facts));
   try {
-    const about = names.slice(0, 1); // the others are placed with it
+    const about = names.slice(0, 1); // The others are in the same transaction.
     const receipt = await contract.transact(signer, ...call, { value, note: noted, about });
     const logs = contract.logsIn(receipt);
     const idOf = (name) => Number(logs.find(({ topics }) => topics[3] === name).topics[1]);
     return { ids: names.map(idOf), receipt };
   } catch (error) {
-    // Whatever it was: an earlier attempt may have come first.
+    // Whatever the error, an earlier attempt may have placed the orders.
     const ids = await orderIds().catch(() => [0]);
-    if (ids.every(Boolean)) return { ids };
-    // That it failed in its block is certain once its number is taken and nothing is there.
+    if (ids.every(Boolean)) return { ids, receipt: null };
+    // A reported failure is certain only once the nonce is used and no order exists.
     if (error.isMined && !(await isOver(contract, signer, sent)))
       throw new OutcomeUnknown("the transaction is said to have failed");
     throw error;
   }
 }
 
-// What became of a purchase: {order} once it is there, else whether nothing of it can come
-// any more: {isOver}.
+// The outcome of a purchase: its `order` if it was placed, and `isOver` if none of its attempts can
+// still be included.
 export async function fateOf(contract, storage, signer, reference, attempts) {
   await contract.state.renew();
   const over = [];
   for (const attempt of attempts) over.push(await isOver(contract, signer, attempt));
-  // Read after the numbers: what has taken one of them would be seen.
+  // Read after the nonces, so that an order which used one of them is seen.
   const [order] = await storage.ordersOf(signer.address, [toHex(reference)]);
   return { order, isOver: over.every(Boolean) };
 }
@@ -67,7 +67,7 @@ async function isOver(contract, signer, attempt) {
   return Number(nonce) < (await contract.state.account(signer.address)).nonce;
 }
 
-// {nonce} of a transaction that any node knows, by its own bytes; else null.
+// The {nonce} of a transaction, verified against its hash; null if no node has it.
 async function transactionOf({ rpc }, { hash }) {
   if (!hash) return null;
   return rpc.any(async (ask) => {
@@ -80,7 +80,7 @@ async function transactionOf({ rpc }, { hash }) {
   });
 }
 
-// A transaction on its way is waited for: a second one would cost a fee and be refused.
+// Waits for pending transactions, because a second one would cost a fee and then fail.
 async function awaitAll(contract, attempts) {
   for (const attempt of attempts) {
     if (!(await transactionOf(contract, attempt))) continue;

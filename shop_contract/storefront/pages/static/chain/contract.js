@@ -1,7 +1,7 @@
-// The shop's contract as functions: calls, transactions, logs.
+// The shop's contract: calls, transactions and logs.
 //
-// A transaction is first tried on the node (which names the reason of a refusal), then
-// signed and sent, then awaited until a block holds it. That block is final.
+// A transaction is first simulated, so that a refusal comes with its reason. It is then signed,
+// sent, and awaited until it is in a block, which is final.
 
 import { fromHex, toHex, utf8 } from "../bytes.js";
 import { NoAnswer, OutcomeUnknown, Refused } from "../errors.js";
@@ -14,7 +14,7 @@ import { check } from "./trie.js";
 const ORDER =
   "(address,uint256,uint256,uint256,uint256,uint256,uint256,uint256,uint256,uint256,uint256,bytes32)";
 
-// Signature and result of each function; a test compares them with the artifact's ABI.
+// The signature and result type of each function; a test compares them with the ABI.
 const FUNCTIONS = {
   "place(uint256,uint256,uint256,uint256,uint256,bytes32,bytes)": "uint256",
   "place_batch((uint256,uint256,uint256,uint256,uint256,bytes32,bytes)[])": "uint256",
@@ -56,27 +56,27 @@ export const EVENTS = {
 
 const byName = new Map(Object.keys(FUNCTIONS).map((s) => [s.slice(0, s.indexOf("(")), s]));
 const POLL_MS = 200;
-const PATIENCE_MS = 30_000; // with a transaction that is in no block
-const SILENCE_MS = 8_000; // of the node, until its answer is given up
-const BLOCKS_A_QUERY = 1_000; // the first queries, and all if a node refuses a wider one
+const PATIENCE_MS = 30_000; // How long to wait for a transaction's block.
+const SILENCE_MS = 8_000; // Waiting also ends when no node has responded for this long.
+const BLOCKS_A_QUERY = 1_000; // The range of the first queries, and of all if a node refuses a wider one.
 const QUERIES_A_BATCH = 10;
-const PRUNED_HISTORY = 4444; // the error code of a node that no longer has the blocks
+const PRUNED_HISTORY = 4444; // The error code of a node that no longer has the blocks.
 
 export const topicOf = (event) => toHex(keccak_256(utf8(EVENTS[event])));
 
 export const wordOf = (value) => "0x" + BigInt(value).toString(16).padStart(64, "0");
 
 export class Contract {
-  // `firstBlock`: where looking back for logs may end. `state` says what is proven.
+  // Searches for logs go back no further than `firstBlock`.
   constructor(rpc, address, firstBlock = 0) {
     this.rpc = rpc;
     this.address = address;
     this.firstBlock = firstBlock;
-    this.state = null; // this and the next: see openState
+    this.state = null; // This and `anchor` are set from openState.
     this.anchor = null;
   }
 
-  // The question for a function's result, and how to read the answer.
+  // The JSON-RPC call for a function; `reading` decodes its result.
   asking(name, ...values) {
     const data = toHex(encodeCall(byName.get(name), values));
     return ["eth_call", { to: this.address, data }, "latest"];
@@ -86,11 +86,11 @@ export class Contract {
     return decode([FUNCTIONS[byName.get(name)]], fromHex(data))[0];
   }
 
-  // The receipt of a new transaction, which is in a block then. Throws Refused with the
-  // reason, NoAnswer where nothing was sent, else OutcomeUnknown. `note` is told what is
-  // known of the transaction, {hash, nonce}, before it leaves and again when more is known.
-  // `about`: what the contract names in the logs of this call and of no earlier one.
-  async transact(signer, name, values, { value = 0n, note = () => {}, about = [] } = {}) {
+  // Sends a transaction, and returns its receipt once it is in a block. Throws Refused, NoAnswer if
+  // nothing was sent, or OutcomeUnknown. `note` receives {hash, nonce} before the transaction is
+  // sent, or as soon as they are known. `about` lists values that appear in this call's logs and in
+  // no earlier call's.
+  async transact(signer, name, values, { value = 0n, note = (_) => {}, about = [] } = {}) {
     const data = encodeCall(byName.get(name), values);
     const request = {
       from: signer.address,
@@ -107,8 +107,8 @@ export class Contract {
     throw Object.assign(await this.#whyItFailed(request, receipt), { isMined: true });
   }
 
-  // Of a transaction that was sent, once it is in a block: {hash, block, succeeded, logs}, and
-  // with a proof what `proven` tells. See transact for `about`.
+  // Waits for a transaction's receipt: {hash, block, succeeded, logs}, plus the fields of `proven`
+  // on a chain with validators. See `transact` for `about`.
   async receiptOf(hash, { before = 0, about = [] } = {}) {
     const find = async (ask) => {
       if (!this.state.isProven) return this.#told(ask, hash);
@@ -123,7 +123,7 @@ export class Contract {
     let [heard, receipt] = [began, null];
     const isOpen = () =>
       !receipt && Date.now() - began < PATIENCE_MS && Date.now() - heard < SILENCE_MS;
-    // Each node at its own pace: a silent one holds up nobody.
+    // Each node is polled separately, so a silent one delays nothing.
     const follow = async (ask) => {
       const hear = async (calls) => {
         const answers = await ask(calls);
@@ -133,7 +133,7 @@ export class Contract {
       };
       while (isOpen()) {
         const found = await find(hear).catch((error) => {
-          if (isLie(error)) throw error; // others may be back in a moment
+          if (isLie(error)) throw error; // Other errors may be temporary.
         });
         receipt ??= found;
         if (!receipt) await new Promise((resolve) => setTimeout(resolve, POLL_MS));
@@ -153,8 +153,7 @@ export class Contract {
     return { hash, block: Number(blockNumber), succeeded: status === "0x1", logs };
   }
 
-  // The receipt that the validators signed, see provenReceipt, and its proof; null where a
-  // node has none.
+  // A receipt verified by provenReceipt, with its proof; null if the node has none.
   async proven(ask, hash) {
     const [proof] = await ask([["qbft_getReceiptProof", hash]]);
     return proof && { ...provenReceipt(proof, this.anchor), hash, proof };
@@ -165,7 +164,7 @@ export class Contract {
     return address === this.address && about.every((word) => said.includes(word.slice(2)));
   }
 
-  // What the contract itself said in a transaction.
+  // The logs of a receipt that this contract emitted.
   logsIn({ logs }) {
     return logs.filter(({ address }) => address === this.address);
   }
@@ -206,7 +205,7 @@ export class Contract {
         if (error.code === PRUNED_HISTORY) {
           found = [...(await ask([query("earliest", to)]))[0], ...found];
           if (enough(found)) return found;
-          throw error;
+          throw Object.assign(error, { reason: "history_pruned" });
         }
         if (!(error instanceof Refused) || span === BLOCKS_A_QUERY) throw error;
         widest = BLOCKS_A_QUERY;

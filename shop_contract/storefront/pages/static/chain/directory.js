@@ -1,28 +1,49 @@
-// Nodes that tell the public where to ask them, in records that they sign. Those of the
-// validators, and of nodes that the shop named, are asked from now on, and remembered.
+// Finds the nodes to ask. Nodes publish their public URLs in signed records; those of validators,
+// and of nodes that the shop named, are used and remembered.
 
 import { fromHex, minimalBytes, utf8 } from "../bytes.js";
+import { NoAnswer } from "../errors.js";
 import { inBrowser } from "../kept.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { signerOf } from "./finality.js";
+import { Rpc } from "./rpc.js";
 import { rlp } from "./transaction.js";
 
 const DOMAIN = utf8("chandlery/node/1");
 const RECORD = Uint8Array.of(2);
 const MAX_RECORDS = 256;
-const MAX_AHEAD_MS = 3_600_000; // of this computer's clock
+const MAX_AHEAD_MS = 3_600_000; // How far a record's time may be ahead of this computer's clock.
 const URL_FORM = /^https?:\/\/[\w.:[\]-]+(\/[\w.~/-]*)?$/;
 
 const keptAs = ({ genesis }) => `chandlery nodes of ${genesis}`;
 
-// The nodes that an earlier visit found: [{name, url}].
-export function keptNodes(genesis) {
-  return Object.values(JSON.parse(inBrowser.get(keptAs({ genesis }))) ?? {}).map(nodeOf);
+// The node that served this page, those that the shop names, and those found on earlier visits:
+// [{name, url}].
+export function nodesOf({ rpc, shop, genesis }) {
+  const named = shop.nodes ?? [];
+  const kept = Object.values(inBrowser.json(keptAs({ genesis })) ?? {}).map(nodeOf);
+  const nodes = [...named, ...kept].filter(mayAsk);
+  if (!rpc) return nodes;
+  const own = new URL(rpc, location.href);
+  const isOwn = ({ url }) => new URL(url).origin === own.origin;
+  const name = named.find(isOwn)?.name ?? own.host;
+  return [{ name, url: rpc }, ...nodes.filter((node) => !isOwn(node))];
 }
 
-// Adds what the nodes tell of each other. `trusted`: the addresses whose records count.
+// The genesis hash that most nodes report; used on a first visit without a link.
+export async function genesisOf(config) {
+  const rpc = new Rpc(nodesOf(config));
+  const answers = await rpc.told([["eth_getBlockByNumber", "0x0", false]]);
+  const told = answers.flat().map((block) => block?.hash);
+  const count = (hash) => told.filter((other) => other === hash).length;
+  const [most] = told.filter(Boolean).sort((a, b) => count(b) - count(a));
+  if (!most) throw new NoAnswer("no node answers");
+  return most;
+}
+
+// Adds the nodes whose records are signed by one of the `trusted` addresses.
 export async function learnNodes(rpc, anchor, trusted) {
-  const kept = JSON.parse(inBrowser.get(keptAs(anchor))) ?? {};
+  const kept = inBrowser.json(keptAs(anchor)) ?? {};
   const answers = await rpc.told([["chandlery_publicNodes"]]);
   for (const record of answers.flat(2).slice(0, MAX_RECORDS * answers.length)) {
     const { address, at, url } = record ?? {};
@@ -35,8 +56,8 @@ export async function learnNodes(rpc, anchor, trusted) {
 
 const nodeOf = ({ url }) => ({ name: new URL(url).host, url });
 
-// A page that came by https may ask no node by http, and a page's policy cannot name an IPv6
-// address: of those it may ask its own server alone.
+// An HTTPS page may not use HTTP, and a Content-Security-Policy cannot name an IPv6 address other
+// than the page's own.
 export function mayAsk({ url }) {
   const { protocol, hostname, origin } = new URL(url, location.href);
   const isNamed = !hostname.startsWith("[") || origin === location.origin;

@@ -1,8 +1,7 @@
-// Checks that a block is final, and with it a transaction's receipt: its validators signed
-// it. A node can invent blocks, receipts and seals, but no signatures. The same as
-// node/chain/proofs in Python.
+// Verifies that a block, and with it a receipt, is final: a quorum of its validators signed it. A
+// node can invent blocks and receipts, but not signatures. This mirrors node/chain/proofs.
 //
-// It begins with who signs after the first block: `provenFounders`.
+// Verification starts from the validators of the genesis block; see `provenFounders`.
 
 import { concat, equal, fromHex, minimalBytes, toHex, utf8 } from "../bytes.js";
 import { inBrowser } from "../kept.js";
@@ -14,20 +13,20 @@ import { check, keepNodes, numberOf, Unproven, unrlp, valueIn } from "./trie.js"
 const DOMAIN = utf8("chandlery/qbft/1");
 const COMMIT = Uint8Array.of(2);
 const CONTINUED = utf8("chandlery/continued/1");
-const STATE_ROOT = 3; // places of a header's fields
+const STATE_ROOT = 3; // Indices of a header's fields.
 const RECEIPTS_ROOT = 5;
 const NUMBER = 8;
 const TIMESTAMP = 11;
-const EXTRA_DATA = 12; // the hash of who signs the next block
+const EXTRA_DATA = 12; // The hash of the next block's validators.
 
-// A header's fields as JSON-RPC names them, in their order; # marks numbers.
+// The JSON-RPC names of a header's fields, in order; # marks numbers.
 const HEADER =
   "parentHash sha3Uncles miner stateRoot transactionsRoot receiptsRoot logsBloom " +
   "#difficulty #number #gasLimit #gasUsed #timestamp extraData mixHash nonce " +
   "#baseFeePerGas withdrawalsRoot #blobGasUsed #excessBlobGas parentBeaconBlockRoot " +
   "requestsHash";
 
-// The header of a block, as the bytes whose hash is the block's.
+// A block's RLP-encoded header, whose hash is the block's hash.
 export function headerOf(block) {
   const fields = HEADER.split(" ").map((name) =>
     name[0] === "#" ? minimalBytes(BigInt(block[name.slice(1)])) : fromHex(block[name]),
@@ -37,7 +36,7 @@ export function headerOf(block) {
 
 const quorumOf = (validators) => Math.ceil((2 * validators.length) / 3);
 
-// Who signed these seals, if they are a quorum of the validators.
+// The signers of a commit certificate. Throws unless they are a quorum of the validators.
 function signersOf(header, certificate, validators, { chainId, genesis }) {
   const [height, round, digest, seals] = unrlp(fromHex(certificate));
   check(equal(digest, keccak_256(header)), "the certificate is of another block");
@@ -68,14 +67,14 @@ const quantity = (bytes) => "0x" + numberOf(bytes).toString(16);
 
 export const digestOf = (validators) => keccak_256(concat(...validators.map(fromHex)));
 
-// A block as JSON-RPC gives it, once its validators are seen to have signed it.
+// Returns a JSON-RPC block after verifying its certificate.
 export function provenBlock(block, certificate, validators, anchor) {
   signersOf(headerOf(block), certificate, validators, anchor);
   return block;
 }
 
-// Who signs after a block that changed the validators, or after which others went on:
-// {header, certificate, validators}.
+// Verifies a change of the validator set, {header, certificate, validators}, and returns the new
+// set. The change is either a vote or a continuation without a quorum.
 export function provenChange(change, validators, anchor) {
   const header = fromHex(change.header);
   signersOf(header, change.certificate, validators, anchor);
@@ -89,8 +88,8 @@ export function provenChange(change, validators, anchor) {
   return change.validators;
 }
 
-// The record with which `left` went on after a block without a quorum of its validators,
-// {block, left, of, hash}; null if that is not what happened. As continuation_after in
+// The record {block, left, of, hash} with which the validators `left` continued the chain without a
+// quorum; null if that is not what happened. This mirrors continuation_after in
 // node/chain/validators.py.
 export function continuationAfter(header, validators, left, { genesis }) {
   const lost = validators.filter((each) => !left.includes(each));
@@ -103,32 +102,34 @@ export function continuationAfter(header, validators, left, { genesis }) {
   return { block: numberOf(number), left: left.length, of: validators.length, hash };
 }
 
-// The chain went on without a quorum, and the shopper has not accepted that. No signature can
-// vouch for it: see views/continued.js.
+// The chain was continued without a quorum, and the shopper has not accepted that. No signature can
+// prove it; see views/continued.js.
 export class NotAccepted extends Unproven {
   constructor(record, { genesis }) {
     const { block, left, of, hash } = record;
     super(
-      `After block ${block} this shop's chain was continued by ${left} of ${of} validators, fewer than a quorum, under the record ${hash}. Nothing later is proven. Reload the page to decide whether you go on`,
+      `After block ${block}, this shop's chain was continued by ${left} of ${of} validators, fewer than a quorum, under the record ${hash}. Nothing later is proven. Reload the page to decide whether to continue.`,
     );
-    Object.assign(this, { record, genesis });
+    this.words = this.message;
+    this.record = record;
+    this.genesis = genesis;
   }
 }
 
 const keptAs = ({ genesis }) => `chandlery continued ${genesis}`;
 
-const acceptedOf = (anchor) => JSON.parse(inBrowser.get(keptAs(anchor))) ?? [];
+const acceptedOf = (anchor) => inBrowser.json(keptAs(anchor)) ?? [];
 
-// From now on what follows from this record counts, in this browser.
+// Makes this browser trust the chain that continues from this record.
 export const accept = ({ record, genesis }) =>
   inBrowser.set(
     keptAs({ genesis }),
     JSON.stringify([...acceptedOf({ genesis }), record.hash]),
   );
 
-// {block, time, head, signed, of, succeeded, logs} of what `qbft_getReceiptProof` answers; `head`
-// is the block as JSON-RPC names its fields. Throws Unproven. `anchor`: {chainId, genesis,
-// validators}.
+// Verifies a `qbft_getReceiptProof` result against `anchor`, {chainId, genesis, validators}.
+// Returns {block, time, head, signed, of, succeeded, logs}, where `head` has JSON-RPC field names.
+// Throws Unproven.
 export function provenReceipt(proof, anchor) {
   let { validators } = anchor;
   for (const change of proof.changes) validators = provenChange(change, validators, anchor);
@@ -160,11 +161,13 @@ export function provenReceipt(proof, anchor) {
   };
 }
 
-// Who signs the next one after a chain's first block, which has the hash `genesis`, as a node
-// names them.
+// Verifies a genesis block against the hash `genesis`, and returns its validators.
 export function provenFounders(first, told, genesis) {
   const digest = toHex(keccak_256(headerOf(first)));
-  check(digest === genesis, "the nodes are of another chain than this shop");
+  if (digest !== genesis) {
+    const words = "The link names another chain than the one that answers here. Do not pay anything.";
+    throw Object.assign(new Unproven("the nodes are of another chain than this shop"), { words });
+  }
   const named = told.map((address) => address.toLowerCase());
   check(
     equal(digestOf(named), fromHex(first.extraData)),
@@ -173,7 +176,7 @@ export function provenFounders(first, told, genesis) {
   return named;
 }
 
-// Whether a receipt that a node gave is the proven one.
+// Whether a node's receipt equals the verified one.
 export function isSame(receipt, proven) {
   const plain = ({ address, topics, data }) => [address, ...topics, data].join();
   return (

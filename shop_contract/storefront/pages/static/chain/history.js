@@ -1,6 +1,5 @@
-// What happened to an order, from the contract's logs: each step with the proof that its
-// block holds it. Also as a document that proves the order without this shop: the same
-// that `chandlery shop receipt` makes; `chandlery verify` checks it offline.
+// An order's history from the contract's logs, with a proof for each step. It can also be exported
+// in the format of `chandlery shop receipt`, which `chandlery verify` checks offline.
 
 import { fromHex, toHex } from "../bytes.js";
 import RULES from "../rules.js";
@@ -9,23 +8,23 @@ import { decode } from "./abi.js";
 import { topicOf, wordOf } from "./contract.js";
 import { check } from "./trie.js";
 
-const MAX_KEPT = 500; // proofs, which stay true for ever
+const MAX_KEPT = 500; // Cached proofs, which never become outdated.
 
 export class History {
   #contract;
-  #proven = new Map(); // by transaction
+  #proven = new Map(); // By transaction hash.
 
   constructor(contract) {
     this.#contract = contract;
   }
 
-  // A receipt that was proven elsewhere.
+  // Caches a receipt that was verified elsewhere.
   accept(receipt) {
     this.#proven.set(receipt.hash, receipt);
   }
 
-  // [{log, block, time, hash, proof}], the oldest first, up to the status that the order has
-  // by its proven state: who leaves a step out is found out.
+  // The steps [{log, block, time, hash, proof}], oldest first. They must reach the order's proven
+  // status, which exposes a node that omits the last one.
   of({ id, status }) {
     const { rpc, state } = this.#contract;
     return rpc.first(async (ask) => {
@@ -69,8 +68,8 @@ export class History {
     }));
   }
 
-  // What the network took for placing an order, as most nodes tell it: an equal part where
-  // a transaction placed several. null where they do not know.
+  // The network fee for placing an order, as most nodes report it; an equal share if the
+  // transaction placed several. Null if they do not know it.
   async feeOf(hash) {
     const facts = [
       (receipt) => receipt?.gasUsed,
@@ -85,7 +84,7 @@ export class History {
     return (gas * price) / (orders || 1n);
   }
 
-  // The sealed address of an order whose hash the contract keeps.
+  // Finds the envelope with the hash that the contract stores for an order.
   envelopeOf({ id, buyer }, digest) {
     const own = [topicOf("OrderDelivery"), wordOf(id)];
     const profile = [topicOf("ProfileChanged"), wordOf(buyer)];
@@ -115,7 +114,7 @@ export class History {
   }
 }
 
-// How many orders a transaction placed, by the receipt that a node gives.
+// The number of orders in a node's receipt.
 function placedIn(receipt) {
   const logs = Array.isArray(receipt?.logs) ? receipt.logs : [];
   return logs.filter((log) => log?.topics?.[0] === topicOf("OrderPlaced")).length;

@@ -1,6 +1,6 @@
-// Opening a shop's chain within one way to its nodes: all of them say which block is the
-// newest, and the quickest tells it together with what the page is about to ask. What it tells
-// is proven like everything else; what it leaves out is asked for later.
+// Opens the chain in one round trip. All nodes report their height, and the fastest also sends the
+// proofs that the first view will need. These are verified like any others, and whatever is missing
+// is fetched later.
 
 import { NoAnswer } from "../errors.js";
 import { inBrowser } from "../kept.js";
@@ -9,14 +9,14 @@ import { hex, ProvenState } from "./state.js";
 import { ToldState } from "./told.js";
 import { check } from "./trie.js";
 
-// {state, anchor, gasPrice}. `anchor`, {chainId, genesis, validators}, is who signs after the
-// chain's first block; null on a development chain, for whose blocks nobody vouches. `wanted`:
-// [[address, slots], ...] of the accounts and words that are likely to be read first.
+// Returns {state, anchor, gasPrice}. `anchor` is {chainId, genesis, validators} with the genesis
+// validators, or null on a development chain, whose blocks are unsigned. `wanted` is [[address,
+// slots], ...], the state to prefetch.
 export async function openState(rpc, chainId, genesis, wanted) {
   const name = `chandlery validators of ${genesis}`;
   const kept = JSON.parse(inBrowser.get(name));
   const agreeing = rpc.allAgreed([["eth_blockNumber"], ["eth_gasPrice"]]);
-  agreeing.catch(() => {}); // it is awaited below
+  agreeing.catch(() => {}); // It is awaited below.
   const questions = [
     ["eth_getBlockByNumber", "latest", false],
     ["qbft_getCommitCertificate", "latest"],
@@ -32,7 +32,7 @@ export async function openState(rpc, chainId, genesis, wanted) {
     const validators = kept ?? provenFounders(...told.splice(-2), genesis);
     const anchor = { chainId, genesis, validators };
     const state = new ProvenState(rpc, anchor);
-    // A block may have come between two of the answers: then it is asked for again.
+    // A new block may have arrived between two results; the state then fetches it again.
     await state.take(ask, told).catch(() => {});
     return { state, anchor };
   };
@@ -46,7 +46,7 @@ export async function openState(rpc, chainId, genesis, wanted) {
   return { ...opened, gasPrice };
 }
 
-// Whether all nodes say that nobody signs their blocks.
+// Whether all nodes report that their blocks are unsigned.
 async function isDevelopment(rpc) {
   const told = await rpc.told([["qbft_getCommitCertificate", "latest"]]);
   if (!told.length) throw new NoAnswer("no node answers");

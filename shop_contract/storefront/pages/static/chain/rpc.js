@@ -1,18 +1,19 @@
-// JSON-RPC over POST to the nodes that are known, none of which is believed more than the
-// others: who is silent or says what it cannot prove loses its place at the front.
+// JSON-RPC over POST to all known nodes. None is trusted more than the others, and one that is
+// silent or sends an invalid proof moves to the back of the list.
 
 import { fromHex } from "../bytes.js";
-import { NoAnswer, Refused } from "../errors.js";
+import { NoAnswer, Refused, ShopError } from "../errors.js";
 import { Servers } from "../servers.js";
 import { decode } from "./abi.js";
+import { Unproven } from "./trie.js";
 
 const ERROR_SELECTOR = "0x08c379a0"; // Error(string)
 const TIMEOUT_MS = 15_000;
-const BRIEF_MS = 2_000; // where it matters what each node says, and there are several
-const MOST_MS = 300; // until the answers of most nodes are enough
-const ONE_MS = 1_000; // until one answer is
-const BUSY = [429, 503]; // too many requests, from this address or in all
-const RETURNS = 5; // to nodes that are all busy
+const BRIEF_MS = 2_000; // The timeout when several nodes are asked and each one's response matters.
+const MOST_MS = 300; // After this long, responses from a majority are enough.
+const ONE_MS = 1_000; // After this long, one response is enough.
+const BUSY = [429, 503]; // Rate-limited, or overloaded.
+const RETURNS = 5; // Retries when all nodes are busy.
 
 export function revertWord(data) {
   if (typeof data !== "string" || !data.startsWith(ERROR_SELECTOR)) return null;
@@ -22,8 +23,8 @@ export function revertWord(data) {
 export class Rpc {
   #servers;
 
-  // `nodes`: a URL, or [{name, url}]; see Servers, also for `moved`.
-  constructor(nodes, moved = () => {}) {
+  // `nodes` is a URL, or [{name, url}]. See Servers for `moved`.
+  constructor(nodes, moved = (_words, _names) => {}) {
     const all = typeof nodes === "string" ? [{ name: nodes, url: nodes }] : nodes;
     this.#servers = new Servers(all, moved);
   }
@@ -41,7 +42,8 @@ export class Rpc {
     return found;
   }
 
-  // Several questions in one request: [[method, ...params], ...]. A refusal is an answer, too.
+  // Sends [[method, ...params], ...] as one batch. An error response is final: no other node is
+  // tried.
   async batch(calls) {
     const answer = await this.first((ask) =>
       ask(calls).catch((error) => {
@@ -53,18 +55,18 @@ export class Rpc {
     return answer;
   }
 
-  // What `prove(ask)` makes of the answers of the first node with which it does not throw.
-  // Where all are busy, they are asked again when the first of them has time.
+  // The result of `prove(ask)` for the first node with which it does not throw. If all nodes are
+  // busy, this retries after the shortest Retry-After.
   async first(prove, returns = RETURNS) {
     const proven = (node) => prove((calls) => this.#ask(node, calls));
     const asked = await this.#servers.quickest(proven).catch((all) => {
       const errors = [...all.values()];
       const soonest = Math.min(...errors.map((error) => error.after ?? Infinity));
       if (returns && soonest < Infinity) return { soonest };
-      throw errors.find(isLie) ?? errors[0];
+      throw asUnproven(errors.find(isLie) ?? errors[0]);
     });
     if (asked.soonest !== undefined) {
-      // Not everybody at the same moment.
+      // The jitter keeps visitors from retrying together.
       const wait = 1_000 * asked.soonest * (1 + Math.random());
       await new Promise((resolve) => setTimeout(resolve, wait));
       return this.first(prove, returns - 1);
@@ -74,7 +76,8 @@ export class Rpc {
     return found;
   }
 
-  // The same of all nodes at once: the quickest that has something; null where none has.
+  // Like `first`, but asks all nodes concurrently. Returns the first result that is not null, or
+  // null.
   async any(prove) {
     const { nodes } = this;
     const patience = nodes.length > 1 ? this.#servers.patience(BRIEF_MS) : TIMEOUT_MS;
@@ -92,13 +95,12 @@ export class Rpc {
     });
   }
 
-  // What the quickest `enough` nodes say, each by itself: a list of answers or a Refused. The
-  // longer it takes, the fewer are enough. Answers that are `isOld` count for nothing, and are
-  // given behind the others.
-  async told(calls, enough = this.nodes.length, isOld = () => false) {
+  // The responses of the fastest `enough` nodes, each a list of results or a Refused. The longer it
+  // takes, the fewer are enough. Responses for which `isOld` holds do not count, and come last.
+  async told(calls, enough = this.nodes.length, isOld = (_answer) => false) {
     const { nodes } = this;
     const [answers, old] = [[], []];
-    await new Promise((done) => {
+    await new Promise((/** @type {(value?: void) => void} */ done) => {
       let [open, needed] = [nodes.length, enough];
       const look = () => (!open || answers.length >= needed) && done();
       const began = performance.now();
@@ -122,16 +124,16 @@ export class Rpc {
     return [...answers.slice(0, enough), ...old];
   }
 
-  // A number on which no single node decides while others answer: the middle one of what most say.
+  // The median of what most nodes return, so that no single node decides the number.
   async agreed(...call) {
     const [number] = await this.allAgreed([call]);
     return number;
   }
 
-  // The same of several; `read(answer, at)` finds the number in an answer that is more.
-  async allAgreed(calls, read = (answer) => answer) {
+  // The same for several calls. `read(answer, at)` extracts the number from a larger result.
+  async allAgreed(calls, read = (answer, _at) => answer) {
     const { length } = this.nodes;
-    // Of so few one is missed, unless it is known to be gone.
+    // With three nodes or fewer, every one is needed unless it is known to be down.
     const enough = length > 3 ? mostOf(length) : Math.max(1, this.#servers.present);
     const answers = await this.told(calls, enough);
     const refused = answers.filter((answer) => answer instanceof Refused);
@@ -150,12 +152,15 @@ export class Rpc {
   }
 }
 
-// More than half, and more honest ones than liars where fewer than a third lie.
+// A majority in which honest nodes outnumber faulty ones, if fewer than a third are faulty.
 const mostOf = (count) =>
   Math.max(Math.floor(count / 2) + 1, 2 * Math.floor((count - 1) / 3) + 1);
 
-// Also what reading an answer throws that is not what it should be.
+// Whether an error shows a faulty node. That includes exceptions from decoding its response.
 export const isLie = (error) => !(error instanceof Refused || error instanceof NoAnswer);
+
+// A malformed response can raise any exception while it is decoded.
+const asUnproven = (error) => (error instanceof ShopError ? error : new Unproven(error.message, { cause: error }));
 
 async function ask(url, calls, patience) {
   const body = calls.map(([method, ...params], id) => ({
@@ -173,7 +178,7 @@ async function ask(url, calls, patience) {
       body: JSON.stringify(calls.length > 1 ? body : body[0]),
       signal: AbortSignal.timeout(patience),
     });
-    if (BUSY.includes(response.status)) throw response; // another node may have time
+    if (BUSY.includes(response.status)) throw response; // Another node may be less busy.
     answers = [await response.json()].flat();
   } catch {
     const status = response ? ` (HTTP ${response.status})` : "";
@@ -181,7 +186,7 @@ async function ask(url, calls, patience) {
     const error = new NoAnswer(`the node does not answer${status}`);
     throw after ? Object.assign(error, { after: Number(after) }) : error;
   }
-  if (answers.length === 1) return calls.map(() => result(answers[0])); // or why not at all
+  if (answers.length === 1) return calls.map(() => result(answers[0])); // A single error applies to the whole batch.
   const byId = new Map(answers.map((answer) => [answer?.id, answer]));
   return calls.map((_, id) => result(byId.get(id)));
 }
@@ -189,7 +194,8 @@ async function ask(url, calls, patience) {
 function result(answer) {
   const { result, error } = answer ?? {};
   if (error) {
-    const refused = new Refused(error.message, revertWord(error.data));
+    const isPoor = /insufficient funds/.test(error.message);
+    const refused = new Refused(error.message, isPoor ? "insufficient_funds" : revertWord(error.data));
     throw Object.assign(refused, { code: error.code });
   }
   if (result === undefined) throw new NoAnswer("the node left a question unanswered");

@@ -1,20 +1,20 @@
-// Signing with a demo key, which this page keeps by itself; wallets.js has the others.
+// Signs with a demo key that the page stores itself; see wallets.js for browser wallets.
 //
-// A demo key lies in the page's own memory and in the browser's storage, readable by anybody
-// who can use this browser: good for money that is worth nothing, and for nothing else. One
-// that was given (a link, or typed) is for its tab; one that the page made is for all tabs,
-// and stays for who comes back, as its money does.
+// Anybody who can use this browser can read the key, so it is only for play money. A key that
+// was given (in a link, or typed) is for its tab. The key that the page generates is shared by
+// all tabs, and is kept after a sign-out, because its account keeps the money.
 
-import { fromHex, randomBytes, toHex, utf8 } from "../bytes.js";
-import { OutcomeUnknown, Refused } from "../errors.js";
+import { fromHex, randomBytes, toHex } from "../bytes.js";
+import { OutcomeUnknown, refusal, Refused } from "../errors.js";
 import { inBrowser, inTab } from "../kept.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { addressOf, signTransaction } from "./transaction.js";
 
 const KEPT_AS = "chandlery demo key";
-const PLAY = "chandlery play money"; // the key that the page made
+const PLAY = "chandlery play money"; // The key that the page generated.
 const IS_OUT = "chandlery play money is put away";
-const INTERNAL_ERROR = -32603; // of JSON-RPC: says nothing of what was done
+export const SHARED_NAMES = [PLAY, IS_OUT]; // In localStorage, where other tabs change them.
+const INTERNAL_ERROR = -32603; // This JSON-RPC error does not say whether the call had an effect.
 
 export class DemoSigner {
   kind = "demo key";
@@ -30,7 +30,7 @@ export class DemoSigner {
   #chainId;
   #secret;
 
-  // On whose answers most nodes must agree before it signs: none can make it dear.
+  // Most nodes must agree on these values, so that no single node can inflate the fee.
   get questions() {
     return [
       ["eth_getTransactionCount", this.address, "pending"],
@@ -39,14 +39,14 @@ export class DemoSigner {
     ];
   }
 
-  // Sends one transaction to the contract; its hash. See Contract.transact for `note`.
-  async send({ to, data, value, gas, answers }, note = () => {}) {
+  // Sends one transaction and returns its hash. See Contract.transact for `note`.
+  async send({ to, data, value, gas, answers = null }, note = (_) => {}) {
     const [nonce, tip, price] = answers ?? (await this.#rpc.allAgreed(this.questions));
     const fields = {
       chainId: this.#chainId,
       nonce,
       tip,
-      // Base fees rise by an eighth a block at most: room for several full blocks.
+      // The base fee rises by at most an eighth per block, so this covers several full blocks.
       maxFee: 2n * price,
       gas,
       to: fromHex(to),
@@ -60,7 +60,7 @@ export class DemoSigner {
     return hash;
   }
 
-  // All nodes are told, so that none can swallow it. Throws unless one of them has it.
+  // Sends it to all nodes, so that none can suppress it. Throws unless one of them has it.
   async #tell(raw, hash) {
     const refusals = [];
     let silent = 0;
@@ -79,7 +79,7 @@ export class DemoSigner {
       .catch(() => false);
     if (isTaken) return;
     if (!silent) throw refusals[0];
-    // One may have taken it before its answer was lost: ask what became of it.
+    // A node may have accepted it before its response was lost.
     const find = async (ask) => (await ask([["eth_getTransactionByHash", hash]]))[0];
     const found = await this.#rpc.any(find).catch(() => null);
     if (!found) throw new OutcomeUnknown(refusals[0]?.message ?? "no node answers");
@@ -88,34 +88,16 @@ export class DemoSigner {
 
 export function keepDemoKey(text) {
   const digits = text.trim().replace(/^0x/, "");
-  if (!/^[0-9a-fA-F]{64}$/.test(digits)) {
-    throw new Error("a demo key is 64 hexadecimal digits");
+  try {
+    addressOf(fromHex(digits));
+  } catch {
+    throw refusal("wrong_demo_key");
   }
-  addressOf(fromHex(digits)); // throws when it is no key of the curve
   inTab.set(KEPT_AS, digits);
 }
 
-// Everybody knows this key: what `chandlery shop demo` gives its account is for new demo keys.
-const PURSE = keccak_256(utf8("chandlery demo purse"));
-const GIFT = 10n ** 18n;
-const TRANSFER_GAS = 21_000n;
-
-export const PURSE_ADDRESS = addressOf(PURSE);
-
-const purseOf = (contract, chainId) => new DemoSigner(contract.rpc, chainId, PURSE);
-
-export async function hasMoneyToGive(contract) {
-  const { balance } = await contract.state.account(PURSE_ADDRESS);
-  return balance >= 2n * GIFT;
-}
-
-// Some money for a demo key that has little, where there is any to give away.
-export async function giveMoney(contract, chainId, to) {
-  const { balance } = await contract.state.account(to);
-  if (balance >= GIFT / 10n || !(await hasMoneyToGive(contract))) return;
-  const gift = { to, data: new Uint8Array(), value: GIFT, gas: TRANSFER_GAS };
-  await contract.receiptOf(await purseOf(contract, chainId).send(gift));
-}
+// Whether this tab would sign with the generated key rather than a given one.
+export const usesPlayKey = () => !inTab.get(KEPT_AS);
 
 export function makeDemoKey() {
   [inTab, inBrowser].forEach((area) => area.remove(IS_OUT));
@@ -134,8 +116,8 @@ export function keptDemoSigner(rpc, chainId) {
   return kept ? new DemoSigner(rpc, chainId, fromHex(kept)) : null;
 }
 
-// `#key=0x...` in the address hands over a demo key; fragments are never sent to a
-// server. It is taken out of the address bar at once. Returns whether there was one.
+// Takes a demo key from `#key=0x...` in the URL, removes it from the address bar, and returns
+// whether there was one. Browsers never send the fragment to a server.
 export function takeDemoKeyFromAddress() {
   const found = location.hash.match(/^#key=(0x)?([0-9a-fA-F]{64})$/);
   if (!found) return false;

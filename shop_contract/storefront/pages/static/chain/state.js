@@ -1,8 +1,8 @@
-// The chain's state, proven: balances and storage are read from Merkle proofs below a block
-// that a quorum of the validators signed. No node is believed.
+// The verified chain state. Balances and storage are read from Merkle proofs under a block that a
+// quorum of validators signed, so no node has to be trusted.
 //
-// Nodes of the tries are kept by their hash, so that after a new block only what has
-// changed is asked for: most reads take two small requests.
+// Trie nodes are cached by hash. After a new block only the changed ones are fetched, and most
+// reads take two small requests.
 
 import { concat, fromHex, minimalBytes, toHex } from "../bytes.js";
 import { Refused } from "../errors.js";
@@ -11,15 +11,15 @@ import { keccak_256 } from "../vendor/sha3.js";
 import { digestOf, headerOf, provenBlock, provenChange } from "./finality.js";
 import { check, keepNodes, UnprovenYet, Unproven, unrlp, valueIn } from "./trie.js";
 
-const FRESH_MS = 900; // for which a head counts as the newest
-const FRESH_LOOKS = 4; // or for so many times what looking takes, where nodes are far
-const FEW = 16; // slots that are asked for all at once, whatever is known
-const MAX_SLOTS = 1_000; // a node proves in one request
-const MAX_NODES = 50_000; // of tries
+const FRESH_MS = 900; // How long a head is treated as the newest.
+const FRESH_LOOKS = 4; // Or this many times the latency of fetching it, if that is longer.
+const FEW = 16; // Up to this many slots are fetched together, whatever is cached.
+const MAX_SLOTS = 1_000; // The most that a node proves in one request.
+const MAX_NODES = 50_000; // The size of the cache of trie nodes.
 
 export const hex = (number) => "0x" + number.toString(16);
 
-// A number as 32 bytes, the way storage has it.
+// A number as a 32-byte storage word.
 export function word(number) {
   const bytes = minimalBytes(BigInt(number));
   return concat(new Uint8Array(32 - bytes.length), bytes);
@@ -31,36 +31,36 @@ export class ProvenState {
   isProven = true;
   #rpc;
   #anchor;
-  #signers; // {after, validators}: who signs the blocks after that one
+  #signers; // {after, validators}: the validators of the blocks above that height.
   #nodes = new Map();
-  #read = new Set(); // slots whose nodes were there before a newer block
+  #read = new Set(); // Slots that have been read under some earlier block.
   #head = null;
-  #looked = 0; // when it was the newest
+  #looked = 0; // When the head was last confirmed.
   #fresh_ms = FRESH_MS;
   #looking = null;
-  #least = 0; // an older block would be the past
+  #least = 0; // No state below this height is shown.
 
-  // `anchor`: {chainId, genesis, validators}; see openState.
+  // `anchor` is {chainId, genesis, validators}; see openState.
   constructor(rpc, anchor) {
     this.#rpc = rpc;
     this.#anchor = anchor;
     this.#signers = this.#keptSigners() ?? { after: 0, validators: anchor.validators };
   }
 
-  // Who signs the newest block that was looked at.
+  // The validators of the newest verified block.
   get validators() {
     return this.#signers.validators;
   }
 
-  // From now on no state from before this block is shown. `block` is what was proven of it.
+  // Never shows state from before this height again. `block` is its verified header, if known.
   notBefore(number, block = null) {
     if (number <= this.#least) return;
     this.#head = block ?? this.#head;
     [this.#least, this.#looked] = [number, block ? Date.now() : 0];
   }
 
-  // Takes what a node told before anybody asked for it: the newest block, if that is proven,
-  // and parts of tries. Those are found by their hashes, so that false ones are never read.
+  // Accepts prefetched results: the newest block if it verifies, and trie nodes. Those are looked
+  // up by hash, so forged ones are never read.
   async take(ask, [block, certificate, ...proofs]) {
     this.#keep(proofs);
     const number = Number(block.number);
@@ -73,17 +73,17 @@ export class ProvenState {
       keepNodes(this.#nodes, [accountProof, ...storageProof.map((row) => row.proof)].flat());
   }
 
-  // The newest final block, as JSON-RPC gives it. More than half of the nodes say which one
-  // that is: one that shows an old state on purpose holds nobody back.
+  // The newest final block, in JSON-RPC form. A majority of nodes determines its height, so one
+  // node cannot hold the page at an old state.
   head() {
     if (Date.now() - this.#looked < this.#fresh_ms) return this.#head;
     this.#looking ??= this.#look().finally(() => (this.#looking = null));
     return this.#looking;
   }
 
-  // What is asked from now on is looked up in the block that is the newest then.
+  // Makes the next read fetch the newest block first.
   async renew() {
-    await this.#looking?.catch(() => {}); // which may have begun before
+    await this.#looking?.catch(() => {}); // That fetch began earlier; its own caller handles an error.
     this.#looked = 0;
   }
 
@@ -121,8 +121,8 @@ export class ProvenState {
     return [block, certificate.raw];
   }
 
-  // Follows the changes of the validator set up to a block, as a node tells them and the
-  // validators before each have signed.
+  // Follows the changes of the validator set up to a block. Each must be signed by the previous
+  // set.
   async #learnSigners(ask, last) {
     let { after, validators } = this.#signers;
     const nextSigners = async (number) => {
@@ -158,7 +158,8 @@ export class ProvenState {
     return JSON.parse(inBrowser.get(this.#name));
   }
 
-  // {nonce, balance, storage, code}: the last two are hashes; null where there is no account.
+  // An account's {nonce, balance, storage, code}. The last two are hashes, and null if it does not
+  // exist.
   async account(address) {
     const head = await this.head();
     const read = () => this.#accountIn(head, address);
@@ -172,7 +173,7 @@ export class ProvenState {
     };
   }
 
-  // Words of a contract's storage as BigInt, all of one block.
+  // Storage words of a contract as BigInt, all from the same block.
   async words(address, slots) {
     const head = await this.head();
     return this.#resolve(head, address, slots, (slot) => {
@@ -189,14 +190,14 @@ export class ProvenState {
     return found && unrlp(found);
   }
 
-  // What `read` finds for each slot, once the nodes that it takes are there.
+  // The result of `read` for each slot, after fetching the trie nodes that it needs.
   async #resolve({ number }, address, slots, read) {
     if (this.#nodes.size > MAX_NODES) {
       this.#nodes.clear();
       this.#read.clear();
     }
     for (;;) {
-      const missing = new Map(); // one slot for each node that is not known
+      const missing = new Map(); // One slot for each missing trie node.
       const open = [];
       const values = slots.map((slot) => {
         try {
@@ -212,7 +213,7 @@ export class ProvenState {
         slots.forEach((slot) => this.#read.add(slot));
         return values;
       }
-      // Of what was read before, only the way there has changed.
+      // For a slot that was read before, usually only the upper part of its path has changed.
       const isAsked = (slot) => !this.#read.has(slot) || wayTo.has(slot);
       const wayTo = new Set(missing.values());
       const asked = open.length <= FEW ? open : open.filter(isAsked);

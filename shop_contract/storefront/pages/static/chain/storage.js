@@ -1,5 +1,5 @@
-// What the shop's contract keeps, read from its storage: as its functions would tell it, but
-// word for word, so that each can be proven. A test holds the places to the compiler's.
+// Reads the contract's state directly from its storage slots, because those can be proven and
+// the results of calls cannot. A test compares the slots with the compiler's layout.
 
 import { concat, textOf, toHex } from "../bytes.js";
 import { inBrowser } from "../kept.js";
@@ -26,17 +26,16 @@ export const SLOTS = {
   _order_digest: 120,
 };
 
-// keccak256 of the contract's code, and by how much all is moved there: where an EVM has no
-// transient storage (before Cancun) the compiler's lock comes first. At another code the
-// places mean something else.
+// The offset of all slots, by the keccak256 of the contract's code. Without transient storage
+// (before Cancun), the reentrancy lock takes the first slot. Any other code is refused.
 export const CODES = {
   "0xc1f990f8a504cf2be068ffc8e1ec3f496e56d36f1405e7694e8ff13f3efdd962": 0,
   "0xd6b899f40025435668b2aa8179554a7c245c3b5de8612dbe42acfa78a1ade8dc": 1,
 };
 
-const MAX_OPTIONS = 16; // of a kind
-const USUAL = [5, 3, 6]; // shapes, sizes and scents of a shop that added none
-const KEY_WORDS = 4; // of the delivery key: its length and 65 bytes
+const MAX_OPTIONS = 16; // Per kind: shapes, sizes or scents.
+const USUAL = [5, 3, 6]; // The numbers of shapes, sizes and scents in the default catalogue.
+const KEY_WORDS = 4; // The delivery key's length, and its 65 bytes.
 
 const inMap = (slot, ...keys) =>
   keys.reduce((at, key) => BigInt(toHex(keccak_256(concat(word(at), word(key))))), slot);
@@ -47,8 +46,8 @@ const bytesOf = ([length, ...words]) =>
   concat(...words.map(word)).slice(0, Math.min(Number(length), 32 * words.length));
 
 export class ShopStorage {
-  #options = null; // names of shapes, sizes and scents, which never change once they are there
-  #skus = new Map(); // as they were read last, by design
+  #options = null; // The names of shapes, sizes and scents. Existing ones never change.
+  #skus = new Map(); // The last word read for each design.
 
   constructor(state, address, code) {
     this.state = state;
@@ -57,7 +56,7 @@ export class ShopStorage {
     this.slots = Object.fromEntries(moved);
   }
 
-  // What is read first of a shop that is about to be opened, by somebody or by nobody.
+  // The slots that the first view reads, so that they can be prefetched. `who` may be undefined.
   static expected(address, who) {
     const [code] = Object.keys(CODES);
     const storage = new ShopStorage(null, address, code);
@@ -93,7 +92,7 @@ export class ShopStorage {
     inMap(this.slots.is_courier, account),
   ];
 
-  // The numbers of a buyer's orders by their references; 0 for one that is not there.
+  // The ids of a buyer's orders with these references; 0 where there is none.
   async ordersOf(buyer, references) {
     const places = references.map((each) => inMap(this.slots.order_of, buyer, each));
     return (await this.#read(places)).map(Number);
@@ -112,12 +111,11 @@ export class ShopStorage {
     return bits(await this.#one(this.slots._books), 128, 64);
   }
 
-  // Names, prices and stocks; with `only`, a design, no more than its price and stock are
-  // read anew. A new page asks at once for as much as the last one found, or most shops have:
-  // its state knows the proofs then, and all is there after one request.
+  // Names, prices and stock. With `only`, a list of designs, the others keep their last values.
+  // The first call guesses the catalogue's size from the last visit, so one request is enough.
   async catalogue(only = null) {
     const lengths = [this.slots._shapes, this.slots._sizes, this.slots._scents];
-    const designs = only ? [designOf(only)] : [...this.#skus.keys()];
+    const designs = only ? only.map(designOf) : [...this.#skus.keys()];
     const wanted = designs.map((design) => inMap(this.slots._sku_word, design));
     const early = this.#options ? [] : this.#all(lengths, this.#countsBefore()).slots;
     const asked = [this.slots._books, ...lengths, ...wanted, ...early];
@@ -145,7 +143,7 @@ export class ShopStorage {
     return `chandlery options of ${this.address}`;
   }
 
-  // Of shapes, sizes and scents, when this browser was here last.
+  // The numbers of shapes, sizes and scents on the last visit.
   #countsBefore() {
     const counts = (inBrowser.get(this.#name) ?? "").split(" ").map(Number);
     const isOne = (count) => Number.isInteger(count) && count >= 0 && count <= MAX_OPTIONS;
@@ -176,7 +174,7 @@ export class ShopStorage {
     this.#skus = new Map(designs.map((design, at) => [design, words[at]]));
   }
 
-  // Orders by their numbers; null for one that is not there.
+  // Orders by id; null for one that does not exist.
   async orders(ids) {
     const words = await this.#read(
       ids.flatMap((id) => [

@@ -1,11 +1,11 @@
-// The state as a node tells it: of a development chain, for whose blocks nobody vouches.
-// The same questions as in state.js, where the answers are proven.
+// The unverified state of a development chain, whose blocks are unsigned. It has the same methods
+// as ProvenState in state.js.
 
 import { fromHex, toHex } from "../bytes.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { hex } from "./state.js";
 
-const BATCH = 500; // questions that a node takes at once
+const BATCH = 500; // The largest batch that a node accepts.
 
 export class ToldState {
   isProven = false;
@@ -30,7 +30,7 @@ export class ToldState {
     return {
       nonce: Number(nonce),
       balance: BigInt(balance),
-      storage: (await this.head()).hash, // changes when anything does
+      storage: (await this.head()).hash, // This changes whenever anything does.
       code: toHex(keccak_256(fromHex(code))),
     };
   }

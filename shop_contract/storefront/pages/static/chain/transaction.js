@@ -1,4 +1,4 @@
-// A signed EIP-1559 transaction, made in the page with the demo key.
+// Builds and signs an EIP-1559 transaction with a demo key.
 
 import { concat, minimalBytes, toHex } from "../bytes.js";
 import { getPublicKey, signAsync } from "../vendor/noble-secp256k1.js";
@@ -10,7 +10,7 @@ export function addressOf(secret) {
   return toHex(keccak_256(getPublicKey(secret, false).slice(1)).slice(12));
 }
 
-// EIP-55: the letters' case is a checksum.
+// EIP-55: the case of the letters is a checksum.
 export function checksummed(address) {
   const digits = address.slice(2).toLowerCase();
   const hash = toHex(keccak_256(new TextEncoder().encode(digits))).slice(2);
@@ -20,7 +20,7 @@ export function checksummed(address) {
   return "0x" + letters.join("");
 }
 
-// Numbers are BigInt, `to` and `data` bytes. The result is raw bytes.
+// Numbers are BigInt; `to` and `data` are bytes. Returns the raw transaction.
 export async function signTransaction(fields, secret) {
   const unsigned = [
     minimalBytes(fields.chainId),

@@ -1,11 +1,15 @@
-// Reading RLP and Merkle tries: what a node says is found in them by hash, or it is not there.
+// Decodes RLP, and looks keys up in Merkle Patricia tries. Trie nodes are found by their hash,
+// so a forged one is never read.
 
 import { fromHex, toHex } from "../bytes.js";
+import { ShopError } from "../errors.js";
 import { keccak_256 } from "../vendor/sha3.js";
 
-export class Unproven extends Error {}
+export class Unproven extends ShopError {
+  reason = "unproven";
+}
 
-// A node of the trie that nobody has told yet.
+// A trie node that has not been fetched yet.
 export class UnprovenYet extends Unproven {
   constructor(hash) {
     super("the proof does not lead there");
@@ -17,13 +21,14 @@ export const check = (isTrue, words) => {
   if (!isTrue) throw new Unproven(words);
 };
 
-// Bytes, or a list of what it holds. Throws where there is more or less than that.
+// Decodes exactly one RLP item: bytes, or a nested list of them.
 export function unrlp(bytes) {
   const [item, end] = itemAt(bytes, 0);
   check(end === bytes.length, "there is more than one item");
   return item;
 }
 
+/** @returns {[item: any, end: number]} */
 function itemAt(bytes, at) {
   const first = bytes[at];
   check(first !== undefined, "an item is cut off");
@@ -47,7 +52,7 @@ function itemAt(bytes, at) {
 
 export const numberOf = (bytes) => (bytes.length ? Number(toHex(bytes)) : 0);
 
-// Adds the nodes of a proof, as hexadecimal digits, to those that are known by their hash.
+// Adds the hex-encoded nodes of a proof to `nodes`, by their hash.
 export function keepNodes(nodes, proof) {
   for (const text of new Set(proof)) {
     const encoded = fromHex(text);
@@ -55,8 +60,8 @@ export function keepNodes(nodes, proof) {
   }
 }
 
-// The value of a key below a root; null: there is none. Throws UnprovenYet where it takes a
-// node that is not known.
+// The value of a key under a root, or null if it has none. Throws UnprovenYet if a node on its
+// path is missing.
 export function valueIn(nodes, root, key) {
   const path = toHex(key).slice(2);
   let [at, next] = [0, root];
@@ -81,6 +86,7 @@ export function valueIn(nodes, root, key) {
   return null;
 }
 
+/** @returns {[path: string, isLeaf: boolean]} */
 function unpacked(bytes) {
   const digits = toHex(bytes).slice(2);
   const kind = parseInt(digits[0], 16);

@@ -1,33 +1,39 @@
-// Wallets in the browser: finding them (EIP-6963, and window.ethereum where none announces
-// itself), and signing with one (EIP-1193).
+// Browser wallets: discovery (EIP-6963, or else window.ethereum) and signing (EIP-1193).
 //
-// Money goes where the page says: right before each transaction the wallet is asked which
-// chain it is on, and the transaction names the chain. A wallet that was asked to add a
-// chain, or even to switch, may stay where it is (EIP-3085 promises no switch).
+// A wallet may stay on its chain although it was asked to add or switch to another (EIP-3085).
+// So the page checks the wallet's chain right before each transaction, and the transaction
+// names the chain id.
 
 import { toHex } from "../bytes.js";
 import { OutcomeUnknown, Refused } from "../errors.js";
 import { revertWord } from "./rpc.js";
 
 const MAX_WALLETS = 20;
-const MAX_NAME = 60; // characters of a wallet's name that are shown
-const MAX_ICON = 100_000; // characters
-const LOOKS = 5; // at the chain of a wallet that says it has switched
+const MAX_NAME = 60; // Characters of a wallet's name that are shown.
+const MAX_ICON = 100_000; // Characters.
+const LOOKS = 5; // Checks of the chain after a wallet was asked to switch.
 const LOOK_MS = 200;
 
+const REFUSED = "Your wallet could not do this. Open it to see why, then try again.";
 const DECLINED = 4001;
 const UNKNOWN_CHAIN = 4902;
-const RECONNECTING = 1013; // MetaMask does that by itself, also when it switches chains
-// Of EIP-1193 and EIP-1474: the wallet sent nothing. Others may come after sending.
+const RECONNECTING = 1013; // MetaMask reconnects by itself, also when it switches chains.
+// EIP-1193 and EIP-1474 errors that mean nothing was sent. Others can occur after sending.
 const NOT_SENT = [4100, 4200, 4900, 4901, UNKNOWN_CHAIN, -32002, -32601, -32602];
 
-const announced = new Map(); // by the id that each wallet gives itself
-let listener = () => {};
+const announced = new Map(); // By the UUID that each wallet announces.
+const awaited = new Map(); // Callbacks by wallet name; see walletNamed.
+let viewListener = () => {};
+
+function listener() {
+  viewListener();
+  for (const wallet of wallets()) awaited.get(wallet.name)?.(wallet);
+}
 
 // Wallets may announce themselves at any time; see onWallets.
 export function findWallets() {
-  window.addEventListener("eip6963:announceProvider", ({ detail }) => {
-    const { info, provider } = detail ?? {};
+  window.addEventListener("eip6963:announceProvider", (event) => {
+    const { info, provider } = /** @type {CustomEvent} */ (event).detail ?? {};
     const isNew = info?.uuid && !announced.has(info.uuid);
     if (!isNew || announced.size >= MAX_WALLETS || !isProvider(provider)) return;
     const name = String(info.name || "a wallet without a name").slice(0, MAX_NAME);
@@ -38,14 +44,28 @@ export function findWallets() {
   window.dispatchEvent(new Event("eip6963:requestProvider"));
 }
 
-// Who wants to know when there is another wallet: the view that shows them.
-export const onWallets = (wanted) => (listener = wanted);
+// Sets the one view that is notified when another wallet appears.
+export const onWallets = (wanted) => (viewListener = wanted);
 
-// [{name, icon, provider}]; `icon` is a data URI or null, for an <img> and nothing else: an
-// image may hold scripts.
+// Resolves when a wallet of this name is present, which may be never.
+export const walletNamed = (name) =>
+  new Promise((resolve) => {
+    awaited.set(name, resolve);
+    listener();
+  });
+
+// The account that a wallet already shares with this page, without prompting. A wallet that is
+// locked or refuses shares none.
+export async function connectedAccount(provider) {
+  const accounts = await ask(provider, "eth_accounts").catch(() => null);
+  return accounts?.[0] ?? null;
+}
+
+// [{name, icon, provider}]. `icon` is a data URI or null. Use it only in an <img>, because an SVG
+// can contain scripts.
 export function wallets() {
   if (announced.size) return [...announced.values()];
-  const provider = window.ethereum;
+  const provider = Reflect.get(window, "ethereum");
   return isProvider(provider) ? [{ name: "the wallet", icon: null, provider }] : [];
 }
 
@@ -58,12 +78,12 @@ function iconOf({ icon }) {
 
 export class WalletSigner {
   kind = "browser wallet";
-  questions = []; // it asks a node of its own
+  questions = []; // A wallet gets the nonce and fees from its own node.
   #provider;
   #chainId;
   #rpc;
 
-  // `rpc`: its nodes are named to a wallet that does not know the chain.
+  // The nodes of `rpc` are offered to a wallet that does not know the chain.
   constructor(provider, chainId, address, rpc) {
     this.#provider = provider;
     this.#chainId = chainId;
@@ -73,13 +93,13 @@ export class WalletSigner {
 
   static async connect(provider, chainId, rpc) {
     const [address] = await ask(provider, "eth_requestAccounts");
-    if (!address) throw new Refused("the wallet shows this page no account");
+    if (!address) throw new Refused("the wallet shares no account", "no_wallet_account");
     await moveTo(provider, chainId, rpc);
     return new WalletSigner(provider, chainId, address, rpc);
   }
 
-  // Sends one transaction to the contract; its hash. See Contract.transact for `note`.
-  async send({ to, data, value, gas }, note = () => {}) {
+  // Sends one transaction and returns its hash. See Contract.transact for `note`.
+  async send({ to, data, value, gas }, note = (_) => {}) {
     const fields = {
       from: this.address,
       to,
@@ -101,8 +121,8 @@ export class WalletSigner {
   }
 }
 
-// Tells of what changes in a wallet: `on.account(address or null)`, `on.chain(number)`. Returns
-// how to stop that.
+// Calls `on.account(address or null)` and `on.chain(number)` when the wallet changes. Returns a
+// function that stops listening.
 export function watch(provider, on) {
   const listeners = {
     accountsChanged: ([address]) => on.account(address ?? null),
@@ -116,7 +136,7 @@ export function watch(provider, on) {
 
 const hex = (number) => "0x" + number.toString(16);
 
-// Asks a wallet that is on another chain to come over. Throws unless it is there then.
+// Asks a wallet on another chain to switch. Throws unless it is then on this chain.
 async function moveTo(provider, chainId, rpc) {
   const isThere = async () => BigInt(await ask(provider, "eth_chainId")) === chainId;
   if (await isThere()) return;
@@ -147,7 +167,7 @@ async function switchTo(provider, chainId, rpc) {
   }
 }
 
-// Of the nodes, those first that wallets take: by https, or on this very computer.
+// The nodes' URLs, starting with those that wallets accept: HTTPS or localhost.
 function urlsOf({ nodes = [] } = {}) {
   const urls = nodes.map(({ url }) => new URL(url, location.href));
   const isTaken = ({ protocol, hostname }) =>
@@ -168,16 +188,17 @@ function refusal(error) {
   const layers = layersOf(error);
   const codes = layers.map(({ code }) => Number(code));
   if (codes.includes(DECLINED)) return new Refused("you declined", "declined");
-  const reason = layers.map(({ data }) => revertWord(data)).find(Boolean) ?? null;
+  const isPoor = layers.some(({ message }) => /insufficient funds/.test(message));
+  const reason = isPoor ? "insufficient_funds" : (layers.map(({ data }) => revertWord(data)).find(Boolean) ?? null);
   const isUnknownChain =
     codes.includes(UNKNOWN_CHAIN) ||
     layers.some(({ message }) => /unrecognized chain|addEthereumChain/i.test(message));
   const message = error?.message || String(error);
-  return Object.assign(new Refused(message, reason), { codes, isUnknownChain });
+  return Object.assign(new Refused(message, reason), { codes, isUnknownChain, words: reason ? undefined : REFUSED });
 }
 
-// Wallets wrap one error in another, each in its own way:
-// {code: -32603, data: {originalError: {code: 4902}}} is the best known.
+// Wallets nest errors in different ways, for example
+// {code: -32603, data: {originalError: {code: 4902}}}.
 function layersOf(error, depth = 4) {
   if (typeof error !== "object" || error === null || depth === 0) return [];
   const inner = [error.data, error.originalError, error.cause, error.error, error.info];

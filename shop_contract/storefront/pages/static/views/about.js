@@ -1,5 +1,5 @@
-// About the shop: what a shopper may expect of it, and for experts where orders are kept, when
-// they are final, whom one trusts, what erasing means.
+// The About view: what a shopper can expect and, for experts, where orders are kept, when they are
+// final, whom the shopper trusts, and what erasure means.
 
 import { linkTo } from "../anchor.js";
 import { folded, h, heading } from "../dom.js";
@@ -29,16 +29,16 @@ const sections = (kind, parts) =>
 
 function shoppersWords(world) {
   const { contact, deliveryDays } = world;
-  const usual = deliveryDays ? ` It takes about ${deliveryDays} days until it is with you.` : "";
+  const usual = deliveryDays ? ` It takes about ${deliveryDays} days to arrive.` : "";
   return [
     [
       "Your candle",
-      `It is made for you once you order.${usual} You can cancel until the shop begins to make it.`,
+      `It is made for you once you order.${usual} You can cancel until the shop starts making it.`,
       ...(contact ? [["A question? ", writeTo(world, "A question"), "."]] : []),
     ],
     [
       "Your money",
-      "It is set aside when you order, and the shop gets it only after delivery. If the shop is late, a button on your order's page gives you back what the candle cost.",
+      "It is set aside when you order, and the shop gets it only after delivery. If the shop is late, you can get back what the candle cost on your order's page.",
     ],
     ["Your address", `Only the shop can read it. ${ERASED[world.kind]}`],
     ["What others see", SEEN[world.kind]],
@@ -54,12 +54,12 @@ const ERASED = {
 function chainWords({ config, contract, rpc }) {
   const nodes = rpc.nodes.length > 1 ? `${rpc.nodes.length} nodes` : "one node";
   const whole = config.isFile
-    ? "The link to this shop is this very file."
-    : ["The link to this very shop, to keep or to pass on: ", link(linkTo(config)), "."];
+    ? "This file is itself the link to the shop."
+    : ["The link to exactly this shop, to keep or pass on: ", link(linkTo(config)), "."];
   return [
     [
       "Where you are",
-      `This page knows ${nodes} of chain ${config.chain_id}, and goes on with another when one is gone. The shop is the contract at ${config.shop.address}.`,
+      `This page knows ${nodes} of chain ${config.chain_id}, and switches to another when one fails. The shop is the contract at ${config.shop.address}.`,
       whole,
     ],
     [
@@ -77,20 +77,20 @@ function chainWords({ config, contract, rpc }) {
 const link = (href) => h("a", { href, id: "link" }, href);
 
 const PROVEN = [
-  "Not the nodes. This page checks what nodes say against the signatures of the validators: prices and stock, the key that your address is sealed for, your money, what you are owed, each order and each of its steps. A node that says anything else is asked last from then on. It can leave out an order from a list, or call an old state the newest one, only together with others: several nodes are asked for that.",
-  "More than two thirds of the validators, those of today and those who left: they decide what is true on this chain.",
+  "Not the nodes. This page checks what nodes say against the signatures of the validators: prices and stock, the key that your address is sealed for, your money, what you are owed, each order and each of its steps. A node that says anything else is asked last from then on. Several nodes are asked for lists and for the newest block, so no single node can hide an order or pass off an old state as new.",
+  "More than two thirds of the validators, both current and former: they decide what is true on this chain.",
 ];
 
 const TOLD = [
-  "The node that you ask, wholly: this is a development chain, nobody signs its blocks, and nothing that this page shows is proven.",
+  "Only the node that you ask. This is a development chain, nobody signs its blocks, and nothing that this page shows is proven.",
 ];
 
 const anyway = () => [
-  "The contract holds your money until you or the courier confirm the delivery. If the shop misses a deadline you take the money back without asking. A courier appointed by the shop can confirm a delivery that never came: against that the contract does not help.",
+  "The contract holds your money until you or the courier confirm the delivery. If the shop misses a deadline you take the money back without asking. A courier appointed by the shop can confirm a delivery that never came: the contract cannot protect you from that.",
   [
-    "Whoever gave you this page: it could have been changed to say anything. Who wants no such trust keeps the shop as one file (",
+    "Whoever gave you this page: it could have been changed to say anything. To avoid that trust, keep the shop as one file (",
     h("code", {}, "chandlery shop page"),
-    ") and compares its SHA-256 with the one that the shop names. Your wallet asks a node of its own choice; ",
+    ") and compare its SHA-256 with the one that the shop names. Your wallet asks a node of its own choice; ",
     h("code", {}, "chandlery gateway"),
     " checks what that one says.",
   ],
@@ -99,15 +99,15 @@ const anyway = () => [
 const centralWords = ({ config }) => [
   [
     "Where you are",
-    `This page talks to the shop's own servers (rung “${config.rung}”). The shop keeps accounts, orders and money.`,
+    `This page talks to the shop's own servers (topology “${config.rung}”). The shop keeps accounts, orders and money.`,
   ],
   ["When an order is final", `When the server acknowledges it. ${config.durability}`],
   [
     "Whom you trust",
-    "The shop, wholly: it can change its database. Its rules are the same as on the chain, but nobody else enforces them.",
+    "The shop, completely: it can change its database. Its rules are the same as on the chain, but nobody else enforces them.",
   ],
   [
     "What erasing means",
-    "Your address is sealed in this page for the shop's key; its database and backups hold only the sealed envelope. Who closes the account (under “Account”) has name, password and every envelope deleted; what was ordered stays in the books, under a number. Copies in backups end with the backups, or become unreadable when the key is destroyed.",
+    "Your address is sealed in this page for the shop's key; its database and backups hold only the sealed envelope. Closing the account (under “Account”) deletes the name, the password and every envelope; what was ordered stays in the books, under a number. Copies in backups end with the backups, or become unreadable when the key is destroyed.",
   ],
 ];

@@ -1,4 +1,6 @@
-// Who you are in this world: wallet, demo key or session; your address; your money.
+// The account view: signing in (wallet, demo key or session), the saved address, and money owed.
+
+/** @import { App } from "../types.js" */
 
 import { button, field, folded, h, heading } from "../dom.js";
 import { onWallets, wallets } from "../chain/wallets.js";
@@ -6,6 +8,7 @@ import { price } from "../money.js";
 import { PLAY_MONEY } from "../words.js";
 import { centralEntry, ownPart } from "./credentials.js";
 
+/** @param {App} app */
 export async function accountView(app) {
   const account = await app.world.account();
   const title = heading("account", "Account");
@@ -20,10 +23,7 @@ export async function accountView(app) {
   if (account.roles.length) facts.push(["You work here as", account.roles.join(", ")]);
   const leave = button("Sign out", "leave", "quiet");
   leave.addEventListener("click", () =>
-    app.attempt(leave, async () => {
-      await app.world.leave();
-      await app.done("signed-out", "You are signed out.");
-    }),
+    app.attempt(leave, () => app.leave(() => app.world.leave(), "signed-out", "You are signed out.")),
   );
   return [
     title,
@@ -48,7 +48,7 @@ const numberPart = ({ name }) =>
     h(
       "p",
       {},
-      "Its key lies open in this browser: never send real money to this account.",
+      "Its key is stored unprotected in this browser, so never send real money to this account.",
     ),
   );
 
@@ -74,7 +74,7 @@ function playPart(app) {
   );
 }
 
-// For who runs the network: customers never need it.
+// For the network's operators; customers never need it.
 function keyPart(app) {
   const key = h("input", {
     type: "password",
@@ -93,7 +93,7 @@ function keyPart(app) {
   return folded("test-account", "For those who run this test network", form);
 }
 
-// Wallets may turn up while this is shown.
+// Wallets may announce themselves while this is shown.
 function walletPart(app) {
   const text = h("p");
   const choice = h("div", { class: "buttons", id: "wallets" });
@@ -101,7 +101,7 @@ function walletPart(app) {
     const found = wallets();
     text.textContent = found.length
       ? "Your wallet app asks you before anything is spent."
-      : "This takes a browser with a wallet app, such as MetaMask: open this page there.";
+      : "Open this page in a browser with a wallet app, such as MetaMask.";
     choice.replaceChildren(...found.map((wallet, at) => walletButton(app, wallet, at)));
   };
   onWallets(show);
@@ -136,7 +136,7 @@ async function moneyPart(app) {
     "section",
     { class: "panel" },
     h("h2", {}, "What the shop owes you"),
-    h("p", { class: "hint" }, "Money that comes back from an order waits here for you."),
+    h("p", { class: "hint" }, "Refunds are kept here until you take them."),
     h("p", { id: "owed" }, price(owed, app.world)),
     take,
   );

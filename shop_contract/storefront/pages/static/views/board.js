@@ -1,14 +1,15 @@
-// The owner's board, also for moulder and courier: queues, stock, prices, addresses.
+// The staff's board: queues, finished orders, addresses, and for the owner prices and stock.
 
-import { button, field, h, heading, isBusy, renew } from "../dom.js";
+/** @import { App } from "../types.js" */
+
 import { allowedActions } from "../actions.js";
 import { equal } from "../bytes.js";
 import { openingKey } from "../delivery.js";
-import { OutcomeUnknown } from "../errors.js";
-import { familiar, parsed, plain } from "../money.js";
-import { actionButton, FOLLOW_MS, moreButton, orderCard, signInFirst } from "./orders.js";
+import { button, field, folded, h, heading, isBusy, renew } from "../dom.js";
+import { logUnexpected } from "../errors.js";
 import { explain } from "../words.js";
-import { find } from "./design.js";
+import { actionButton, FOLLOW_MS, moreButton, orderCard, signInFirst } from "./orders.js";
+import { forgetEdits, shelfPart } from "./shelf.js";
 
 const QUEUES = [
   ["paid", "To mould"],
@@ -16,12 +17,19 @@ const QUEUES = [
   ["shipped", "On the way"],
 ];
 const STAFF_ACTIONS = ["mould", "ship", "deliver", "refund", "release", "expire"];
-const pages = { paid: 1, moulding: 1, shipped: 1 }; // of each queue that are shown
-const UNIT = 10n ** 18n; // an ether, or a coin
-let shelf = 0; // the shape whose stock and prices are shown
-const opened = new Set(); // orders whose address is shown
-let key = null; // the shop's private delivery key, in this tab's memory only
+const pages = { paid: 1, moulding: 1, shipped: 1, finished: 1 }; // Pages shown of each list.
+const opened = new Set(); // The orders whose address is shown.
+let showsFinished = false;
+let key = null; // The shop's private delivery key, which is only ever in this tab's memory.
 
+export function forgetBoard() {
+  key = null;
+  showsFinished = false;
+  opened.clear();
+  forgetEdits();
+}
+
+/** @param {App} app */
 export async function boardView(app) {
   const account = await app.world.account();
   const title = heading("board", "The shop's board");
@@ -34,8 +42,10 @@ export async function boardView(app) {
   const catalogue = await app.world.catalogue();
   const queues = h("div", { class: "queues" });
   const opening = h("div", {});
+  const shelf = isOwner ? shelfPart(app, catalogue) : null;
+  const finished = finishedPart(app, catalogue);
   let [seen, before, found, paused] = [null, "", [], catalogue.paused];
-  // Follows the orders and the pause while the board is shown.
+  // Follows orders, stock, prices and the pause while the board is shown.
   const follow = async () => {
     const stamp = await app.world.stamp();
     const now = await app.world.now();
@@ -43,7 +53,10 @@ export async function boardView(app) {
     if (isChanged) {
       const asked = QUEUES.map(([status]) => app.world.board(status, pages[status]));
       found = await Promise.all(asked);
-      ({ paused } = await app.world.catalogue({ shape: 0, size: 0, scent: 0 }));
+      const newer = await app.world.catalogue(shelf?.designs ?? []);
+      paused = newer.paused;
+      shelf?.show(newer);
+      await finished.follow();
       seen = stamp;
     }
     const possible = found.map(({ orders }) =>
@@ -51,7 +64,7 @@ export async function boardView(app) {
     );
     const state = JSON.stringify([paused, possible]);
     if (state === before) {
-      // An address may have changed. Buttons stay, or a click on one would be lost.
+      // An address may have changed. The buttons stay, or a click on one could be lost.
       for (const order of isChanged ? found.flatMap(({ orders }) => orders) : [])
         showAgain(app, order, queues.querySelector(`[data-address="${order.id}"]`));
       return;
@@ -68,9 +81,10 @@ export async function boardView(app) {
   const parts = [
     title,
     queues,
+    finished.part,
     await keyPart(app, isOwner),
     opening,
-    isOwner ? shelfPart(app, catalogue) : null,
+    shelf?.part,
   ];
   return Object.assign(parts, { poll, pollMs: FOLLOW_MS });
 }
@@ -95,6 +109,32 @@ function queue(app, { catalogue, account, now, status, name, orders, more }) {
   );
 }
 
+// Delivered, cancelled, refunded and expired orders. They are read only while the section is open.
+function finishedPart(app, catalogue) {
+  const list = h("div", { "data-queue": "finished" });
+  const part = folded("finished", "Finished orders", list);
+  let before = null;
+  const follow = async () => {
+    if (!showsFinished) return;
+    const { orders, more } = await app.world.finished(pages.finished);
+    const ids = orders.map(({ id }) => id).join();
+    if (ids === before) return;
+    before = ids;
+    const cards = orders.map((order) => orderCard(app, catalogue, order));
+    renew(
+      list,
+      cards.length ? h("ul", { class: "cards" }, cards) : h("p", { class: "hint" }, "Nothing."),
+      more ? moreButton(app, "more-finished", "Show older orders", () => (pages.finished += 1)) : null,
+    );
+  };
+  part.open = showsFinished;
+  part.addEventListener("toggle", () => {
+    showsFinished = part.open;
+    follow().catch((error) => app.fail(error));
+  });
+  return { part, follow };
+}
+
 function addressButton(app, order, place) {
   const show = button("Show the address", `address-${order.id}`, "quiet");
   show.addEventListener("click", () => app.attempt(show, () => showAddress(app, order, place)));
@@ -104,23 +144,24 @@ function addressButton(app, order, place) {
 
 async function showAddress(app, order, place) {
   const address = await app.world.addressOf(order, key);
-  if (place.textContent !== address) place.textContent = address; // it may be selected
+  if (place.textContent !== address) place.textContent = address; // Rewriting it would end a selection.
   opened.add(order.id);
 }
 
-// One that cannot be read any more is not left standing: it may be the old one.
+// An address that cannot be read again may be outdated, so the reason replaces it.
 function showAgain(app, order, place) {
   if (!opened.has(order.id)) return;
-  showAddress(app, order, place).catch(() => {
+  showAddress(app, order, place).catch((error) => {
+    logUnexpected(error);
     opened.delete(order.id);
-    place.textContent = "";
+    place.textContent = explain(error).words;
   });
 }
 
 const KEY_STATES = {
   unpublished: "Customers cannot enter an address yet: the shop has no key for that.",
   current: "Each order has a button that shows its address.",
-  old: "This key opens older addresses only: for new ones the shop uses another.",
+  old: "This key opens only older addresses. The shop uses another key for new ones.",
   locked: "They are locked. Choose the shop's key file to read them: it never leaves this tab.",
 };
 
@@ -129,6 +170,7 @@ async function keyPart(app, isOwner) {
   const file = h("input", { type: "file", id: "delivery-key", accept: ".pem" });
   file.addEventListener("change", () =>
     app.attempt(file, async () => {
+      if (!file.files.length) return;
       key = await openingKey(await file.files[0].text());
       await app.done("key-loaded", "You can read addresses in this tab now, until you close it.");
     }),
@@ -155,7 +197,7 @@ async function keyPart(app, isOwner) {
 }
 
 function pausePart(app, paused) {
-  const toggle = button(paused ? "Take orders again" : "Take no new orders", "pause", "quiet");
+  const toggle = button(paused ? "Take orders again" : "Stop taking orders", "pause", "quiet");
   toggle.addEventListener("click", () =>
     app.change(toggle, async () => {
       await app.world.setPaused(!paused);
@@ -164,8 +206,8 @@ function pausePart(app, paused) {
     }),
   );
   const state = paused
-    ? "The shop takes no new orders. Everything else goes on."
-    : "The shop takes orders.";
+    ? "The shop is not taking new orders. Existing orders continue."
+    : "The shop is taking orders.";
   return h(
     "section",
     { class: "panel" },
@@ -173,133 +215,4 @@ function pausePart(app, paused) {
     h("p", { id: "open-state" }, state),
     toggle,
   );
-}
-
-function shelfPart(app, catalogue) {
-  if (shelf >= catalogue.shapes.length) shelf = 0;
-  const select = h(
-    "select",
-    {
-      id: "shelf",
-      onchange: () => {
-        shelf = Number(select.value);
-        app.refresh();
-      },
-    },
-    catalogue.shapes.map((name, at) =>
-      h("option", { value: at, selected: at === shelf }, name),
-    ),
-  );
-  const rows = catalogue.sizes.flatMap((size, s) =>
-    catalogue.scents.map((scent, c) => {
-      const sku = find(catalogue, { shape: shelf, size: s, scent: c });
-      const name = `${size}, ${scent}`;
-      const price = h("input", {
-        value: plain(sku.price),
-        inputmode: "decimal",
-        "aria-label": `Price, ${name}`,
-        id: `price-${s}-${c}`,
-      });
-      const change = h("input", {
-        value: "0",
-        inputmode: "numeric",
-        "aria-label": `Add to stock, ${name}`,
-        id: `stock-${s}-${c}`,
-      });
-      const row = h(
-        "tr",
-        {},
-        h("th", { scope: "row" }, name),
-        h("td", {}, price),
-        h("td", {}, String(sku.stock)),
-        h("td", {}, change),
-      );
-      return { row, name, sku, price, change };
-    }),
-  );
-  const save = h(
-    "button",
-    { type: "submit", id: "save-shelf", class: "primary" },
-    "Save what has changed",
-  );
-  const onsubmit = (event) => {
-    event.preventDefault();
-    app.change(save, () => saveShelf(app, rows));
-  };
-  const { world } = app;
-  const rate = world.rate ? ` Customers see a price of 1 as ${familiar(UNIT, world)}.` : "";
-  const head = ["Size and scent", `Price (${world.unit})`, "In stock", "Add"].map((name) =>
-    h("th", { scope: "col" }, name),
-  );
-  return h(
-    "form",
-    { class: "panel", onsubmit },
-    h("h2", {}, "Stock and prices"),
-    field("Shape", select),
-    h(
-      "div",
-      { class: "wide", tabindex: 0, role: "region", "aria-label": "Stock and prices" },
-      h(
-        "table",
-        {},
-        h("thead", {}, h("tr", {}, head)),
-        h(
-          "tbody",
-          {},
-          rows.map(({ row }) => row),
-        ),
-      ),
-    ),
-    h(
-      "p",
-      { class: "hint" },
-      `Price 0 ends the sale. A negative number takes candles off the shelf.${rate}`,
-    ),
-    save,
-  );
-}
-
-async function saveShelf(app, rows) {
-  const prices = [];
-  const stocks = [];
-  for (const { sku, price, change } of rows) {
-    const { shape, size, scent } = sku;
-    const wanted = parsed(price.value);
-    if (wanted !== sku.price) prices.push({ shape, size, scent, price: wanted });
-    if (!/^[+-]?\d{1,10}$/.test(change.value.trim()))
-      throw new Error("stock changes by a whole number");
-    const added = Number(change.value);
-    if (added) stocks.push({ shape, size, scent, change: added });
-  }
-  if (prices.length) await app.world.setPrices(prices);
-  if (stocks.length) {
-    try {
-      await addStock(app, stocks, rows);
-    } catch (error) {
-      if (!prices.length) throw error;
-      await app.refresh(); // shows the new prices
-      const { words } = explain(error);
-      error.words = `The prices are saved, the stock is not. ${words}`;
-      throw error;
-    }
-  }
-  const saved = [prices.length && "prices", stocks.length && "stock"].filter(Boolean);
-  if (saved.length) await app.done("shelf-saved", `Saved: ${saved.join(" and ")}.`);
-  else app.say("shelf-unchanged", "Nothing has changed.");
-}
-
-// Unlike a price, a change of stock counts again when it is sent again.
-async function addStock(app, stocks, rows) {
-  try {
-    await app.world.adjustStock(stocks);
-  } catch (error) {
-    if (error instanceof OutcomeUnknown) {
-      const asked = rows
-        .filter(({ change }) => Number(change.value))
-        .map(({ name, sku, change }) => `${name}: ${sku.stock} and ${change.value}`);
-      const late = app.world.kind === "chain" ? " It may still change a little later." : "";
-      error.words = `It is not known whether the stock was changed (${asked.join("; ")}). Compare it with what is in stock now before you add anything again.${late}`;
-    }
-    throw error;
-  }
 }

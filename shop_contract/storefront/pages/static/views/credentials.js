@@ -1,4 +1,4 @@
-// Signing in to the shop's servers, a new password, and the end of an account.
+// Forms of the centralized shop: signing in, changing the password, and closing the account.
 
 import { button, field, folded, h } from "../dom.js";
 
@@ -36,7 +36,7 @@ export function centralEntry(app) {
   ];
 }
 
-// For who is signed in.
+// The forms for somebody who is signed in.
 export const ownPart = (app, name) => [passwordPart(app, name), closingPart(app, name)];
 
 function staffEntry(app) {
@@ -47,15 +47,15 @@ function staffEntry(app) {
     app.attempt(use, () => app.enter(() => app.world.useToken(token.value)));
   };
   const hint = "It is kept in this tab until you sign out.";
-  const form = h("form", { onsubmit }, field("Token from who runs the shop", token, hint), use);
+  const form = h("form", { onsubmit }, field("Token from the shop's operator", token, hint), use);
   return folded("staff", "For those who work here", form);
 }
 
-// Password managers look for one in each form with a password.
+// Password managers look for a name field in every form that has a password.
 const nameInput = (id, value = "") =>
   h("input", { id, value, autocomplete: "username", autocapitalize: "none" });
 
-// For who is signed in as `name`, and for who forgot the password.
+// Changes the password of `name`, or without a name resets a forgotten one.
 function passwordPart(app, name = "") {
   const whose = nameInput("password-of", name);
   const present = h("input", {
@@ -75,20 +75,20 @@ function passwordPart(app, name = "") {
       await app.world.changePassword(whose.value, present.value, chosen.value);
       await app.done(
         "password-changed",
-        "Your password is changed. Everybody else who was signed in is out.",
+        "Your password has been changed, and all other devices are signed out.",
       );
     });
   };
   const at = app.world.contact ? ` at ${app.world.contact}` : "";
   const words = name
-    ? "Everybody else who is signed in with it is then signed out."
+    ? "This signs you out on all other devices."
     : `Ask the shop for a code${at}, and choose a new password with it here.`;
   const form = h(
     "form",
     { onsubmit },
     h("p", {}, words),
     name ? h("div", { hidden: true }, whose) : field("Your name", whose),
-    field(name ? "Present password" : "Code from the shop", present),
+    field(name ? "Current password" : "Code from the shop", present),
     field("New password", chosen, "At least 10 characters."),
     change,
   );
@@ -104,10 +104,8 @@ function closingPart(app, name) {
   const close = h("button", { type: "submit", id: "close-account" }, "Close the account");
   const onsubmit = (event) => {
     event.preventDefault();
-    app.attempt(close, async () => {
-      await app.world.close(password.value);
-      await app.done("account-closed", "Your account is closed.");
-    });
+    const action = () => app.world.close(password.value);
+    app.attempt(close, () => app.leave(action, "account-closed", "Your account is closed."));
   };
   const form = h(
     "form",
@@ -115,7 +113,7 @@ function closingPart(app, name) {
     h(
       "p",
       {},
-      "For good: the shop erases your name, your password and your addresses. Your orders stay in its books, under a number.",
+      "This cannot be undone: the shop erases your name, your password and your addresses. Your orders stay in its books, under a number.",
     ),
     h("div", { hidden: true }, nameInput("closing-name", name)),
     field("Password", password),

@@ -1,188 +1,247 @@
-// The catalogue as a workbench: choose shape, size and scent, see candle and price, buy.
+// The catalogue as a workbench: choose shape, size and scent, see the candle and its price, and
+// order it alone or with the basket.
 
-import { inBasket, keepBasket } from "../basket.js";
-import { button, field, h, heading, renew } from "../dom.js";
-import { candle, nameOf } from "../candle.js";
-import { familiar, price } from "../money.js";
+/** @import { App, Catalogue } from "../types.js" */
+
+import { candle } from "../candle.js";
+import { find } from "../catalogue.js";
 import { MAX_TEXT_BYTES } from "../delivery.js";
-import { OutcomeUnknown, Refused } from "../errors.js";
+import { button, field, h, heading } from "../dom.js";
+import { logUnexpected, OutcomeUnknown, refusal } from "../errors.js";
+import { familiar, price } from "../money.js";
+import { inBackground } from "../presses.js";
 import RULES from "../rules.js";
-import { PURCHASES, SEEN } from "../words.js";
-import { arrival, keepAddress } from "./orders.js";
+import { explain, PURCHASES, SEEN } from "../words.js";
+import { basketPart, describe, obstacleTo, pricedLines } from "./basket.js";
 import { openPurchases } from "./open.js";
+import { arrival } from "./orders.js";
 
 const KINDS = [
   ["shape", "shapes", "Shape"],
   ["size", "sizes", "Size"],
   ["scent", "scents", "Scent"],
 ];
-const MAX_BASKET = 16; // kinds that the shop takes at once
-const chosen = { shape: 0, size: 0, scent: 0, quantity: 1, address: "" };
+// Refusals that mean the page showed an outdated catalogue.
+const OUTDATED = ["price_above_maximum", "wrong_payment", "out_of_stock", "not_for_sale", "paused"];
+const FIRST_CHOICE = { shape: 0, size: 0, scent: 0, quantity: 1, address: "" };
+const chosen = { ...FIRST_CHOICE };
 
+export const forgetChoice = () => Object.assign(chosen, FIRST_CHOICE);
+
+const chosenDesign = () => ({ shape: chosen.shape, size: chosen.size, scent: chosen.scent });
+
+/** @param {App} app */
 export async function designView(app) {
   const { world } = app;
-  const read = [
+  const [catalogue, hasProfile, feeFor, canPlay] = await Promise.all([
     world.catalogue(),
-    world.account(),
-    world.who && world.hasProfile(),
+    Boolean(world.who) && world.hasProfile(),
     world.feeFor(),
-    !world.who && world.givesMoney(), // then a stranger can buy all the same
-  ];
-  let [catalogue, account, hasProfile, feeFor, canPlay] = await Promise.all(read);
-  const open = openPurchases(app, account, catalogue, ({ design, quantity }) => {
-    Object.assign(chosen, design, { quantity });
-    app.refresh();
-  });
+    !world.who && world.givesMoney(),
+  ]);
   for (const [kind, names] of KINDS) {
     if (chosen[kind] >= catalogue[names].length) chosen[kind] = 0;
   }
-  const picture = h("div", { class: "picture" });
-  const cost = h("output", { class: "price", id: "price" });
-  const stock = h("p", { class: "stock", id: "stock" });
-  const total = h("dl", { class: "facts total", id: "total" });
-  const buy = h("button", { type: "submit", id: "buy" });
-  const add = button("Put it into the basket", "add", "quiet");
-  const basket = h("section", { id: "basket", "aria-label": "Basket", tabindex: -1 });
-
-  const update = () => {
-    const sku = find(catalogue, chosen);
-    picture.replaceChildren(candle(catalogue, chosen));
-    const isSold = sku.price > 0n;
-    cost.textContent = isSold
-      ? `${price(sku.price, world)} each`
-      : "not for sale at the moment";
-    stock.textContent = isSold ? stockWords(sku.stock) : "";
-    total.replaceChildren(...(isSold ? sum(world, feeFor, [{ ...chosen, sku }]) : []));
-    const obstacle = catalogue.paused
-      ? "paused"
-      : !isSold
-        ? "not-for-sale"
-        : !sku.stock
-          ? "sold-out"
-          : null;
-    const [offer, who] = basket.hidden ? ["order", account] : ["alone", account ?? canPlay];
-    showOffer(buy, obstacle ?? offerTo(world, who, canPlay, offer));
-    buy.classList.toggle("primary", basket.hidden);
-    const isBusy = buy.hasAttribute("aria-busy");
-    buy.disabled = add.disabled = isBusy || obstacle !== null;
-  };
-  const poll = async () => {
-    const before = find(catalogue, chosen).price;
-    catalogue = await world.catalogue(chosen);
-    if (find(catalogue, chosen).price !== before)
-      app.say("price-changed", "The price has changed.");
-    update();
-    if (!buy.hasAttribute("aria-busy")) await open.findOut(); // it answers that itself
-  };
-  const order = (control, wanted, onPlaced) =>
-    app.attempt(control, () =>
-      placeAll(app, { catalogue, hasProfile, open, canPlay, wanted, onPlaced }),
-    );
-  const showBasket = () => {
-    const wanted = sold(world, catalogue);
-    basket.hidden = !wanted.length;
-    update();
-    const all = button("", "buy-basket", "primary");
-    showOffer(all, offerTo(world, account ?? canPlay, canPlay, "basket"));
-    all.addEventListener("click", async () => {
-      await order(all, wanted, () => {
-        keepBasket(world, []);
-        showBasket();
-      });
-    });
-    const items = wanted.map((item, at) => {
-      const remove = button("Remove", `remove-${at}`, "quiet");
-      remove.addEventListener("click", () => {
-        keepBasket(
-          world,
-          wanted.filter((other) => other !== item),
-        );
-        showBasket();
-      });
-      return h("li", {}, `${item.quantity} × ${nameOf(catalogue, item)} `, remove);
-    });
-    const sums = h("dl", { class: "facts total" }, sum(world, feeFor, wanted));
-    const note = h("p", { class: "hint" }, BASKET_WORDS);
-    renew(basket, h("h2", {}, "Your basket"), h("ul", {}, items), sums, all, note);
-  };
-  add.addEventListener("click", () =>
-    app.attempt(add, async () => {
-      checkQuantity(chosen.quantity);
-      const wanted = sold(world, catalogue);
-      const same = wanted.find((item) => KINDS.every(([kind]) => item[kind] === chosen[kind]));
-      if (same) same.quantity += chosen.quantity;
-      else wanted.push({ ...chosen });
-      if (wanted.length > MAX_BASKET) throw new Error(`a basket holds ${MAX_BASKET} kinds`);
-      keepBasket(world, wanted);
-      showBasket();
-      const what = `${chosen.quantity} × ${nameOf(catalogue, chosen)}`;
-      app.say("in-basket", `${what}: in your basket.`, "good");
-      basket.scrollIntoView({ block: "nearest" });
-    }),
-  );
-
-  const form = h(
-    "form",
-    {
-      class: "workbench",
-      novalidate: true,
-      onsubmit: (event) => {
-        event.preventDefault();
-        order(buy, [{ ...chosen, sku: find(catalogue, chosen) }]);
-      },
-    },
-    h("div", { class: "stand" }, picture, cost, stock),
-    h(
-      "div",
-      { class: "choices" },
-      KINDS.map(([kind, names, title]) => choice(catalogue, kind, names, title, update)),
-      quantityField(update),
-      addressField(world, hasProfile),
-      total,
-      h("div", { class: "buttons" }, buy, add),
-      basket,
-      account ? null : strangerWords(app, canPlay),
-      h("p", { class: "hint" }, promise(world, world.isPlay || canPlay)),
-    ),
-  );
-  showBasket();
-  return Object.assign([heading("design", "Choose a candle"), open.part, form], { poll });
+  const bench = new Workbench(app, catalogue, { hasProfile, feeFor, canPlay });
+  const parts = [heading("design", "Choose a candle"), bench.open.part, bench.form()];
+  return Object.assign(parts, { poll: () => bench.poll(), redraw: () => bench.redraw() });
 }
 
-const BASKET_WORDS =
-  "You pay for all of it at once. Each kind of candle gets an order number of its own, and can be cancelled without the others.";
+class Workbench {
+  #app;
+  #catalogue;
+  #facts;
+  #basket;
+  #lines = []; // The basket lines that the pay button stands for, as they are shown.
+  #picture = h("div", { class: "picture" });
+  #cost = h("output", { class: "price", id: "price" });
+  #stock = h("p", { class: "stock", id: "stock" });
+  #total = h("dl", { class: "facts total", id: "total" });
+  #buy = button("", "buy");
+  #add = button("Add to basket", "add", "quiet");
+
+  /**
+   * @param {App} app
+   * @param {Catalogue} catalogue
+   * @param {{hasProfile: boolean, feeFor: (orders: number) => bigint, canPlay: boolean}} facts
+   */
+  constructor(app, catalogue, facts) {
+    this.#app = app;
+    this.#catalogue = catalogue;
+    this.#facts = facts;
+    this.#basket = basketPart(app);
+    this.open = openPurchases(app, catalogue, ({ design, quantity }) => {
+      Object.assign(chosen, design, { quantity });
+      app.refresh();
+    });
+    const { pay } = this.#basket;
+    this.#buy.addEventListener("click", () => this.#pay(this.#buy, [this.#single()]));
+    this.#add.addEventListener("click", () => app.attempt(this.#add, () => this.#addToBasket()));
+    pay.addEventListener("click", () => this.#pay(pay, this.#lines));
+  }
+
+  // The form has no submit button, so that Enter in a field never pays.
+  form() {
+    const { world } = this.#app;
+    const { hasProfile, canPlay } = this.#facts;
+    const redraw = () => this.redraw();
+    return h(
+      "form",
+      { class: "workbench", novalidate: true, onsubmit: (event) => event.preventDefault() },
+      h("div", { class: "stand" }, this.#picture, this.#cost, this.#stock),
+      h(
+        "div",
+        { class: "choices" },
+        KINDS.map(([kind, names, title]) => choice(this.#catalogue, kind, names, title, redraw)),
+        quantityField(redraw),
+        addressField(world, hasProfile),
+        this.#total,
+        h("div", { class: "buttons" }, this.#buy, this.#add),
+        this.#basket.part,
+        world.who ? null : strangerWords(this.#app, canPlay),
+        h("p", { class: "hint" }, promise(world, world.isPlay || canPlay)),
+      ),
+    );
+  }
+
+  #single() {
+    const design = chosenDesign();
+    return { design, quantity: chosen.quantity, price: find(this.#catalogue, design).price };
+  }
+
+  redraw() {
+    const { world, checkout } = this.#app;
+    const { feeFor, canPlay } = this.#facts;
+    const catalogue = this.#catalogue;
+    const sku = find(catalogue, chosen);
+    this.#picture.replaceChildren(candle(catalogue, chosen));
+    this.#cost.textContent = sku.price ? `${price(sku.price, world)} each` : "not for sale at the moment";
+    this.#stock.textContent = sku.price ? stockWords(sku.stock) : "";
+    this.#total.replaceChildren(...(sku.price ? sum(world, feeFor, [this.#single()]) : []));
+    const lines = pricedLines(this.#app, catalogue);
+    this.#lines = lines.filter(({ obstacle }) => !obstacle);
+    this.#basket.show(catalogue, lines, this.#lines.length ? sum(world, feeFor, this.#lines) : []);
+
+    const entry = world.who || canPlay ? null : world.kind === "chain" ? "choose-payment" : "sign-in";
+    const obstacle = catalogue.paused ? "paused" : obstacleTo(sku, 1);
+    const single = lines.length ? "alone" : world.who ? "order" : "play";
+    this.#offer(this.#buy, obstacle, entry ?? single, [this.#single()]);
+    this.#buy.classList.toggle("primary", !lines.length);
+    this.#add.disabled = checkout.isPaying || obstacle !== null;
+    const blocked = catalogue.paused ? "paused" : this.#lines.length ? null : "nothing";
+    const all = this.#lines.length < lines.length ? "rest" : "basket";
+    this.#offer(this.#basket.pay, blocked, entry ?? all, this.#lines);
+    this.open.show();
+  }
+
+  #offer(control, obstacle, offer, wanted) {
+    const words = OFFERS[obstacle ?? offer];
+    if (control.textContent !== words) control.textContent = words;
+    control.dataset.offer = obstacle ?? offer;
+    control.dataset.pays = String(totalOf(wanted));
+    control.disabled = obstacle !== null || this.#app.checkout.isPaying || control.hasAttribute("aria-busy");
+  }
+
+  async poll() {
+    if (this.#app.checkout.isPaying) return;
+    const repriced = await this.#reload();
+    if (this.#app.checkout.isPaying) return;
+    if (repriced.length && this.#buy.isConnected)
+      inBackground(() => this.#app.say("price-changed", `The price has changed: ${repriced.join(", ")}.`));
+    await this.open.findOut();
+  }
+
+  // Reads the prices and stock on screen again, and returns the lines whose price has changed.
+  async #reload() {
+    const shown = [this.#single(), ...this.#app.checkout.basket()];
+    const catalogue = await this.#app.world.catalogue(shown.map(({ design }) => design));
+    const isRepriced = ({ design }) => find(catalogue, design).price !== find(this.#catalogue, design).price;
+    const repriced = shown.filter(isRepriced).map((line) => describe(catalogue, line));
+    this.#catalogue = catalogue;
+    inBackground(() => this.redraw());
+    return [...new Set(repriced)];
+  }
+
+  #addToBasket() {
+    const { design, quantity } = this.#single();
+    checkQuantity(quantity);
+    this.#app.checkout.add(design, quantity);
+    this.#app.say("in-basket", `Added to your basket: ${describe(this.#catalogue, { design, quantity })}.`, "good");
+    this.#basket.part.scrollIntoView({ block: "nearest" });
+  }
+
+  #pay(control, wanted) {
+    const app = this.#app;
+    // Signing in comes before the address, which the account may already have.
+    if (!app.world.who && !this.#facts.canPlay) return app.signIn("").click();
+    app.attempt(control, async () => {
+      const address = chosen.address.trim();
+      if (new TextEncoder().encode(address).length > MAX_TEXT_BYTES) throw refusal("delivery_too_long");
+      if (!address && !this.#facts.hasProfile) throw refusal("missing_delivery");
+      wanted.forEach(({ quantity }) => checkQuantity(quantity));
+      const { who } = app.world;
+      const placed = await app.checkout.pay(wanted, address).catch(async (error) => {
+        throw await this.#explained(error, wanted);
+      });
+      if (!who || who === app.world.who) await this.#thank(wanted, placed);
+    });
+  }
+
+  // Brings the page up to date after a failed payment, and names the lines at fault in the error.
+  async #explained(error, wanted) {
+    if (error instanceof OutcomeUnknown) error.words = PURCHASES.unknown;
+    if (wanted[0].id && error.reason === "out_of_stock") error.fields = []; // Not the quantity field.
+    if (OUTDATED.includes(error.reason)) {
+      await this.#app.world.contract?.state.renew();
+      await this.#reload().catch(logUnexpected);
+      const isAtFault = (line) => {
+        const sku = find(this.#catalogue, line.design);
+        return sku.price !== line.price || obstacleTo(sku, line.quantity);
+      };
+      const names = wanted.filter(isAtFault).map((line) => describe(this.#catalogue, line));
+      if (names.length) error.words = `${explain(error).words} This concerns ${names.join(", ")}.`;
+    }
+    return error;
+  }
+
+  async #thank(wanted, { orders, isOld }) {
+    const app = this.#app;
+    const what = wanted.map((line) => describe(this.#catalogue, line)).join(", ");
+    const numbers = new Intl.ListFormat("en").format(orders.map(String));
+    const subject = orders.length > 1 ? `Orders ${numbers} are` : `Order ${numbers} is`;
+    const once = isOld ? " It had been placed before, and is paid only once." : "";
+    app.say("placed", `Thank you! ${subject} placed: ${what}.${once}`, "good");
+    // The address stays for the lines that are still in the basket.
+    if (!app.checkout.basket().length) chosen.address = "";
+    await app.go(orders.length > 1 ? "#orders" : `#order/${orders[0]}`, () => app.checkout.acknowledge(orders));
+  }
+}
 
 const PAYING = {
   play: "You pay with play money, which is worth nothing.",
   chain: "You pay with cryptocurrency (ETH).",
-  central: "No card or bank is asked: the shop notes the price in your account.",
+  central: "No card or bank is involved: the shop charges the price to your account.",
 };
 
-// How one pays, and what becomes of the money.
+// How the shopper pays, and what happens to the money.
 function promise({ kind }, isPlay) {
-  return `${PAYING[isPlay ? "play" : kind]} The shop gets the money only after delivery. You can cancel until it begins to make your candle, and if it misses a day that your order's page names, a button there gives you back what the candle cost. An order counts as soon as you see its number. ${SEEN[kind]}`;
+  return `${PAYING[isPlay ? "play" : kind]} The shop gets the money only after delivery. You can cancel until it starts making your candle. If it misses a deadline, you can get back what the candle cost on your order's page. An order counts as soon as you see its number. ${SEEN[kind]}`;
 }
 
-// What a button to order says.
+// The labels of the pay buttons.
 const OFFERS = {
   order: "Order and pay",
-  alone: "Order this candle alone",
+  alone: "Order and pay for just this candle",
   basket: "Order and pay for everything",
+  rest: "Order and pay for the rest",
+  nothing: "Nothing here can be ordered",
   play: "Order with play money",
   "choose-payment": "Choose how to pay",
   "sign-in": "Sign in to order",
-  paused: "The shop takes no orders at the moment",
+  paused: "The shop is not taking orders at the moment",
   "not-for-sale": "Choose another candle",
   "sold-out": "Sold out: choose another candle",
 };
-
-function showOffer(control, offer) {
-  control.textContent = OFFERS[offer];
-  control.dataset.offer = offer;
-}
-
-const offerTo = (world, account, canPlay, offer) =>
-  account ? offer : canPlay ? "play" : world.kind === "chain" ? "choose-payment" : "sign-in";
 
 const strangerWords = (app, canPlay) =>
   h(
@@ -191,33 +250,26 @@ const strangerWords = (app, canPlay) =>
     canPlay
       ? ["Or ", app.signIn("pay with cryptocurrency")]
       : app.signIn(app.world.kind === "chain" ? "Choose how to pay" : "Sign in or register"),
-    canPlay ? "." : ": your candle stays chosen.",
+    canPlay ? "." : ". Your choice is kept.",
   );
 
-// What is paid in all, in money that one knows, and when the candles come.
+const totalOf = (wanted) => wanted.reduce((all, line) => all + line.price * BigInt(line.quantity), 0n);
+
+// The total in the display currency, and when the candles should arrive.
 function sum(world, feeFor, wanted) {
-  const candles = wanted.reduce(
-    (all, { sku, quantity }) => all + sku.price * BigInt(quantity),
-    0n,
-  );
+  const candles = totalOf(wanted);
   const fees = feeFor(wanted.length);
   const total = price(candles + fees, world);
   const kinds = wanted.length > 1 ? ` for ${wanted.length} kinds of candles` : "";
   const fee = `with a payment fee of ${familiar(fees, world)}${kinds}, which is not refunded`;
   const rows = [
-    ["In all", fees > 0n ? `about ${total}, ${fee}` : total],
+    ["Total", fees > 0n ? `about ${total}, ${fee}` : total],
     ["Should arrive", arrival(world, Date.now() / 1000, LONGEST_S)],
   ];
   return rows.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]);
 }
 
 const LONGEST_S = Object.values(RULES.windows_s).reduce((all, each) => all + each);
-
-// The basket with its prices; what is sold no more falls out.
-const sold = (world, catalogue) =>
-  inBasket(world)
-    .map((item) => ({ ...item, sku: find(catalogue, item) }))
-    .filter(({ sku }) => sku.price > 0n);
 
 function choice(catalogue, kind, names, title, update) {
   const options = catalogue[names].map((name, at) => {
@@ -276,69 +328,17 @@ function addressField({ demonstration }, hasProfile) {
   const hints = [
     "Only the shop can read it.",
     hasProfile && "Leave it empty to use the address in your account.",
-    demonstration && "This shop is a demonstration: it sends nothing, and any address will do.",
+    demonstration && "This shop is a demonstration: it sends nothing, so any address will do.",
   ];
   return field("Delivery address", area, hints.filter(Boolean).join(" "));
 }
 
 function checkQuantity(quantity) {
-  if (!quantity) throw named("zero_quantity");
-  if (quantity > RULES.max_quantity) throw named("quantity_too_large");
-}
-
-// Orders what is wanted, all of it or nothing, and pays once whatever becomes of an answer.
-async function placeAll(app, { catalogue, hasProfile, open, canPlay, wanted, onPlaced }) {
-  const { world } = app;
-  // No address is asked before that: it may be in the account.
-  if (!world.who && !canPlay)
-    return document.querySelector("form.workbench a[href='#account']").click();
-  const address = chosen.address.trim();
-  if (new TextEncoder().encode(address).length > MAX_TEXT_BYTES)
-    throw named("delivery_too_long");
-  if (!address && !hasProfile) throw named("missing_delivery");
-  wanted.forEach(({ quantity }) => checkQuantity(quantity));
-  if (!world.who) {
-    await world.useDemoKey();
-    open = openPurchases(app, await world.account(), catalogue);
-  }
-  let placed;
-  try {
-    const purchases = wanted.map(({ sku, quantity, shape, size, scent }) => {
-      return { design: { shape, size, scent }, quantity, price: sku.price };
-    });
-    if (open.purchases.hindering(...purchases).length) await open.findOut(true);
-    placed = await open.purchases.buyAll(purchases, address);
-  } catch (error) {
-    if (error instanceof OutcomeUnknown) error.words = PURCHASES.unknown;
-    open.show();
-    open.part.scrollIntoView({ block: "nearest" });
-    throw error;
-  }
-  placed.forEach(({ id }) => keepAddress(world, id, address));
-  onPlaced?.();
-  const isRead = () => placed.forEach(({ reference }) => open.purchases.forget(reference));
-  const [{ id, isOld }] = placed;
-  const what = wanted
-    .map((item) => `${item.quantity} × ${nameOf(catalogue, item)}`)
-    .join(", ");
-  const ids = new Intl.ListFormat("en").format(placed.map((each) => String(each.id)));
-  const orders = placed.length > 1 ? `Orders ${ids} are` : `Order ${id} is`;
-  const once = isOld ? " It had been placed before, and is paid once." : "";
-  app.say("placed", `Thank you! ${orders} placed: ${what}.${once}`, "good");
-  chosen.address = "";
-  await app.go(placed.length > 1 ? "#orders" : `#order/${id}`, isRead);
-}
-
-export function find(catalogue, { shape, size, scent }) {
-  const found = catalogue.skus.find(
-    (sku) => sku.shape === shape && sku.size === size && sku.scent === scent,
-  );
-  return found ?? { shape, size, scent, price: 0n, stock: 0 };
+  if (!quantity) throw refusal("zero_quantity");
+  if (quantity > RULES.max_quantity) throw refusal("quantity_too_large");
 }
 
 function stockWords(stock) {
   if (stock === 0) return "sold out";
   return stock < 20 ? `only ${stock} more can be made` : "made for you once you order";
 }
-
-const named = (reason) => new Refused(reason, reason);

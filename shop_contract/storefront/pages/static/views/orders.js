@@ -1,5 +1,7 @@
 // The buyer's orders: the list, and one order with its timeline.
 
+/** @import { App } from "../types.js" */
+
 import {
   button as plainButton,
   confirmed,
@@ -11,28 +13,29 @@ import {
   renew,
   time,
 } from "../dom.js";
+import { knownAddress } from "../addresses.js";
 import { candle, nameOf } from "../candle.js";
-import { inTab } from "../kept.js";
 import { familiar, price, shown } from "../money.js";
 import { allowedActions, stepsAhead } from "../actions.js";
 import RULES from "../rules.js";
 import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, STATUSES, STEPS } from "../words.js";
 import { openPurchases } from "./open.js";
 
-let pages = 1; // of one's own orders that are shown
+let pages = 1; // How many pages of the buyer's orders are shown.
 export const FOLLOW_MS = 1_000;
 const BUYERS_ACTIONS = ["pay", "cancel", "deliver", "expire"];
 
+/** @param {App} app */
 export async function ordersView(app) {
   const account = await app.world.account();
   const title = heading("orders", "My orders");
   if (!account)
     return [title, (app.world.kind === "chain" ? noOrders : signInFirst)(app, account)];
   const catalogue = await app.world.catalogue();
-  const open = openPurchases(app, account, catalogue);
+  const open = openPurchases(app, catalogue);
   await open.findOut();
   const { orders, more } = await app.world.ownOrders(pages);
-  open.purchases.forgetOrders(orders.map(({ id }) => id)); // they are listed here
+  app.checkout.acknowledge(orders.map(({ id }) => id));
   open.show();
   if (!orders.length && !more) return [title, open.part, noOrders(app, account)];
   const items = orders.map((order) => orderCard(app, catalogue, order));
@@ -41,12 +44,12 @@ export async function ordersView(app) {
     open.part,
     items.length
       ? h("ul", { class: "cards", id: "orders" }, items)
-      : h("p", {}, "None of the newest orders of this shop is yours."),
+      : h("p", {}, "None of this shop's recent orders is yours."),
     more ? moreButton(app, "more", "Show older orders", () => (pages += 1)) : null,
   ];
 }
 
-// The end of a list that goes on: shows it again with one page more.
+// A button at the end of a list, which shows the list again with one more page.
 export function moreButton(app, id, text, turn) {
   const button = h("button", { type: "button", class: "quiet", id }, text);
   button.addEventListener("click", () =>
@@ -78,15 +81,18 @@ export function orderCard(app, catalogue, order, ...more) {
   );
 }
 
-// Follows the order while it is shown, and offers only what is possible now.
+/**
+ * Follows the order while it is shown, and offers only the actions that are possible now.
+ * @param {App} app
+ */
 export async function orderView(app, id) {
   const { world } = app;
   const title = heading("order", `Order ${id}`, { "data-number": id });
   if (!world.who && world.kind === "central")
-    return [title, signInFirst(app)]; // on a chain all may read it
-  const names = world.catalogue({ shape: 0, size: 0, scent: 0 }); // and hardly a price
-  const read = [names, world.account(), world.order(id)];
-  const [catalogue, account, order] = await Promise.all(read);
+    return [title, signInFirst(app)]; // On a chain, orders are public.
+  if (!Number.isSafeInteger(id) || id < 1) return [heading("order", "Order"), h("p", {}, "There is no such order.")];
+  // Only the names are needed, so no prices are read again.
+  const [catalogue, account, order] = await Promise.all([world.catalogue([]), world.account(), world.order(id)]);
   if (!order) return [title, h("p", {}, "There is no such order.")];
   const live = h("div", { id: "live" });
   const records = h("div", { id: "records" });
@@ -94,28 +100,29 @@ export async function orderView(app, id) {
   let [before, fee] = ["", null];
   const follow = async (order) => {
     const allowed = allowedActions(order, account, await world.now());
-    // Money that came back waits for its owner.
+    const isOwn = order.buyer === account?.id;
+    const address = isOwn ? await knownAddress(world, order) : "";
+    // A refund stays in the shop until the buyer withdraws it.
     const isBack = ["cancelled", "refunded", "expired"].includes(order.status);
-    const owed = isBack && order.buyer === account?.id ? await world.owed() : 0n;
-    const now = [order.status, order.deadline, owed, ...allowed].join();
+    const owed = isBack && isOwn ? await world.owed() : 0n;
+    const now = [order.status, order.deadline, owed, address, ...allowed].join();
     if (now !== before) {
       const steps = await world.steps(order);
       fee ??= await world.feePaid?.(steps);
-      const isOwn = order.buyer === account?.id;
-      const parts = { catalogue, order, steps, allowed, redirect, owed, fee, isOwn };
+      const parts = { catalogue, order, steps, allowed, redirect, owed, fee, isOwn, address };
       renew(live, orderParts(app, parts));
       if (world.receipt) renew(records, recordParts(world, order, steps, fee));
       before = now;
     }
   };
   await follow(order);
-  if (account) app.purchasesOf(account).forgetOrders([id]); // it is shown now
+  app.checkout.acknowledge([id]);
   const poll = async () => isBusy() || follow(await world.order(id));
   const parts = [title, live, keepingPart(app, order, records)];
   return Object.assign(parts, { poll, pollMs: FOLLOW_MS });
 }
 
-function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee, isOwn }) {
+function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee, isOwn, address }) {
   const { world } = app;
   const buttons = BUYERS_ACTIONS.filter((action) => allowed.includes(action)).map((action) =>
     actionButton(app, order, action),
@@ -132,7 +139,6 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
   const last = latest(order, ahead);
   if (last)
     facts.push(["Should arrive", arrival(world, order.placedAt, last - order.placedAt)]);
-  const address = inTab.get(addressName(world, order.id));
   if (address) facts.push(["Goes to", h("span", { class: "address" }, address)]);
   if (world.demonstration) facts.push(["Please note", NOTHING_SENT]);
   return [
@@ -154,7 +160,7 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
         "p",
         { id: "next" },
         NEXT[order.status](order.deadline && day(order.deadline)),
-        owed ? " Your money waits here for you: take it with the button below." : null,
+        owed ? " Your money is waiting for you: take it with the button below." : null,
       ),
       buttons.length ? h("div", { class: "buttons" }, buttons) : null,
       questions(world, order),
@@ -165,16 +171,16 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
   ];
 }
 
-// What was paid and with what, as a receipt has it.
+// The payment's rows on the receipt.
 function payment(world, order, fee, isOwn) {
   const isPaid = order.status !== "placed";
   const rows = fee
     ? [
         ["Price", costs(order, world)],
         ["Payment fee", familiar(fee, world)],
-        ["Paid in all", price(order.total + fee, world)],
+        ["Total paid", price(order.total + fee, world)],
       ]
-    : [[isPaid ? "Paid in all" : "Price", costs(order, world)]];
+    : [[isPaid ? "Total paid" : "Price", costs(order, world)]];
   return isOwn && isPaid ? [...rows, ["Paid with", world.paidWith]] : rows;
 }
 
@@ -186,24 +192,18 @@ function costs({ quantity, unitPrice, total }, world) {
 export const day = (seconds) =>
   new Date(seconds * 1000).toLocaleDateString(undefined, { dateStyle: "long" });
 
-// When a candle that is ordered then is there, usually and at the latest.
+// When a candle ordered at `orderedAt` usually arrives, and when at the latest.
 export function arrival({ deliveryDays }, orderedAt, longest) {
   const latest = `by ${day(orderedAt + longest)} at the latest`;
-  const usual = orderedAt + deliveryDays * 86_400; // NaN where the shop names no days
+  const usual = orderedAt + deliveryDays * 86_400; // NaN if the shop states no delivery time.
   return usual > Date.now() / 1000 ? `around ${day(usual)}, ${latest}` : latest;
 }
 
-// When the candle is there at the latest: each step has its time, else the money goes back.
+// The latest arrival: the sum of the remaining deadlines, after each of which the buyer is refunded.
 function latest({ deadline }, ahead) {
   const windows = ahead.slice(0, -1).map((status) => RULES.windows_s[status] ?? 0);
   return ahead.length && deadline ? windows.reduce((at, each) => at + each, deadline) : null;
 }
-
-// Where an order goes can be read by the shop alone; this tab remembers what was typed.
-const addressName = (world, id) => `chandlery address: ${world.place}, ${id}`;
-
-export const keepAddress = (world, id, address) =>
-  address && inTab.set(addressName(world, id), address);
 
 function takeButton(app, owed) {
   const take = plainButton(`Take your ${price(owed, app.world)}`, "take", "primary");
@@ -221,13 +221,13 @@ const questions = (world, { id }) =>
     ? h(
         "p",
         { id: "questions" },
-        "A question, or you want your money back? ",
+        "Do you have a question, or want your money back? ",
         writeTo(world, `Order ${id}`),
         ".",
       )
     : null;
 
-// A link to whom the shop names: a page, or an address for mail.
+// A link to the shop's contact: a web page or an e-mail address.
 export function writeTo({ contact }, subject) {
   const isPage = /^https?:/.test(contact);
   const mail = `mailto:${contact}?subject=${encodeURIComponent(subject)}`;
@@ -250,6 +250,7 @@ export function actionButton(app, order, action) {
   const attributes = { type: "button", id, "data-action": action, onclick };
   const button = h("button", attributes, ACTIONS[action]);
   if (asks) button.className = "quiet";
+  if (action === "pay") button.dataset.pays = String(order.total);
   return button;
 }
 
@@ -270,13 +271,10 @@ function timeline(steps, ahead) {
 
 function redirectForm(app, id) {
   const area = h("textarea", { id: "redirect", rows: 3, autocomplete: "street-address" });
-  const button = h("button", { type: "submit" }, ACTIONS.redirect);
+  const button = h("button", { type: "submit", id: "send-redirect" }, ACTIONS.redirect);
   const send = async () => {
-    const address = area.value.trim();
-    await app.world.redirect(id, address);
-    keepAddress(app.world, id, address);
-    area.value = "";
-    app.say("redirect", `Order ${id} ${DONE.redirect}.`, "good");
+    await app.world.redirect(id, area.value.trim());
+    await app.done("redirect", `Order ${id} ${DONE.redirect}.`);
   };
   const onsubmit = (event) => {
     event.preventDefault();
@@ -294,7 +292,7 @@ function redirectForm(app, id) {
   );
 }
 
-// What a buyer may want to keep: paper, and on a chain a proof that needs no shop.
+// A printed receipt and, on a chain, a proof that can be checked without the shop.
 function keepingPart(app, order, records) {
   const print = plainButton("Print a receipt", "print", "quiet");
   print.addEventListener("click", () => window.print());
@@ -304,7 +302,7 @@ function keepingPart(app, order, records) {
   ];
 }
 
-// Which blocks hold the steps of an order, who signed them, and what moved on the chain.
+// The blocks that hold an order's steps, how many validators signed them, and the amounts paid.
 function recordParts({ config, unit }, order, steps, fee) {
   const blocks = [...new Map(steps.map((step) => [step.block, step])).values()];
   const items = blocks.map(({ status, block, signed, of }) => {
@@ -347,7 +345,7 @@ const checkingPart = (file, genesis, button) => [
     {},
     "To check it without this shop, download the proof and ",
     genesis,
-    ", which names the first validators. Then, with the free program chandlery, in the folder where both files are:",
+    ", which names the first validators. Then run the free program chandlery in the folder that holds both files:",
   ),
   h("p", {}, h("code", {}, `chandlery verify ${file} --trust genesis.json`)),
   button,
@@ -355,7 +353,7 @@ const checkingPart = (file, genesis, button) => [
 
 const proofWords = ({ contract }) =>
   contract.state.isProven
-    ? "Several computers, the validators, keep this shop's books. A block counts once two thirds of them have signed it, and waits for no more: a missing signature is no objection. With fewer than four validators, all of them must be honest. This page has checked the signatures."
+    ? "Several computers, the validators, keep this shop's books. A block counts as soon as two thirds of them have signed it, so a missing signature is not an objection. With fewer than four validators, all of them must be honest. This page has checked the signatures."
     : "This is a development chain: one program keeps the books, and nobody signs them.";
 
 function save(name, document_) {
@@ -368,7 +366,7 @@ function save(name, document_) {
 export const signInFirst = (app) =>
   h("p", { class: "notice" }, app.signIn("Sign in"), " to see this.");
 
-// On a chain who has ordered nothing is nobody yet, unless a wallet says otherwise.
+// On a chain, a visitor has no account until ordering or connecting a wallet.
 const noOrders = (app, account) =>
   h(
     "p",

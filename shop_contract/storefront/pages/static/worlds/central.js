@@ -1,34 +1,25 @@
-// The shop on the centralized ladder: its web API, with a session cookie, or with a token:
-// that of the staff from the operator, and of everybody where the browser keeps no cookies or
-// the shop has several entrances (edges, balancers), since a cookie is for one of them. All
-// tabs share who is signed in; the staff's token is for its tab.
+// The centralized backend: the shop's web API, with the same methods as ChainWorld.
 
-import { seal, unseal } from "../delivery.js";
+/** @import { Catalogue, Order } from "../types.js" */
+
+import { digestOf, rememberAddress } from "../addresses.js";
 import { fromHex, randomBytes, toHex, utf8 } from "../bytes.js";
-import { NoAnswer, OutcomeUnknown, Refused } from "../errors.js";
+import { Api, CSRF, SESSION, TOKEN, tokenOf, WRITTEN } from "../central/api.js";
+import { seal, unseal } from "../delivery.js";
+import { logUnexpected, OutcomeUnknown } from "../errors.js";
 import { inBrowser, inTab } from "../kept.js";
-import { Servers } from "../servers.js";
 import { PLAY_MONEY } from "../words.js";
 
-const CSRF = "chandlery csrf token";
-const SESSION = "chandlery session token";
-const TOKEN = "chandlery staff token";
-const WRITTEN = "X-Written"; // when the last change was made, for reads through other servers
-const STOCK = "chandlery change of stock"; // the reference of one without an answer
-const TIMEOUT_MS = 15_000;
-const LATE_MS = 1_000; // until another entrance is asked, too: most lead to the same servers
+const STOCK = "chandlery change of stock"; // The reference of a change that got no response.
 const PAGE = 100;
-const LOOK_MS = 3_000; // between looks at the whole board
+const BOARD_REFRESH_MS = 3_000;
 
-// Refusals by a server that is in trouble, but knows that it did nothing.
-const NOTHING_DONE = ["overloaded", "database_unavailable"];
-
-// Firefox refuses the channel where it may store nothing: the page does without other tabs.
+// Firefox refuses the channel where storage is blocked; tabs then do not follow each other.
 function otherTabs() {
   try {
     return new BroadcastChannel("chandlery session");
   } catch {
-    return { postMessage() {} };
+    return { postMessage() {}, onmessage: null };
   }
 }
 
@@ -36,22 +27,22 @@ export class CentralWorld {
   kind = "central";
   unit = "coins";
   place = "central";
-  onchange = () => {}; // (event, words) when it is somebody else who is signed in
-  onmove = () => {}; // (words, names) when another entrance is asked from now on
-  #entrances;
+  /** @type {(event?: string, words?: string) => void} Called when the session changes unasked. */
+  onchange = () => {};
+  /** @type {(words: string, names: string) => void} See Servers. */
+  onmove = () => {};
+  #api;
   #tabs = otherTabs();
 
   constructor(config) {
     this.config = config;
-    // By the shop's own word: money that people know, whom to ask, how long a candle takes.
-    const { rate, contact, delivery_days, demonstration } = config;
-    Object.assign(this, { rate, contact, deliveryDays: delivery_days, demonstration });
+    this.rate = config.rate;
+    this.contact = config.contact;
+    this.deliveryDays = config.delivery_days;
+    this.demonstration = config.demonstration;
     this.me = null;
-    const others = (config.entrances ?? []).filter((url) => url !== location.origin);
-    this.#entrances = new Servers(
-      ["", ...others].map((url) => ({ name: new URL(url, location.href).host, url })),
-      (...told) => this.onmove(...told),
-    );
+    const onMove = (words, names) => this.onmove(words, names);
+    this.#api = new Api(config.entrances ?? [], onMove, () => this.#sessionEnded());
     this.#tabs.onmessage = ({ data }) => this.#cookieChanged(data);
   }
 
@@ -63,7 +54,7 @@ export class CentralWorld {
   async #recognise() {
     if (!inBrowser.get(CSRF) && !tokenOf()) return;
     try {
-      this.me = await this.#ask("GET", "/api/profile");
+      this.me = await this.#api.ask("GET", "/api/profile");
     } catch (error) {
       if (error.reason !== "not_signed_in") throw error;
       this.#forget();
@@ -73,7 +64,7 @@ export class CentralWorld {
   async useToken(token) {
     inTab.set(TOKEN, token.trim());
     try {
-      this.me = await this.#ask("GET", "/api/profile");
+      this.me = await this.#api.ask("GET", "/api/profile");
     } catch (error) {
       this.#forget();
       throw error;
@@ -83,6 +74,7 @@ export class CentralWorld {
   #forget() {
     if (inTab.get(TOKEN)) inTab.remove(TOKEN);
     else [CSRF, SESSION].forEach((name) => inBrowser.remove(name));
+    [WRITTEN, STOCK].forEach((name) => inTab.remove(name));
     this.me = null;
   }
 
@@ -90,13 +82,18 @@ export class CentralWorld {
     return this.me?.account;
   }
 
+  // A test shop that is set up again reuses account numbers, so the name is part of this.
+  get identity() {
+    return this.me ? `${this.me.account} (${this.me.name})` : null;
+  }
+
   // Somebody signed in or out in another tab.
   async #cookieChanged({ account }) {
     if (inTab.get(TOKEN) || account === (this.me?.account ?? null)) return;
     const wasHere = this.me !== null;
     this.me = null;
-    if (account !== null) await this.#recognise().catch(() => {});
-    this.onchange("other-tab", wasHere ? "Who is signed in has changed, in another tab." : "");
+    if (account !== null) await this.#recognise().catch(logUnexpected);
+    this.onchange("other-tab", wasHere ? "You signed out, or changed account, in another tab." : "");
   }
 
   signIn(name, password) {
@@ -107,28 +104,38 @@ export class CentralWorld {
     return this.#enter("POST", "/api/accounts", { name, password });
   }
 
-  // `password` is the present one, or a code from the shop.
+  // `password` is the current one, or a reset code from the shop.
   changePassword(name, password, chosen) {
     const body = { name, password, new_password: chosen };
     return this.#enter("PUT", "/api/password", body);
   }
 
   async close(password) {
-    await this.#ask("POST", "/api/profile/close", { password });
-    this.#forget();
+    await this.#api.ask("POST", "/api/profile/close", { password });
+    this.#signedOut();
   }
 
   async #enter(method, path, credentials) {
-    const answer = await this.#ask(method, path, credentials);
-    const hasCookie = navigator.cookieEnabled && this.#entrances.all.length === 1;
-    if (!hasCookie) inBrowser.set(SESSION, answer.token);
+    const answer = await this.#api.ask(method, path, credentials).catch((error) => {
+      // The API names the malformed field in its message.
+      if (error.reason === "malformed_request")
+        error.reason = error.message.includes("'name'") ? "wrong_account_name" : "wrong_new_password";
+      throw error;
+    });
+    if (!this.#api.usesCookies) inBrowser.set(SESSION, answer.token);
     else inBrowser.set(CSRF, answer.csrf_token);
     this.me = answer;
     this.#tabs.postMessage({ account: answer.account });
   }
 
   async leave() {
-    await this.#ask("DELETE", "/api/session");
+    await this.#api.ask("DELETE", "/api/session").catch((error) => {
+      if (error.reason !== "not_signed_in") throw error;
+    });
+    this.#signedOut();
+  }
+
+  #signedOut() {
     const isStaff = inTab.get(TOKEN) !== null;
     this.#forget();
     if (!isStaff) this.#tabs.postMessage({ account: null });
@@ -138,7 +145,7 @@ export class CentralWorld {
 
   givesMoney = async () => false;
 
-  // Whether what is paid with is worth nothing.
+  // Whether payments are in play money.
   get isPlay() {
     return Boolean(this.demonstration);
   }
@@ -157,14 +164,15 @@ export class CentralWorld {
     return Math.floor(Date.now() / 1000);
   }
 
-  // Another one when anything in the shop may have changed.
+  // A value that changes whenever anything in the shop may have changed.
   async stamp() {
-    return Math.floor(Date.now() / LOOK_MS);
+    return Math.floor(Date.now() / BOARD_REFRESH_MS);
   }
 
-  async catalogue() {
+  /** @returns {Promise<Catalogue>} */
+  async catalogue(_only = null) {
     await this.#closeStock();
-    const shelf = await this.#ask("GET", "/api/catalogue");
+    const shelf = await this.#api.ask("GET", "/api/catalogue");
     const skus = shelf.skus.map(({ design, price, stock }) => ({
       ...design,
       price: BigInt(price),
@@ -173,20 +181,19 @@ export class CentralWorld {
     return { ...shelf, skus };
   }
 
-  async buy({ address, ...item }) {
-    const body = { ...(await this.#asked([item], address))[0], payment: totalOf([item]) };
-    const order = await this.#ask("POST", "/api/orders", body);
-    if (!order?.id) throw new OutcomeUnknown("the answer names no order");
-    return { id: order.id };
-  }
-
-  // Places and pays all of them, or none.
+  // Places and pays all items, or none.
   async buyAll(items, { address }) {
+    if (items.length === 1) {
+      const [asked] = await this.#asked(items, address);
+      const order = await this.#api.ask("POST", "/api/orders", { ...asked, payment: totalOf(items) });
+      if (!order?.id) throw new OutcomeUnknown("the answer names no order");
+      return { ids: [order.id], isOld: false };
+    }
     const body = { orders: await this.#asked(items, address), payment: totalOf(items) };
-    const { orders } = (await this.#ask("POST", "/api/batches", body)) ?? {};
+    const { orders } = (await this.#api.ask("POST", "/api/batches", body)) ?? {};
     if (orders?.length !== items.length)
       throw new OutcomeUnknown("the answer names no orders");
-    return { ids: orders.map(({ id }) => id) };
+    return { ids: orders.map(({ id }) => id), isOld: false };
   }
 
   async #asked(items, address) {
@@ -200,67 +207,73 @@ export class CentralWorld {
     }));
   }
 
-  // What became of a purchase: {order} once it is there. With `close` none will ever be
-  // placed under its reference otherwise: {isClosed}.
-  async fateOf(reference, attempts, close) {
+  // The {order} placed under a reference, if any. With `close`, the shop promises that otherwise
+  // none ever will be: {isClosed}.
+  async fateOf(reference, _attempts, close) {
     const name = toHex(reference);
     const { orders } = close
-      ? await this.#ask("POST", "/api/references/close", { reference: name })
-      : await this.#ask("GET", `/api/orders?reference=${name}`);
-    return { order: orders[0]?.id, isClosed: close };
+      ? await this.#api.ask("POST", "/api/references/close", { reference: name })
+      : await this.#api.ask("GET", `/api/orders?reference=${name}`);
+    return { order: orders[0]?.id, isClosed: close, isOver: false };
   }
 
   async act(action, id) {
     const body = action === "pay" ? { amount: String((await this.order(id)).total) } : {};
-    return this.#ask("POST", `/api/orders/${id}/${action}`, body);
+    return this.#api.ask("POST", `/api/orders/${id}/${action}`, body);
   }
 
   async redirect(id, address) {
     const delivery = toHex(await this.#sealed(address));
-    return this.#ask("POST", `/api/orders/${id}/redirect`, { delivery });
+    return this.#api.ask("POST", `/api/orders/${id}/redirect`, { delivery });
   }
 
   async setProfile(address) {
     const delivery = toHex(await this.#sealed(address));
-    return this.#ask("PUT", "/api/profile/delivery", { delivery });
+    return this.#api.ask("PUT", "/api/profile/delivery", { delivery });
   }
 
   async hasProfile() {
-    return (await this.#ask("GET", "/api/profile")).delivery !== null;
+    return (await this.#api.ask("GET", "/api/profile")).delivery !== null;
   }
 
   async owed() {
-    return BigInt((await this.#ask("GET", "/api/owed")).amount);
+    return BigInt((await this.#api.ask("GET", "/api/owed")).amount);
   }
 
   async withdraw() {
-    return BigInt((await this.#ask("POST", "/api/withdraw", {})).amount);
+    return BigInt((await this.#api.ask("POST", "/api/withdraw", {})).amount);
   }
 
+  /** @returns {Promise<Order | null>} */
   async order(id) {
     try {
-      return orderFrom(await this.#ask("GET", `/api/orders/${id}`));
+      return orderFrom(await this.#api.ask("GET", `/api/orders/${id}`));
     } catch (error) {
-      if (error.reason === "unknown_order") return null;
+      if (["unknown_order", "not_your_order"].includes(error.reason)) return null;
       throw error;
     }
   }
 
-  // So many pages of the caller's orders, the newest first, and whether there are more.
+  // The first `pages` pages of the caller's orders, newest first, and whether there are more.
   ownOrders(pages) {
     return this.#pages("/api/orders?", "before", pages);
   }
 
-  // The orders that wait in a status, those that have waited longest first.
+  // The same for all orders in a status, oldest first.
   board(status, pages) {
     return this.#pages(`/api/board?status=${status}&`, "after", pages);
+  }
+
+  // The same for all finished orders, newest first.
+  finished(pages) {
+    return this.#pages("/api/board?status=finished&", "before", pages);
   }
 
   async #pages(path, from, pages) {
     const orders = [];
     let at = from === "before" ? Number.MAX_SAFE_INTEGER : 0;
     for (let page = 0; page < pages && at !== null; page += 1) {
-      const answer = await this.#ask("GET", `${path}${from}=${at}&limit=${PAGE}`);
+      const answer = await this.#api.ask("GET", `${path}${from}=${at}&limit=${PAGE}`);
       orders.push(...answer.orders.map(orderFrom));
       at = answer[`next_${from}`];
     }
@@ -268,13 +281,20 @@ export class CentralWorld {
   }
 
   async steps(order) {
-    const { steps } = await this.#ask("GET", `/api/orders/${order.id}/steps`);
+    const { steps } = await this.#api.ask("GET", `/api/orders/${order.id}/steps`);
     return steps.map(({ status, at_s: at }) => ({ status, at }));
   }
 
   async addressOf(order, key) {
-    const { delivery } = await this.#ask("GET", `/api/orders/${order.id}/delivery`);
-    return unseal(fromHex(delivery), key, utf8(`account ${order.buyer}`));
+    return unseal(await this.#envelopeOf(order), key, utf8(`account ${order.buyer}`));
+  }
+
+  async addressDigest(order) {
+    return digestOf(await this.#envelopeOf(order));
+  }
+
+  async #envelopeOf({ id }) {
+    return fromHex((await this.#api.ask("GET", `/api/orders/${id}/delivery`)).delivery);
   }
 
   async deliveryKey() {
@@ -286,81 +306,32 @@ export class CentralWorld {
       design,
       price: String(price),
     }));
-    return this.#ask("PUT", "/api/prices", { prices });
+    return this.#api.ask("PUT", "/api/prices", { prices });
   }
 
   async adjustStock(changes) {
     const rows = changes.map(({ change, ...design }) => ({ design, change }));
     const reference = toHex(randomBytes(32));
     inTab.set(STOCK, reference);
-    await this.#ask("POST", "/api/stock", { changes: rows, reference });
+    await this.#api.ask("POST", "/api/stock", { changes: rows, reference });
     inTab.remove(STOCK);
   }
 
-  // A change of stock without an answer could still arrive after stocks were shown.
+  // A change of stock that got no response could otherwise arrive after the stock was shown.
   async #closeStock() {
     const reference = this.me && inTab.get(STOCK);
     if (!reference) return;
-    await this.#ask("POST", "/api/references/close", { reference });
+    await this.#api.ask("POST", "/api/references/close", { reference });
     inTab.remove(STOCK);
   }
 
-  setPaused = (paused) => this.#ask("PUT", "/api/paused", { paused });
+  setPaused = (paused) => this.#api.ask("PUT", "/api/paused", { paused });
 
-  #sealed(address) {
+  async #sealed(address) {
     const key = fromHex(this.config.delivery_key);
-    return seal(address, key, utf8(`account ${this.me.account}`));
-  }
-
-  // Reads, and what the shop does once under its reference, may be asked of several entrances.
-  async #ask(method, path, body) {
-    const isRead = method === "GET";
-    const { all } = this.#entrances;
-    const isOnce = body?.reference || body?.orders; // these have references, too
-    const asked = isRead || isOnce ? all : all.slice(0, 1);
-    const ask = (entrance) => {
-      const answer = this.#send(entrance.url + path, method, body);
-      return this.#entrances.watch(entrance, answer, isRead ? undefined : TIMEOUT_MS);
-    };
-    const unknown = new OutcomeUnknown("the shop gave no certain answer");
-    const first = this.#entrances.quickest(ask, asked, LATE_MS);
-    const { found, failed, late } = await first.catch(() => {
-      throw isRead ? new NoAnswer("the shop does not answer") : unknown;
-    });
-    if (!(found instanceof Refused)) return found;
-    if (found.reason === "not_signed_in") this.#sessionEnded();
-    // What one refused may still be done by way of another.
-    throw isRead || !(failed.size + late.length) ? found : unknown;
-  }
-
-  // The answer, or a Refused; throws NoAnswer.
-  async #send(url, method, body) {
-    const headers = {};
-    if (body !== undefined) headers["Content-Type"] = "application/json";
-    const token = tokenOf();
-    if (token) {
-      headers.Authorization = `Bearer ${token}`;
-      headers[WRITTEN] = inTab.get(WRITTEN) ?? "0";
-    } else if (method !== "GET") headers["X-CSRF-Token"] = inBrowser.get(CSRF) ?? "";
-    try {
-      const response = await fetch(url, {
-        method,
-        headers,
-        body: body === undefined ? undefined : JSON.stringify(body),
-        signal: AbortSignal.timeout(TIMEOUT_MS),
-      });
-      const { status } = response;
-      const answer = status === 204 ? null : await response.json();
-      const written = response.headers.get(WRITTEN);
-      if (written) inTab.set(WRITTEN, written);
-      if (response.ok) return answer;
-      const { reason, message, placed } = answer.error;
-      if (reason && (status < 500 || NOTHING_DONE.includes(reason)))
-        return Object.assign(new Refused(message, reason), { placed });
-    } catch {
-      // No answer, or one that is not the shop's: a proxy's page, a part of something.
-    }
-    throw new NoAnswer("the shop does not answer");
+    const envelope = await seal(address, key, utf8(`account ${this.me.account}`));
+    rememberAddress(envelope, address);
+    return envelope;
   }
 
   #sessionEnded() {
@@ -373,9 +344,7 @@ export class CentralWorld {
 const totalOf = (items) =>
   String(items.reduce((sum, { price, quantity }) => sum + price * BigInt(quantity), 0n));
 
-const tokenOf = () => inTab.get(TOKEN) ?? inBrowser.get(SESSION);
-
-// `#token=...` in the address is the staff's; fragments are never sent to a server.
+// `#token=...` in the URL is a staff token. Browsers never send the fragment to a server.
 function takeTokenFromAddress() {
   const found = location.hash.match(/^#token=([\w.~-]+)$/);
   if (!found) return false;

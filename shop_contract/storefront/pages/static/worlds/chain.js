@@ -1,132 +1,108 @@
-// The shop on the chain: its contract, through nodes none of which is believed. Prices, stock,
-// money, orders and the key for addresses are proven before they are shown; see chain/state.js.
+// The chain backend: the shop's contract, read as a light client. Prices, stock, balances,
+// orders and the delivery key are verified before they are shown; see chain/state.js.
 
+/** @import { Catalogue, Design, Order } from "../types.js" */
+
+import { isFinal } from "../actions.js";
+import { rememberAddress } from "../addresses.js";
 import { remember } from "../anchor.js";
-import { seal, unseal } from "../delivery.js";
 import { concat, fromHex, toHex, utf8 } from "../bytes.js";
-import { NoAnswer } from "../errors.js";
 import * as buying from "../chain/buying.js";
 import { Contract, wordOf } from "../chain/contract.js";
-import { keptNodes, learnNodes, mayAsk } from "../chain/directory.js";
-import { openState } from "../chain/opening.js";
+import { learnNodes, nodesOf } from "../chain/directory.js";
 import { History, statusOf } from "../chain/history.js";
-import * as signers from "../chain/signers.js";
+import { Identity } from "../chain/identity.js";
+import { openState } from "../chain/opening.js";
+import { giveMoney, hasMoneyToGive, PURSE_ADDRESS } from "../chain/play.js";
+import { Rpc } from "../chain/rpc.js";
+import { takeDemoKeyFromAddress, usesPlayKey } from "../chain/signers.js";
 import { CODES, ShopStorage } from "../chain/storage.js";
 import { checksummed } from "../chain/transaction.js";
-import { Rpc } from "../chain/rpc.js";
-import { findWallets, wallets, WalletSigner, watch } from "../chain/wallets.js";
+import { seal, unseal } from "../delivery.js";
+import { logUnexpected, NoAnswer, refusal } from "../errors.js";
 import RULES from "../rules.js";
-import { PLAY_MONEY } from "../words.js";
 import { keccak_256 } from "../vendor/sha3.js";
+import { PLAY_MONEY } from "../words.js";
 
-const ORDER_GAS = 135_000n; // that an order with its address takes
-const BASKET_GAS = 35_000n; // that a basket takes, beside what each kind of candle in it does
+const ORDER_GAS = 135_000n; // For one order with its address.
+const BASKET_GAS = 35_000n; // For a basket, plus KIND_GAS per line.
 const KIND_GAS = 109_000n;
-const PAGE = 64; // orders the contract gives at once
-const READS = 10; // of so many orders that one page of a list looks through
+const PAGE = 64; // Orders that the contract returns per call.
+const READS = 10; // Calls per page of a list.
 const NO_CODE = "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470";
 
 export class ChainWorld {
   kind = "chain";
   unit = "ETH";
-  onchange = () => {}; // (event, words) when the wallet has changed account or chain
-  onmove = () => {}; // (words, names) when another node is asked from now on
-  #strayed = null; // the chain that the wallet went to
-  #unwatch = () => {};
-  #gasPrice = null; // as it was when the shop was opened
+  /** @type {(event?: string, words?: string) => void} Called when the signer changes unasked. */
+  onchange = () => {};
+  /** @type {(words: string, names: string) => void} See Servers. */
+  onmove = () => {};
+  #identity;
+  #gasPrice = null; // From opening the shop; it saves the first view a request.
 
-  // `config.genesis`: the hash of the chain's first block.
+  // `config.genesis` is the hash of the chain's first block.
   constructor(config) {
     this.config = config;
     this.chainId = BigInt(config.chain_id);
-    this.rpc = new Rpc(nodesOf(config), (...told) => this.onmove(...told));
-    const { address, block, rate, contact, delivery_days, demonstration } = config.shop;
-    // By the shop's own word: money that people know, whom to ask, how long a candle takes.
-    Object.assign(this, { rate, contact, deliveryDays: delivery_days, demonstration });
-    this.contract = new Contract(this.rpc, address, block ?? 0);
+    this.rpc = new Rpc(nodesOf(config), (words, names) => this.onmove(words, names));
+    const { shop } = config;
+    this.rate = shop.rate;
+    this.contact = shop.contact;
+    this.deliveryDays = shop.delivery_days;
+    this.demonstration = shop.demonstration;
+    this.contract = new Contract(this.rpc, shop.address, shop.block ?? 0);
     this.history = new History(this.contract);
-    this.signer = null;
+    this.#identity = new Identity(this.rpc, this.chainId, (event, words) => this.onchange(event, words));
   }
 
   async open() {
-    findWallets();
-    this.cameByLink = signers.takeDemoKeyFromAddress();
-    this.signer = signers.keptDemoSigner(this.rpc, this.chainId);
+    this.cameByLink = takeDemoKeyFromAddress();
+    await this.#identity.restore();
     const { contract, rpc, config } = this;
     const { address } = config.shop;
     const me = this.who;
     const opened = await openState(rpc, this.chainId, config.genesis, [
       [address, ShopStorage.expected(address, me)],
-      [me ?? signers.PURSE_ADDRESS, []],
+      [me ?? PURSE_ADDRESS, []],
     ]);
     const { state, anchor, gasPrice } = opened;
     Object.assign(contract, { state, anchor });
     this.#gasPrice = gasPrice;
     const { code } = await state.account(address);
     if (code === null || code === NO_CODE)
-      throw new Error(`there is no contract at ${address} on this chain`);
+      throw refusal("no_shop", `There is no contract at ${address} on this chain.`);
     if (!(code in CODES))
-      throw new Error(
-        `the contract at ${address} is not the candle shop that this page knows: pay nothing there`,
-      );
+      throw refusal("no_shop", `The contract at ${address} is not the candle shop. Do not pay anything there.`);
     this.storage = new ShopStorage(state, address, code);
-    // Test chains are made anew under the same number, often with the same addresses.
+    // Test chains are recreated with the same chain id, and often with the same addresses.
     this.place = `${config.genesis} ${address}`;
     if (!state.isProven) return;
     if (!config.isFile) remember(config);
     const named = (config.shop.nodes ?? []).map((node) => node.address);
-    learnNodes(rpc, contract.anchor, [...state.validators, ...named]).catch(() => {});
+    learnNodes(rpc, contract.anchor, [...state.validators, ...named]).catch(logUnexpected);
+  }
+
+  get signer() {
+    return this.#identity.signer;
   }
 
   get who() {
     return this.signer?.address;
   }
 
-  async useWallet({ provider } = wallets()[0]) {
-    const signer = await WalletSigner.connect(provider, this.chainId, this.rpc);
-    this.#take(signer);
-    this.#unwatch = watch(provider, {
-      account: (address) => this.#accountChanged(provider, address),
-      chain: (number) => this.#chainChanged(number),
-    });
+  get identity() {
+    return this.who ? `${this.who} (${checksummed(this.who)})` : null;
   }
 
-  // A transaction under way keeps the signer that it began with.
-  #accountChanged(provider, address) {
-    if (address?.toLowerCase() === this.signer.address) return;
-    if (address) {
-      this.signer = new WalletSigner(provider, this.chainId, address, this.rpc);
-      const account = checksummed(this.signer.address);
-      this.onchange("wallet-account", `Your wallet changed to account ${account}.`);
-    } else {
-      this.#take(null);
-      this.onchange("wallet-disconnected", "Your wallet is no longer connected.");
-    }
+  useWallet(wallet) {
+    return this.#identity.useWallet(wallet);
   }
 
-  #chainChanged(number) {
-    const isHere = number === Number(this.chainId);
-    if (isHere && !this.#strayed) return;
-    this.#strayed = isHere ? null : number;
-    this.onchange(
-      isHere ? "wallet-returned" : "wallet-left",
-      isHere
-        ? "Your wallet is back on this shop's network."
-        : `Your wallet went to another network, number ${number}. Nothing is sent there: it is asked to come back before you pay.`,
-    );
-  }
-
-  #take(signer) {
-    this.#unwatch();
-    this.#unwatch = () => {};
-    this.#strayed = null;
-    this.signer = signer;
-  }
-
-  // About what the network takes for so many orders that are paid together.
+  // Returns a function that estimates the network fee for a number of orders paid together.
   async feeFor() {
-    const price = this.#gasPrice ?? (await this.rpc.agreed("eth_gasPrice").catch(() => 0n));
-    this.#gasPrice = null; // the next time it may be another
+    const price = this.#gasPrice ?? (await this.rpc.agreed("eth_gasPrice"));
+    this.#gasPrice = null; // It may have changed by the next view.
     return (orders) =>
       price * (orders > 1 ? BASKET_GAS + KIND_GAS * BigInt(orders) : ORDER_GAS);
   }
@@ -137,7 +113,7 @@ export class ChainWorld {
     return this.signer !== null && this.signer.kind !== "demo key";
   }
 
-  // Whether what is paid with is worth nothing.
+  // Whether payments are in play money.
   get isPlay() {
     return this.signer?.kind === "demo key";
   }
@@ -146,55 +122,58 @@ export class ChainWorld {
     return this.isPlay ? PLAY_MONEY : "Your wallet";
   }
 
-  // Whether everybody may have some play money here.
+  // Whether visitors get play money here.
   givesMoney() {
-    return signers.hasMoneyToGive(this.contract).catch(() => false);
+    return hasMoneyToGive(this.contract);
   }
 
-  async useDemoKey(text) {
-    if (text) signers.keepDemoKey(text);
-    else signers.makeDemoKey();
-    this.#take(signers.keptDemoSigner(this.rpc, this.chainId));
-    if (text) return;
-    const { address } = this.signer;
-    // Somebody else may be taking some just now.
-    await signers.giveMoney(this.contract, this.chainId, address).catch(() => {});
+  async useDemoKey(text = "") {
+    this.#identity.useDemoKey(text);
+    await this.preparePayment();
+  }
+
+  // Gives play money to a visitor without an account, and tops up one who has run out.
+  async preparePayment() {
+    if (!this.signer) this.#identity.useDemoKey();
+    if (this.isPlay && usesPlayKey()) await giveMoney(this.contract, this.chainId, this.who);
   }
 
   async leave() {
-    signers.forgetDemoKey();
-    this.#take(null);
+    this.#identity.leave();
   }
 
-  // {id, name, kind, roles, money}; null: nobody signs yet.
+  // {id, name, kind, roles, money}, or null if there is no signer.
   async account() {
     if (!this.signer) return null;
-    const me = this.signer.address;
+    const { address: me, kind } = this.signer;
     const [roles, { balance: money }] = await Promise.all([
       this.storage.rolesOf(me),
       this.contract.state.account(me),
     ]);
-    return { id: me, name: checksummed(me), kind: this.signer.kind, roles, money };
+    return { id: me, name: checksummed(me), kind, roles, money };
   }
 
   async now() {
     const { timestamp } = await this.contract.state.head();
-    // A chain that rests between blocks tells no time.
+    // The newest block of an idle chain can be old.
     return Math.max(Number(timestamp), Math.floor(Date.now() / 1000));
   }
 
-  // Another one once anything in the shop has changed.
+  // A value that changes whenever anything in the shop has changed.
   stamp() {
     return this.storage.stamp();
   }
 
-  // With `only`, a design, no more than its price and stock are looked at anew.
-  catalogue(only) {
+  /**
+   * @param {Design[]} [only] Re-read the price and stock of these designs only.
+   * @returns {Promise<Catalogue>}
+   */
+  catalogue(only = null) {
     return this.storage.catalogue(only);
   }
 
-  // What the shop accepts once. It belongs to the buyer, not to this page: until the account's
-  // next transaction is in a block, the same candles have the same name on every page.
+  // The reference of a single purchase. It derives from the account's nonce, so the same candles
+  // have the same reference in every browser until the account's next transaction is in a block.
   async newReference({ design, quantity }) {
     const { nonce } = await this.contract.state.account(this.signer.address);
     const { shape, size, scent } = design;
@@ -202,26 +181,23 @@ export class ChainWorld {
     return keccak_256(utf8(said.join()));
   }
 
-  async buy({ address, earlier, note, ...item }) {
-    const { ids, isOld } = await this.buyAll([item], { address, earlier, note });
-    return { id: ids[0], isOld };
-  }
-
-  // Places and pays all in one transaction, see chain/buying.js, or finds it there: {isOld}.
-  async buyAll(items, { address, ...more }) {
+  // Places and pays all items in one transaction. `isOld`: an earlier attempt had placed them.
+  async buyAll(items, { address, earlier, note }) {
     const { signer, contract, storage } = this;
     const envelope = address ? await this.#sealed(address, signer) : new Uint8Array();
-    const done = await buying.buy(contract, storage, signer, items, { envelope, ...more });
+    const done = await buying.buy(contract, storage, signer, items, { envelope, earlier, note });
     const { ids, receipt } = done;
     if (receipt) this.history.accept(receipt);
     return { ids, isOld: !receipt };
   }
 
-  fateOf(reference, attempts) {
-    return buying.fateOf(this.contract, this.storage, this.signer, reference, attempts);
+  // A chain cannot close a reference.
+  async fateOf(reference, attempts, _close) {
+    const fate = await buying.fateOf(this.contract, this.storage, this.signer, reference, attempts);
+    return { ...fate, isClosed: false };
   }
 
-  // Calls the contract; `about`: see Contract.transact.
+  // Sends a transaction to the contract; see Contract.transact for `about`.
   async #transact(name, values, about) {
     const receipt = await this.contract.transact(this.signer, name, values, { about });
     this.history.accept(receipt);
@@ -256,26 +232,32 @@ export class ChainWorld {
     return BigInt(withdrawn.data);
   }
 
+  /** @returns {Promise<Order | null>} */
   async order(id) {
     const [found] = await this.storage.orders([id]);
     return found;
   }
 
-  // The caller's orders among the newest ones, newest first, and whether there are older
-  // orders to look through. A page is a few hundred orders of whoever it may be.
+  // The caller's orders, newest first, and whether there are older orders to search. Each page
+  // searches a few hundred of the shop's orders.
   ownOrders(pages) {
     const me = this.signer.address;
     return this.#newest((order) => order.buyer === me, pages);
   }
 
-  // The same of the orders in a status, those that have waited longest first.
+  // The same for all orders in a status, oldest first.
   async board(status, pages) {
     const found = await this.#newest((order) => order.status === status, pages);
     return { ...found, orders: found.orders.reverse() };
   }
 
-  // More than a third of the nodes say which orders may be wanted, so that none can hide
-  // one; what each order is, is proven then. A node that is behind is not one of them.
+  // The same for all finished orders, newest first.
+  finished(pages) {
+    return this.#newest(isFinal, pages);
+  }
+
+  // More than a third of the nodes are asked which orders match, so that no faulty node can hide
+  // one. Each order is then verified. A node that is behind does not count.
   async #newest(wanted, pages) {
     const last = await this.storage.orderCount();
     const { number } = await this.contract.state.head();
@@ -303,7 +285,7 @@ export class ChainWorld {
         }),
       );
     } catch {
-      return []; // a node that does not know, or tells nonsense
+      return []; // This node refused, or its response is malformed.
     }
   }
 
@@ -317,8 +299,8 @@ export class ChainWorld {
     });
   }
 
-  // The network's own file, with which such proofs begin. Browsers save what comes from the
-  // page's own server, and show what others give.
+  // The URL of the genesis file, with which proofs are checked. The page's own server is
+  // preferred, because browsers download a file only from the same origin.
   get genesisFile() {
     const url = this.config.rpc ?? this.rpc.nodes[0].url;
     return new URL("/genesis.json", new URL(url, location.href)).href;
@@ -329,11 +311,15 @@ export class ChainWorld {
     return this.history.receipt(order, this.contract.anchor);
   }
 
-  // The address of an order, opened with the shop's private key.
+  // The address of an order, decrypted with the shop's private key.
   async addressOf(order, key) {
     const digest = await this.storage.digestOf(order);
     const envelope = await this.history.envelopeOf(order, digest);
     return unseal(envelope, key, this.#context(order.buyer));
+  }
+
+  addressDigest(order) {
+    return this.storage.digestOf(order);
   }
 
   deliveryKey() {
@@ -364,30 +350,9 @@ export class ChainWorld {
 
   async #sealed(address, signer = this.signer) {
     const key = await this.storage.deliveryKey();
-    if (!key.length) throw new Error("the shop has published no key to seal addresses for");
-    return seal(address, key, this.#context(signer.address));
+    if (!key.length) throw refusal("no_delivery_key");
+    const envelope = await seal(address, key, this.#context(signer.address));
+    rememberAddress(envelope, address);
+    return envelope;
   }
-}
-
-// The node that served this page, those that the shop's owner named beside it, and those that
-// earlier visits found.
-function nodesOf({ rpc, shop, genesis }) {
-  const named = shop.nodes ?? [];
-  const nodes = [...named, ...(genesis ? keptNodes(genesis) : [])].filter(mayAsk);
-  if (!rpc) return nodes;
-  const own = new URL(rpc, location.href);
-  const isOwn = ({ url }) => new URL(url).origin === own.origin;
-  const name = named.find(isOwn)?.name ?? own.host;
-  return [{ name, url: rpc }, ...nodes.filter((node) => !isOwn(node))];
-}
-
-// The hash of the first block, as most nodes tell it to who comes for the first time.
-export async function genesisOf(config) {
-  const rpc = new Rpc(nodesOf(config));
-  const answers = await rpc.told([["eth_getBlockByNumber", "0x0", false]]);
-  const told = answers.flat().map((block) => block?.hash);
-  const count = (hash) => told.filter((other) => other === hash).length;
-  const [most] = told.filter(Boolean).sort((a, b) => count(b) - count(a));
-  if (!most) throw new NoAnswer("no node answers");
-  return most;
 }

@@ -1,0 +1,87 @@
+// HTTP requests to the centralized shop, through any of its entrances (edges, balancers).
+//
+// A session is a cookie, or a token where the browser keeps no cookies or the shop has several
+// entrances, since a cookie is valid for only one. All tabs share the session. A staff token
+// from the operator is for one tab.
+
+import { NoAnswer, OutcomeUnknown, Refused } from "../errors.js";
+import { inBrowser, inTab } from "../kept.js";
+import { Servers } from "../servers.js";
+
+export const CSRF = "chandlery csrf token";
+export const SESSION = "chandlery session token";
+export const TOKEN = "chandlery staff token";
+export const WRITTEN = "X-Written"; // The time of the last write, so that reads see it.
+const TIMEOUT_MS = 15_000;
+const LATE_MS = 1_000; // Before another entrance is tried too; most lead to the same servers.
+const NOTHING_DONE = ["overloaded", "database_unavailable"]; // 5xx errors that had no effect.
+
+export const tokenOf = () => inTab.get(TOKEN) ?? inBrowser.get(SESSION);
+
+export class Api {
+  #entrances;
+  #onSessionEnd;
+
+  // See Servers for `onMove`.
+  constructor(urls, onMove, onSessionEnd) {
+    const others = urls.filter((url) => url !== location.origin);
+    const all = ["", ...others].map((url) => ({ name: new URL(url, location.href).host, url }));
+    this.#entrances = new Servers(all, onMove);
+    this.#onSessionEnd = onSessionEnd;
+  }
+
+  get usesCookies() {
+    return navigator.cookieEnabled && this.#entrances.all.length === 1;
+  }
+
+  // Reads, and writes that carry a reference, may be sent to several entrances.
+  async ask(method, path, body = undefined) {
+    const isRead = method === "GET";
+    const { all } = this.#entrances;
+    const isIdempotent = isRead || body?.reference || body?.orders;
+    const ask = (entrance) => {
+      const answer = send(entrance.url + path, method, body);
+      return this.#entrances.watch(entrance, answer, isRead ? undefined : TIMEOUT_MS);
+    };
+    const unknown = new OutcomeUnknown("the shop gave no certain answer");
+    const first = this.#entrances.quickest(ask, isIdempotent ? all : all.slice(0, 1), LATE_MS);
+    const { found, failed, late } = await first.catch(() => {
+      throw isRead ? new NoAnswer("the shop does not answer") : unknown;
+    });
+    if (!(found instanceof Refused)) return found;
+    if (found.reason === "not_signed_in") this.#onSessionEnd();
+    // What one entrance refused may still be done through another.
+    throw isRead || !(failed.size + late.length) ? found : unknown;
+  }
+}
+
+// Returns the response's JSON or a Refused; throws NoAnswer.
+async function send(url, method, body) {
+  const headers = new Headers();
+  if (body !== undefined) headers.set("Content-Type", "application/json");
+  const token = tokenOf();
+  if (token && !/^[\w.~-]+$/.test(token)) return new Refused("not a token", "not_signed_in");
+  if (token) {
+    headers.set("Authorization", `Bearer ${token}`);
+    headers.set(WRITTEN, inTab.get(WRITTEN) ?? "0");
+  } else if (method !== "GET") headers.set("X-CSRF-Token", inBrowser.get(CSRF) ?? "");
+  try {
+    const response = await fetch(url, {
+      method,
+      headers,
+      body: body === undefined ? undefined : JSON.stringify(body),
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
+    const { status } = response;
+    const answer = status === 204 ? null : await response.json();
+    const written = response.headers.get(WRITTEN);
+    if (written) inTab.set(WRITTEN, written);
+    if (response.ok) return answer;
+    const { reason, message, placed } = answer.error;
+    if (reason && (status < 500 || NOTHING_DONE.includes(reason)))
+      return Object.assign(new Refused(message, reason), { placed });
+  } catch {
+    // There was no response, or not the shop's: a proxy's error page, or a truncated body.
+  }
+  throw new NoAnswer("the shop does not answer");
+}

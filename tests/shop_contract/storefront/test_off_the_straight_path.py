@@ -1,0 +1,255 @@
+"""The storefront when prices change, fingers slip, tabs multiply and things fail."""
+
+import secrets
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from selenium.webdriver import Keys
+
+from tests.browser import PHONE, Shopper
+from tests.common.wording import mentions
+from tests.shop_contract.storefront.conftest import (
+    CentralShop,
+    ChainShop,
+    Visit,
+    attribute,
+    design,
+    fill_basket,
+    notice,
+    order_number,
+    view_of,
+)
+from tests.shop_contract.storefront.faults import (
+    FAULTY_NETWORK,
+    Fault,
+    break_network,
+    heal,
+)
+
+JAR, TAPER = ({"shape": shape, "size": 0, "scent": 0} for shape in (3, 1))
+# The page's clock stands still, so that a tap is quick however slow this machine is.
+STILL_CLOCK = "{ const now = performance.now(); performance.now = () => now; }"
+STORED = "return JSON.stringify([sessionStorage, localStorage])"
+# Each window is a separate visitor, and all press the button on the same signal.
+VISITOR = """
+Object.defineProperty(window, "localStorage", { get: () => sessionStorage });
+new BroadcastChannel("go").onmessage = () => document.querySelector("#buy").click();
+"""
+
+
+@pytest.fixture
+def token(central_shop: CentralShop) -> str:
+    return central_shop.customer_token(f"off-{secrets.token_hex(4)}-")
+
+
+@pytest.fixture
+def shopper(central_shop: CentralShop, visit: Visit, token: str) -> Shopper:
+    return visit(central_shop.url + "/", f"#token={token}", PHONE, FAULTY_NETWORK)
+
+
+@pytest.fixture
+def set_price(central_shop: CentralShop) -> Iterator[Callable[[Any, int], None]]:
+    """Changes a price until the end of the test."""
+    owner = central_shop.staff_token(f"prices-{secrets.token_hex(4)}-")
+    skus = central_shop.ask("/api/catalogue", owner)["skus"]
+
+    def change(candle: Any, price: int) -> None:
+        prices = [{"design": candle, "price": str(price)}]
+        central_shop.ask("/api/prices", owner, {"prices": prices}, "PUT")
+
+    yield change
+    for sku in skus:
+        if sku["design"] in (JAR, TAPER):
+            change(sku["design"], int(sku["price"]))
+
+
+def tap(shopper: Shopper, css: str) -> None:
+    """A real click on the middle of an element, without scrolling or retrying."""
+    script = "const { x, y, width, height } = arguments[0].getBoundingClientRect();"
+    script += "return [x + width / 2, y + height / 2];"
+    tap_at(shopper, *shopper.driver.execute_script(script, shopper.wait_for(css)))
+
+
+def tap_at(shopper: Shopper, x: float, y: float) -> None:
+    for kind in ("mousePressed", "mouseReleased"):
+        event = {"type": kind, "x": x, "y": y, "button": "left", "clickCount": 1}
+        shopper.driver.execute_cdp_cmd("Input.dispatchMouseEvent", event)
+
+
+def test_the_basket_follows_prices_and_names_what_cannot_be_ordered(
+    central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
+) -> None:
+    fill_basket(shopper)
+    set_price(JAR, 0)
+    set_price(TAPER, 3 * 10**15)
+    left_out = shopper.text("#basket [data-obstacle='not-for-sale']")
+    assert mentions(left_out, "small jar", "no longer for sale")
+    shopper.until(lambda: shopper.text("#basket dd") == "€7.50", "the new price")
+    shopper.click("#buy-basket[data-offer='rest']")
+    number = order_number(shopper)
+    assert central_shop.orders(token) == [number]
+    assert "€7.50" in shopper.text("#facts")
+    shopper.go("design")
+    assert attribute(shopper, "#buy-basket", "data-offer") == "nothing"
+
+
+def test_a_refused_basket_names_the_line_and_can_be_paid_at_the_new_price(
+    shopper: Shopper, set_price: Any
+) -> None:
+    fill_basket(shopper)
+    hide = "Object.defineProperty(document, 'hidden', { value: true })"
+    shopper.driver.execute_script(hide)  # A hidden page does not poll.
+    set_price(JAR, 6 * 10**15)
+    shopper.expect_refusals(409, 422)
+    shopper.click("#buy-basket")
+    said = notice(shopper, "price_above_maximum")
+    assert "small jar" in said
+    assert "taper" not in said
+    assert shopper.text("#basket dd") == "€50.00"
+    shopper.click("#buy-basket")
+    notice(shopper, "placed")
+
+
+def test_a_basket_paid_during_a_reload_is_gone_in_every_tab(
+    central_shop: CentralShop, visit: Visit, shopper: Shopper, token: str
+) -> None:
+    other = visit(central_shop.url + "/", f"#token={token}")
+    fill_basket(shopper)
+    other.wait_for("#remove-1")
+    break_network(shopper, Fault("POST /api/batches", arrives=True, kills=True))
+    shopper.click("#buy-basket")
+    shopper.until(lambda: central_shop.orders(token), "the orders")
+    shopper.open("#orders")
+    shopper.go("design")
+    for tab in (shopper, other):
+        tab.wait_for("#basket[hidden]")
+    assert len(central_shop.orders(token)) == 2
+
+
+def test_only_a_deliberate_press_pays(
+    central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
+) -> None:
+    run = shopper.driver.execute_script
+    for field in ("#quantity", "#shape-0"):
+        shopper.wait_for(field).send_keys(Keys.ENTER)
+    run(STILL_CLOCK)
+    # The layout shifts after the first half of a double tap.
+    design(shopper, "jar", "small", "none", 1)
+    shopper.click("#add")
+    run("document.querySelector('#buy-basket').scrollIntoView({ block: 'center' })")
+    run("arguments[0].style.visibility = 'hidden'", shopper.find("#buy-basket"))
+    tap(shopper, "#buy-basket")
+    run("arguments[0].style.visibility = ''", shopper.find("#buy-basket"))
+    tap(shopper, "#buy-basket")
+    assert shopper.find("#status [data-event='in-basket']")
+    # The amount changes just before a press.
+    shopper.open("#design")
+    run(STILL_CLOCK + "document.querySelector('#buy-basket').scrollIntoView()")
+    set_price(JAR, 6 * 10**15)
+    notice(shopper, "price-changed")
+    shifted = "return arguments[0].getBoundingClientRect().bottom < innerHeight"
+    if run(shifted, shopper.find("#buy-basket")):
+        tap(shopper, "#buy-basket")
+        notice(shopper, "page-changed")
+    assert central_shop.orders(token) == []
+    shopper.wait_for("#buy-basket").send_keys(Keys.ENTER)
+    number = order_number(shopper)
+    assert central_shop.orders(token) == [number]
+
+
+@pytest.mark.parametrize("backend", ["central", "chain"])
+def test_an_order_shows_its_current_address_until_the_buyer_signs_out(
+    request: pytest.FixtureRequest, visit: Visit, backend: str
+) -> None:
+    shop = request.getfixturevalue(f"{backend}_shop")
+    url = f"{shop.url}/" if backend == "central" else f"{shop.urls[0]}/shop/"
+    first = visit(url, "#account")
+    if backend == "central":
+        first.type("#name", "moving.house")
+        first.type("#password", "a long enough password")
+    first.click("#register" if backend == "central" else "#make-key")
+    notice(first, "signed-in")
+    first.go("design")
+    first.type("#address", "1 Old Street")
+    first.click("#buy")
+    number = order_number(first)
+    assert first.text("#facts .address") == "1 Old Street"
+    second = visit(url, f"#order/{number}")
+    second.type("#redirect", "2 New Street")
+    second.click("#send-redirect")
+    notice(second, "redirect")
+    assert second.text("#facts .address") == "2 New Street"
+    first.until(lambda: not first.find("#facts .address"), "the old address to go")
+    first.go("design")
+    first.click("#add")
+    first.type("#address", "3 Draft Street")
+    first.go("account")
+    first.expect_refusals(401)
+    first.click("#leave")
+    notice(first, "signed-out")
+    notice(second, "other-tab")
+    first.go("design")
+    assert first.wait_for("#address").get_property("value") == ""
+    for tab in (first, second):
+        assert tab.find("#pages li[hidden]"), "the basket is empty"
+        kept = tab.driver.page_source + tab.driver.execute_script(STORED)
+        assert "Street" not in kept
+        assert "moving.house" not in kept
+
+
+def test_failures_are_shown_in_plain_words_and_unexpected_ones_are_logged(
+    central_shop: CentralShop, visit: Visit, shopper: Shopper
+) -> None:
+    break_network(shopper, Fault("/api/catalogue", stays=True))
+    shopper.wait_for("#outdated:not(:empty)")
+    heal(shopper)
+    shopper.wait_for("#outdated:empty")
+    break_network(shopper, Fault("/api/owed", status=200, body="null", stays=True))
+    shopper.go("account")
+    assert view_of(shopper) == "failed"
+    assert "null" not in shopper.text("#main [data-reason='unexpected']")
+    heal(shopper)
+    shopper.wait_for("#leave")
+    assert "TypeError" in str(shopper.driver.get_log("browser"))
+
+    stranger = visit(central_shop.url + "/", "#account")
+    stranger.expect_refusals(400)
+    for name, password, reason in (
+        ("a b", "a long enough password", "wrong_account_name"),
+        ("short.password", "short", "wrong_new_password"),
+    ):
+        stranger.type("#name", name)
+        stranger.type("#password", password)
+        stranger.click("#register")
+        assert "'" not in notice(stranger, reason)
+
+
+def test_a_stranger_corrects_a_refused_first_order(
+    chain_shop: ChainShop, visit: Visit
+) -> None:
+    shopper = visit(chain_shop.urls[0] + "/shop/")
+    shopper.type("#address", "12 Tallow Lane")
+    shopper.type("#quantity", "999")
+    shopper.click("#buy")
+    notice(shopper, "insufficient_funds")
+    shopper.type("#quantity", "1")
+    shopper.click("#buy")
+    notice(shopper, "placed")
+
+
+@pytest.mark.parametrize(
+    "count", [4, pytest.param(30, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
+)
+def test_visitors_who_order_at_the_same_moment_each_get_a_candle(
+    chain_shop: ChainShop, visit: Visit, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.browser.DEADLINE_S", 45.0 + 5 * count)
+    url = chain_shop.urls[0] + "/shop/"
+    visitors = [visit(url, "#about", before=VISITOR) for _ in range(count)]
+    for visitor in visitors:
+        visitor.expect_outage()
+        visitor.go("design")
+        visitor.type("#address", "Room 12")
+    visitors[0].driver.execute_script("new BroadcastChannel('go').postMessage('')")
+    assert len({order_number(visitor) for visitor in visitors}) == count
