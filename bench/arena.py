@@ -16,6 +16,7 @@ from pathlib import Path
 
 from chandlery.bench.cli import ARENA_TARGETS, Terminal
 from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.server import Rate, shown_live
 from chandlery.bench.results.folder import RunFolder, folder_for, write_json
 from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
@@ -32,7 +33,7 @@ def run(arguments: argparse.Namespace) -> int:
     if any(spec.is_remote for spec in specs):
         raise BenchError("the arena breaks what it shows: name targets that it starts")
     if not 0 < arguments.visits <= Rate.most:
-        raise BenchError(f"--visits is at most {Rate.most:g} a second")
+        raise BenchError(f"--visits is at most {Rate.most:g} per second")
     if not 0 < arguments.minutes <= MINUTES_MAX:
         raise BenchError(f"--minutes is between 1 and {MINUTES_MAX}")
     terminal = Terminal()
@@ -96,9 +97,12 @@ async def run_arena(
         terminal.prefix = ""
         are_open.set()
         terminal.say("all are selling; Ctrl-C ends it")
+        failures = [Failures(session.folder) for session in sessions]
         for _ in range(int(minutes * 60 / PERIOD_S)):
             for door in doors:
                 door.share = Rate.read(folder.path).share
-            for session in sessions:
+            for session, failed in zip(sessions, failures, strict=True):
                 session.show()
+                if session.failure is not None:
+                    failed.report("Simulating the shoppers", session.failure)
             await asyncio.sleep(PERIOD_S)

@@ -317,6 +317,12 @@ class SteadySession(Session):
         assert isinstance(history, KeptHistory), "asked for in `under_load`"
         return history.records
 
+    @property
+    def failure(self) -> BaseException | None:
+        """The exception that ended the load or its watcher early, if one did."""
+        ended = (t.exception() for t in self._tasks if t.done() and not t.cancelled())
+        return next(filter(None, ended), None)
+
     @asynccontextmanager
     async def under_load(self) -> AsyncIterator[None]:
         """Let shoppers come; at the end, all visits are completed."""

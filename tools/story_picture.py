@@ -1,7 +1,6 @@
-"""Tells the story once, with all that it asks to try, and keeps it as the published
-recording; then takes the README's picture out of that.
+"""Records the published story with every trial, then takes the README's picture.
 
-    make picture
+make picture
 """
 
 import base64
@@ -11,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -27,14 +27,13 @@ SIZE = {"width": 1920, "height": 1080, "deviceScaleFactor": 1, "mobile": False}
 SHOWN = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
 PATIENCE_S = 180.0
-CALM_S = 5.0  # of a shop, before and after something dies
-DEAD_S = {"primary": 27.0}  # until there is a new one, and its shoppers have candles
-OTHERWISE_S = 6.0
+CALM_S = 4.0
+"""Seconds that are recorded before and after each action."""
 REMEDIES = {"kill": "restart", "cut": "join"}
 
 
 class Teller:
-    """Somebody who goes through all chapters, as the page does for its viewers."""
+    """Goes through all chapters, as a presenter does."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -42,42 +41,56 @@ class Teller:
         self.book = json.load(urlopen(f"{url}book.json"))
 
     def tell(self) -> None:
-        """Every chapter, also those beside the way, with everything to try."""
+        """Play every chapter, including the optional ones, and every trial."""
         for number, chapter in enumerate(self.book["chapter"]):
+            print(f"recording {chapter['name']}", flush=True)
             self._ask({"chapter": number})
             self._until(lambda state, n=number: state["at"] == n and _sells(state))
+            if chapter is not self.book["chapter"][-1]:
+                # Starting the next shop would slow this one during its trials.
+                self._until(lambda state: state["is_next_ready"])
             self._watch(CALM_S)
             for trial in chapter["trial"]:
                 self._try(trial)
-            if chapter is not self.book["chapter"][-1]:
-                self._until(lambda state: state["is_next_ready"])
 
     def _try(self, trial: dict[str, Any]) -> None:
-        """Do what a chapter asks for, and undo it."""
-        shop, parts = trial["shop"], [*trial["also"], trial["part"]]
+        """Do a trial's action, and undo it. The recording rests on the last frame
+        before each action, so every step waits until its result is on screen."""
+        number, parts = trial["shop"], [*trial["also"], trial["part"]]
         remedy = REMEDIES.get(trial["action"])
-        dead_s = DEAD_S.get(trial["part"], OTHERWISE_S)
-        if "primary" in parts:
-            parts = [self._until(lambda state: _leader(state["shops"][shop]))]
-        for part in parts:
-            self._ask({"shop": shop, "part": part, "action": trial["action"]})
-        self._watch(dead_s)
-        for part in reversed(parts) if remedy else ():
-            self._ask({"shop": shop, "part": part, "action": remedy})
-            self._watch(CALM_S)  # a shop may open before all are back
-        self._until(lambda state: state["shops"][shop]["counted"])
-        self._watch(CALM_S)
 
-    def _ask(self, wish: dict[str, Any]) -> None:
+        def shop_until(wanted: Callable[[dict[str, Any]], Any]) -> Any:
+            return self._until(lambda state: wanted(state["shops"][number]))
+
+        if "primary" in parts:
+            parts = [shop_until(_leader)]
+        for part in parts:
+            event = self._ask({"shop": number, "part": part, "action": trial["action"]})
+            shop_until(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
+        if trial["expect"] == "recovered":
+            shop_until(lambda shop: shop["outcome"] != "closed")
+        self._watch(CALM_S)
+        shop_until(lambda shop: shop["outcome"])
+        for part in reversed(parts) if remedy else ():
+            self._ask({"shop": number, "part": part, "action": remedy})
+            self._watch(CALM_S)
+            shop_until(lambda shop: _is_settled(shop) and shop["counted"])
+        outcome = shop_until(lambda shop: shop["outcome"])
+        if outcome != trial["expect"]:
+            print(f"  '{trial['do']}' ended as {outcome}, not as {trial['expect']}")
+
+    def _ask(self, wish: dict[str, Any]) -> int | None:
+        """Send an action; returns the number of the event that it caused."""
         with urlopen(Request(f"{self._url}act", json.dumps(wish).encode())) as answer:
-            answer.read()
+            event: int | None = json.load(answer).get("event")
+        return event
 
     def _watch(self, seconds: float) -> None:
         end = time.monotonic() + seconds
         self._until(lambda _: time.monotonic() > end)
 
     def _until(self, wanted: Any) -> Any:
-        """What is true of the next state of which anything is."""
+        """The first true result of `wanted` for one of the next states."""
         return wait_until(lambda: wanted(self._next()), "the story", PATIENCE_S, 0.0)
 
     def _next(self) -> dict[str, Any]:
@@ -90,6 +103,11 @@ class Teller:
 def _sells(state: dict[str, Any]) -> bool:
     shops = state.get("shops") or [{"sold": 0}]
     return all(shop.get("sold", 1) and shop.get("way", 1) for shop in shops)
+
+
+def _is_settled(shop: dict[str, Any]) -> bool:
+    states = {part["state"] for part in shop["picture"]["parts"]}
+    return shop["outcome"] != "closed" and not states & {"starting", "behind"}
 
 
 def _leader(shop: dict[str, Any]) -> str | None:
@@ -113,7 +131,7 @@ def record() -> None:
 
 
 def take_picture(browser: Chrome) -> None:
-    """The last chapter, once somebody in charge was killed in both worlds."""
+    """The last chapter, after a node of the chain was killed."""
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", SIZE)
     browser.get(RECORDING.as_uri())
     marks = (By.CSS_SELECTOR, "#chapters button")
@@ -123,9 +141,10 @@ def take_picture(browser: Chrome) -> None:
     page.send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
     browser.find_element(By.CSS_SELECTOR, ".guesses input").click()
     page.send_keys("k")
-    time.sleep(OTHERWISE_S)
-    page.send_keys(Keys.ARROW_RIGHT)  # says why
-    time.sleep(1.0)
+    why = (By.CSS_SELECTOR, ".acts button + button")
+    wait_until(lambda: browser.find_elements(*why), "the kill", PATIENCE_S)[0].click()
+    right = (By.CSS_SELECTOR, "label.right")
+    wait_until(lambda: browser.find_elements(*right), "the answer", PATIENCE_S)
     wanted = {"format": "webp", "quality": 70, "clip": SHOWN}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", wanted)
     PICTURE.write_bytes(base64.b64decode(shot["data"]))

@@ -25,6 +25,7 @@ import aiohttp
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.traffic import Address, Traffic
 from chandlery.bench.results.descriptor import (
     PEOPLE,
@@ -79,9 +80,12 @@ class Observer:
         descriptor: Mapping[str, Any],
         cgroups: Path | None = None,
         split: Split | None = None,
+        failures: Failures | None = None,
     ) -> None:
         """`cgroups` is the folder in which each part has its own: who is cut off there
-        reaches nobody. People still reach whoever a `split` cuts off."""
+        reaches nobody. People still reach whoever a `split` cuts off. `failures`
+        receives errors of actions that outlast their request."""
+        self._failures = failures or Failures()
         self._descriptor, self._drawing = descriptor, drawing_of(descriptor)
         self._control = Control(descriptor["control"], START_TIMEOUT_S)
         self._locate = primary_locator(folder_of(self._control.path))
@@ -146,6 +150,8 @@ class Observer:
         done, _ = await asyncio.wait({task}, timeout=REFUSED_WITHIN_S)
         if done:
             task.result()
+        else:
+            self._failures.watch(task, f"The {action} of {label_of(part)}")
 
     async def _command(self, part: str, action: str) -> None:
         control = Control(self._control.path, START_TIMEOUT_S)

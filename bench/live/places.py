@@ -19,6 +19,7 @@ from typing import Any
 from chandlery.bench.document import milliseconds
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.injector import FaultInjector
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.shoppers import NOTICED_S, Shoppers
 from chandlery.bench.results.folder import (
     BY_HAND,
@@ -95,7 +96,7 @@ def check_click(trial: Path, place: str, action: str) -> None:
     if (trial / WHOLE).exists():
         raise BenchError(f"nobody is in {place} yet")
     if action == "join" and place not in _cut_by_hand(trial):
-        raise BenchError(f"the scenario has broken {place}, and mends it, too")
+        raise BenchError(f"the scenario has broken {place}, and will repair it")
 
 
 def _cut_by_hand(trial: Path) -> set[str]:
@@ -111,11 +112,12 @@ async def breaking_places(
     """Cut places off, and bring them back, as the live page asks, and `show` it; at the
     end all are back."""
     following = asyncio.create_task(_follow(trial, injector, show))
+    Failures(trial).watch(following, "Cutting off a site")
     try:
         yield
     finally:
         following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
+        await asyncio.wait({following})
 
 
 async def _follow(

@@ -25,6 +25,7 @@ from aiohttp import web
 
 from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError
+from chandlery.bench.live.failures import Failures, failures_in
 from chandlery.bench.live.picture import Observer
 from chandlery.bench.live.shoppers import Shoppers
 from chandlery.bench.results.descriptor import drawing_of, plain_name_of
@@ -44,6 +45,7 @@ ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 WITHOUT_SHOPPERS = {"waiting": "Comes later.", "done": "Measured."}
 BROKEN = ("down", "frozen", "cut")
 LOOKED_EVERY_S = 1.0  # at least, while somebody watches
+NO_PAGE = "the live page did not start; the run continues without it"
 RATE = "rate.json"
 HOST = "127.0.0.1"
 NICENESS = 5
@@ -73,6 +75,7 @@ class WatchedTarget:
         self._changes: list[dict[str, Any]] = []
         self._broken_s: float | None = None
         self._facts: dict[str, Any] = {}
+        self._failures = Failures()
         self._places: list[dict[str, Any]] = []  # none if all stands together
 
     async def refresh(self) -> None:
@@ -94,7 +97,9 @@ class WatchedTarget:
         if control is not None and self._observer is None:
             cgroups = self._facts.get("cgroups")
             folder = None if cgroups is None else Path(cgroups)
-            self._observer = Observer(self._facts["descriptor"], folder)
+            self._observer = Observer(
+                self._facts["descriptor"], folder, failures=self._failures
+            )
 
     async def close(self) -> None:
         """Let go of the running target."""
@@ -146,7 +151,13 @@ class WatchedTarget:
             "parts": self._parts(),
             "by_hand": self.by_hand(),
             "missing": self._facts.get("missing"),
+            "failure": self._failure(),
         }
+
+    def _failure(self) -> str:
+        """Background work that failed here, or in the process that runs the load."""
+        elsewhere = "" if self._trial is None else failures_in(self._trial)
+        return f"{self._failures.shown} {elsewhere}".strip()
 
     def _look_at_places(self, picture: dict[str, Any]) -> None:
         """Who is in a place that is cut off is so in the picture, too."""
@@ -270,7 +281,7 @@ class Rate:
 
 def make_app(folder: Path) -> web.Application:
     """The page, the state as JSON, and what a click asks for."""
-    watched = WatchedRun(folder)
+    watched, failures = WatchedRun(folder), Failures()
 
     async def page(request: web.Request) -> web.Response:
         if request.path == "/favicon.ico":
@@ -285,7 +296,9 @@ def make_app(folder: Path) -> web.Application:
         return web.Response(text=text, content_type=kind, headers=HEADERS)
 
     async def state(_: web.Request) -> web.Response:
-        return json_answer(await watched.state())
+        with failures.caught("Reading the run"):
+            return json_answer(await watched.state())
+        return json_answer({"error": failures.shown}, 500)
 
     async def act(request: web.Request) -> web.Response:
         try:
@@ -295,7 +308,7 @@ def make_app(folder: Path) -> web.Application:
             else:
                 await watched.act(asked["target"], asked["part"], asked["action"])
         except (ValueError, LookupError, TypeError):
-            return json_answer({"error": "that is no action"}, 400)
+            return json_answer({"error": "that is not an action"}, 400)
         except BenchError as error:
             return json_answer({"error": str(error)}, 409)
         return json_answer({})
@@ -355,17 +368,17 @@ async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
         *(*PYTHON_MODULE, "chandlery.bench.live.server", str(folder)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,
     )
     assert process.stdin is not None
     assert process.stdout is not None
     try:
         # Before anything is measured: starting takes a moment of a core.
+        line = b""
         with suppress(TimeoutError):
             line = await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)
-            if address := line.decode().strip():
-                terminal.say(f"watch it: {address}")
+        address = line.decode().strip()
+        terminal.say(f"watch it: {address}" if address else NO_PAGE)
         yield
     finally:
         process.stdin.close()

@@ -3,7 +3,7 @@
     shoppers = Shoppers(folder)
     shoppers.read()
     shoppers.counts()  # {"came": 120, "served": 118, "waiting": 2, "left": 0}
-    shoppers.told(broken_s=61.0)  # "Nobody could buy for 20 s, 85 gave up."
+    shoppers.told(broken_s=61.0)  # "Nobody could buy for 20 s, and 85 gave up."
     shoppers.drawn(broken_s=61.0)  # the same people, as the picture counts them
 
 Only those count whom the shop kept waiting: whoever the load generator sent late never
@@ -133,6 +133,19 @@ class Shoppers:
             if one.asked_s >= broken_s + CERTAIN_S
         )
 
+    def outcome(self, broken_s: float) -> str:
+        """What `told` describes, as one word: "closed", "recovered", "harmed" (some
+        gave up), "unharmed", or "" while that is not known."""
+        answers, sells = self._since(broken_s), self.sells_since(broken_s)
+        longest_s, lasting_s = self._without_candles(answers, broken_s)
+        if longest_s >= OUTAGE_S:
+            return "recovered" if sells and lasting_s < OUTAGE_S else "closed"
+        if not sells:
+            return ""
+        if not all(one.is_served for one in answers):
+            return "harmed"
+        return "" if self._waiting else "unharmed"
+
     def orders_since(self, moment_s: float) -> list[Answer]:
         """Orders that ended since then, the newest first."""
         return [one for one in self._since(moment_s) if one.is_purchase]
@@ -153,20 +166,20 @@ class Shoppers:
         gave_up = f"{left:,} gave up" if left else "nobody gave up"
         longest_s, lasting_s = self._without_candles(answers, broken_s or 0.0)
         if lasting_s >= OUTAGE_S:
-            return f"Nobody can buy, for {lasting_s:.0f} s now. {gave_up.capitalize()}."
+            return f"Nobody can buy: {lasting_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_S and broken_s is not None:
-            return f"Nobody could buy for {longest_s:.0f} s, {gave_up}."
+            return f"Nobody could buy for {longest_s:.0f} s, and {gave_up}."
         if left:
             return f"{gave_up.capitalize()}."
         if self._waiting:
-            return "Somebody waits."
+            return "Somebody is waiting."
         if broken_s is None:
-            return "Everybody is served."
+            return "Everybody is being served."
         slowest_s = max((one.wait_s for one in answers), default=0.0)
         if slowest_s < NOTICED_S:
             is_known = self.sells_since(broken_s)
             return "Nobody noticed." if is_known else "Who will notice?"
-        return f"Somebody waited {slowest_s:.0f} s, nobody gave up."
+        return f"Somebody waited {slowest_s:.0f} s, but nobody gave up."
 
     @property
     def is_stuck(self) -> bool:
@@ -179,7 +192,8 @@ class Shoppers:
 
     def _since(self, moment_s: float) -> list[Answer]:
         """Answers since then, the newest first."""
-        return list(takewhile(lambda one: one.ended_s >= moment_s, self._answers[::-1]))
+        newest = reversed(self._answers)
+        return list(takewhile(lambda one: one.ended_s >= moment_s, newest))
 
     def _without_candles(
         self, answers: Sequence[Answer], since_s: float

@@ -11,10 +11,10 @@ FILE = "chapters.toml"
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Something to do to a part, as `Shop.act` names it: people first choose one of
-    `guesses`, and `why` explains what they then see. To the parts of `also` the same
-    was done, and all others work; the guess is judged once the shop has shut, or
-    (`shuts` is false) has sold on."""
+    """An action on a component, as `Shop.act` names it. The audience first chooses one
+    of `guesses`, and `why` explains the result. The same action is first applied to
+    the components in `also`. The guess `right` is marked only if the measured outcome
+    is `expect` (see `event`)."""
 
     do: str
     part: str
@@ -25,6 +25,12 @@ class Trial:
     shop: int = 0
     also: tuple[str, ...] = ()
     shuts: bool = True
+    expect: str = ""
+    """By default "repaired", or "unharmed" if `shuts` is false."""
+
+    def __post_init__(self) -> None:
+        default = "repaired" if self.shuts else "unharmed"
+        object.__setattr__(self, "expect", self.expect or default)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ understood; 4 its folder cannot be written.
 import argparse
 from pathlib import Path
 
-from chandlery.bench.errors import Exit, within
+from chandlery.bench.errors import BenchError, Exit, within
 
 PORT_MAX = 65_535
 
@@ -18,14 +18,28 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "How a candle shop grows: a story in the browser, told by servers that run."
     )
     parser.add_argument(
-        "--port", type=int, default=0, help="of the page (any free one)"
+        "--port", type=int, default=0, help="port of the story's page (any free one)"
+    )
+    parser.add_argument(
+        "--host",
+        default="",
+        metavar="ADDRESS",
+        help="let pupils buy from their own devices at this address of this machine "
+        "(0.0.0.0 for all); the story's page, which kills components, stays local",
+    )
+    parser.add_argument(
+        "--shop-port",
+        type=int,
+        default=0,
+        metavar="PORT",
+        help="port for the pupils' devices, with --host (any free one)",
     )
     parser.add_argument("--out", default="runs", help="folder for its files (runs)")
     parser.add_argument(
         "--record",
         type=Path,
         metavar="FILE",
-        help="write what happens as one web page, which plays it again without servers",
+        help="record the story as one web page that replays it without servers",
     )
     parser.set_defaults(run=run, extras="bench,central")
 
@@ -33,10 +47,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Tell it until Ctrl-C, or until its page was closed."""
     within("--port", arguments.port, 0, PORT_MAX)
+    within("--shop-port", arguments.shop_port, 0, PORT_MAX)
+    if arguments.shop_port and not arguments.host:
+        raise BenchError("--shop-port needs --host")
     from chandlery.bench.results.folder import folder_for
     from chandlery.bench.session import run_loop
     from chandlery.bench.story.server import tell
 
     folder = folder_for("story", None, Path(arguments.out))
-    run_loop(tell(folder, arguments.port, arguments.record))
+    classroom = arguments.host, arguments.shop_port
+    run_loop(tell(folder, arguments.port, arguments.record, *classroom))
     return Exit.OK

@@ -40,11 +40,13 @@ async def recording(
         raise StorageError(file, error) from None
     frames: list[orjson.Fragment] = []
     task = asyncio.create_task(_keep(story, frames))
+    story.failures.watch(task, "Recording")
     try:
         yield
     finally:
         task.cancel()
-        file.write_text(as_page(page, {"book": asdict(story.book), "frames": frames}))
+        text = as_page(page, {"book": asdict(story.book), "frames": frames})
+        file.write_text(text, encoding="utf-8")
 
 
 async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:

@@ -6,7 +6,7 @@ there: once the last page has been closed for a while, the story ends.
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -45,8 +45,10 @@ def page_files() -> dict[str, Traversable]:
 class PageServer:
     """The page of one story."""
 
-    def __init__(self, story: Story) -> None:
+    def __init__(self, story: Story, classroom: str = "") -> None:
+        """`classroom` is the URL at which pupils buy, if they can."""
         self._story = story
+        self._classroom = classroom
         self._files = page_files()
         self._pages = 0
         self._is_left = asyncio.Event()
@@ -76,7 +78,7 @@ class PageServer:
         return web.Response(text=text, content_type=kind, headers=HEADERS)
 
     async def _book(self, _: web.Request) -> web.Response:
-        return json_answer(asdict(self._story.book))
+        return json_answer({**asdict(self._story.book), "classroom": self._classroom})
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """The state, whenever it is renewed (server-sent events)."""
@@ -104,20 +106,22 @@ class PageServer:
             asked: Any = orjson.loads(await request.read())
             if "chapter" in asked:
                 await self._story.go(int(asked["chapter"]))
-            else:
-                shop, part = int(asked["shop"]), str(asked["part"])
-                await self._story.act(shop, part, str(asked["action"]))
+                return json_answer({})
+            shop, part = int(asked["shop"]), str(asked["part"])
+            event = await self._story.act(shop, part, str(asked["action"]))
         except (ValueError, LookupError, TypeError):
-            return json_answer({"error": "that is no action"}, 400)
+            return json_answer({"error": "that is not an action"}, 400)
         except BenchError as error:
             return json_answer({"error": str(error)}, 409)
-        return json_answer({})
+        return json_answer({"event": event})
 
 
 @asynccontextmanager
-async def serving(story: Story, port: int) -> AsyncIterator[tuple[PageServer, str]]:
+async def serving(
+    story: Story, port: int, classroom: str = ""
+) -> AsyncIterator[tuple[PageServer, str]]:
     """The server and its address."""
-    server = PageServer(story)
+    server = PageServer(story, classroom)
     # A browser keeps its stream open: nobody waits for it at the end.
     runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
     await runner.setup()
@@ -128,16 +132,26 @@ async def serving(story: Story, port: int) -> AsyncIterator[tuple[PageServer, st
         await runner.cleanup()
 
 
-async def tell(folder: Path, port: int, record: Path | None) -> None:
-    """Tell the story until its page was closed, and `record` it if that is wanted."""
-    terminal = Terminal()
-    # Nodes log what they hear, which tells the way of a purchase.
-    with event_logs():
-        async with (
-            telling(load_book(), folder, terminal) as story,
-            serving(story, port) as (server, address),
-            recording(story, record, page_files()),
-        ):
-            terminal.say(f"the story is at {address} (Ctrl-C ends it)")
-            await server.until_left()
-            terminal.say("its page was closed: the shops close too")
+async def tell(
+    folder: Path, port: int, record: Path | None, host: str = "", shop_port: int = 0
+) -> None:
+    """Tell the story until its page is closed, and `record` it if a file is given. With
+    `host`, pupils can buy at that address and `shop_port`."""
+    terminal, classroom = Terminal(), ""
+    async with AsyncExitStack() as stack:
+        # The nodes' event logs show the path of a purchase.
+        stack.enter_context(event_logs())
+        story = await stack.enter_async_context(telling(load_book(), folder, terminal))
+        if host:
+            from chandlery.bench.story.classroom import serving_classroom
+
+            proxy = serving_classroom(story.open_shops, host, shop_port)
+            classroom = await stack.enter_async_context(proxy)
+        page = serving(story, port, classroom)
+        server, address = await stack.enter_async_context(page)
+        await stack.enter_async_context(recording(story, record, page_files()))
+        terminal.say(f"the story is at {address} (Ctrl-C ends it)")
+        if classroom:
+            terminal.say(f"pupils buy at {classroom} (accept its certificate warning)")
+        await server.until_left()
+        terminal.say("its page was closed, so the shops are closing too")

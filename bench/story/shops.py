@@ -10,47 +10,52 @@ shows is what the run's folder holds.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
-from itertools import combinations, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.orders import check_orders
 from chandlery.bench.clients.interface import Progress
-from chandlery.bench.document import listed, plural
+from chandlery.bench.document import plural
 from chandlery.bench.errors import BenchError
-from chandlery.bench.lab.lesson_run import (
-    LIAR,
-    NAMES,
-    EquivocationFindings,
-    run_equivocation,
-)
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.picture import Observer, label_of
 from chandlery.bench.live.shoppers import Shoppers
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.folder import NS_PER_S, Record
 from chandlery.bench.session import SteadyLoad, SteadySession, steady_load
 from chandlery.bench.story.chapters import Chapter
+from chandlery.bench.story.event import Event
+from chandlery.bench.story.liar import Simulation
 from chandlery.bench.story.way import KEEPERS, Way, way_of
 from chandlery.bench.targets.launch import (
+    ACCOUNTS,
     Running,
     Storefront,
     copy_orders,
     open_storefront,
 )
 from chandlery.bench.targets.spec import parse_target
-from chandlery.shop_contract.jsonrpc import ShopError
+from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
 
 VISITS_PER_S = 4.0
-LOAD_S = 2_400.0  # of a chapter; then everybody has gone home
+LOAD_S = 365 * 86_400.0  # Visits are generated lazily, so a long load costs nothing.
 WAY_EVERY_S = 10.0  # or nobody could read it
 COMPARED = 3  # newest orders, of which the middle one has its way told
 CALM_S = 2.0  # after a death, before orders are counted
 BROKEN = {
     "kill": ("died", "the crash"),
-    "pause": ("froze", "that"),
+    "pause": ("froze", "the freeze"),
     "cut": ("was cut off", "the cut"),
 }
 DOUBLE = "double"  # somebody spends the same money twice, once at this part
@@ -58,26 +63,32 @@ ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 RECENT = 200  # operations, among which there is an order
 SIGNED = 50  # orders before a shop opens; the next ones when they are due
 SIGNING = "chandlery.bench.clients.chain"
-NEW = "This shop is new: it began without orders."
+NEW = "This shop is new, so it started without orders."
+ONE_ORDER = ("one-order", "Only one counts.")
 
 
 class Shop:
     """One running architecture with its shoppers."""
 
     def __init__(
-        self, session: SteadySession, observer: Observer, page: Storefront
+        self,
+        session: SteadySession,
+        observer: Observer,
+        page: Storefront,
+        failures: Failures | None = None,
     ) -> None:
+        self.descriptor = session.descriptor
+        self._failures = failures or Failures()
         self._session = session
         self._observer = observer
         self._shoppers = Shoppers(session.folder)
         self._page = page
         self._way: Way | None = None
         self._way_at_s = -WAY_EVERY_S
-        self._broken, self._before = "", ""  # what happened, and how it is called then
-        self._broken_s: float | None = None
-        self._acted_s: float | None = None  # until orders were counted afterwards
+        self._event: Event | None = None
+        self._events = 0
+        self._acted_s: float | None = None  # None once the orders are being counted.
         self._counting: asyncio.Task[None] | None = None
-        self._counted = ""
 
     async def move(self, target: Running) -> int:
         """Shut the shop and copy its orders and customers into a new one; returns how
@@ -98,37 +109,45 @@ class Shop:
         """Count no longer; the shop itself is stopped by who started it."""
         if self._counting is not None:
             self._counting.cancel()
-            await asyncio.gather(self._counting, return_exceptions=True)
+            await asyncio.wait({self._counting})
 
     async def state(self) -> dict[str, Any]:
-        """What a page shows of it now."""
-        self._session.show()
-        self._shoppers.read()
+        """What a page shows of it now. `said`, `outcome` and `counted` describe the
+        event numbered `event`; `said_now` describes the last few seconds."""
+        session, shoppers = self._session, self._shoppers
+        if session.failure is not None:
+            self._failures.report("Simulating the shoppers", session.failure)
+        session.show()
+        shoppers.read()
         picture = await self._observer.state()
-        picture["shoppers"] = self._shoppers.drawn(self._broken_s)
         leaders = [part["id"] for part in picture["parts"] if part.get("leads")]
         if (order := next(self._orders(), None)) is not None:
-            await self._follow(leaders[0] if leaders else None)
+            with self._failures.caught("Tracing an order"):
+                await self._follow(leaders[0] if leaders else None)
             self._count_if_due(order)
-        wait_s = self._shoppers.wait_s()
+        event, wait_s = self._event, shoppers.wait_s()
+        picture["shoppers"] = shoppers.drawn(event.began_s if event else None)
         return {
             "picture": picture,
-            "sold": self._shoppers.sold,
+            "sold": shoppers.sold,
             "wait_ms": wait_s and wait_s * 1000,
-            "said": f"{self._broken} {self._shoppers.told(self._broken_s)}".lstrip(),
+            "said_now": shoppers.told(),
+            "event": self._events,
+            "said": event.headline(shoppers) if event else shoppers.told(),
+            "outcome": event.outcome(shoppers) if event else "",
+            "counted": event.counted if event else "",
             "fate": self._fate(),
             "way": self._way and self._way.as_json(),
-            "counted": self._counted,
             "page": self._page.url + self._page.fragment,
         }
 
     def _fate(self) -> str:
-        """What came of the last death so far; empty until that can be known."""
-        if self._broken_s is None:
+        """Whether the shop is "shut" or "open" after the event; "" if not known yet."""
+        if self._event is None:
             return ""
         if self._shoppers.is_stuck:
             return "shut"
-        return "open" if self._shoppers.sells_since(self._broken_s) else ""
+        return "open" if self._shoppers.sells_since(self._event.began_s) else ""
 
     def _orders(self) -> Iterator[Record]:
         """The newest that were acknowledged, newest first."""
@@ -149,86 +168,113 @@ class Shop:
             self._way, self._way_at_s = found, self._session.now_s
 
     def _count_if_due(self, order: Record) -> None:
-        """Once it sells again after something was done to it."""
+        """Count the orders once the shop sells again after an action."""
         if self._acted_s is None or order.sent_ns / NS_PER_S < self._acted_s + CALM_S:
             return
         self._acted_s = None
-        self._find_out(self._count())
+        if self._event is not None:
+            self._find_out(self._count(self._event))
 
     def _find_out(self, work: Coroutine[Any, Any, None]) -> None:
-        """What is asked last is answered."""
+        """Run it in the background, instead of the previous one."""
         if self._counting is not None:
             self._counting.cancel()
         self._counting = asyncio.create_task(work)
+        self._failures.watch(self._counting, "Checking the orders")
 
-    async def _count(self) -> None:
-        """Read every order back, and look for those that were confirmed before."""
-        before_ns = (self._broken_s or 0.0) * NS_PER_S
+    async def _count(self, event: Event) -> None:
+        """Read every order back, and look for those confirmed before the event."""
+        before_ns = event.began_s * NS_PER_S
         told = [r for r in self._session.records if r.final_ns <= before_ns]
-        with suppress(BenchError, OSError):  # something died again
-            found = check_orders(told, (await self._session.audit()).orders)
-            self._counted = told_of_orders(
-                found.acknowledged, len(found.lost), self._before
-            )
+        found = check_orders(told, (await self._session.audit()).orders)
+        sentence = told_of_orders(found.acknowledged, len(found.lost), event.noun)
+        event.record_count(len(found.lost), sentence, self._shoppers)
 
-    async def _spend_twice(self, part: str) -> None:
-        """Tell which of the two orders counts."""
-        # With all that signs for customers: it takes a while to load.
+    async def _spend_twice(self, part: str, event: Event) -> None:
+        """Find out which of the two orders counts."""
+        # Imported here because the signing libraries load slowly.
         from chandlery.bench.story.double import spend_twice
 
-        begun_s = self._session.now_s
         try:
             found = await asyncio.to_thread(spend_twice, self._session.running, part)
         except (ShopError, TimeoutError) as error:
-            self._counted = f"That could not be tried: {error}"
+            event.counted = f"That could not be tried: {error}"
+            event.conclude("other", "")
             return
-        self._counted = told_of_two(found, len(self._session.descriptor.components))
-        if sum(map(bool, found.values())) == 1:
-            self._broken = "Two orders came with the same money; one counts."
-            self._broken_s = begun_s
+        nodes = len(self.descriptor.components)
+        event.counted = told_of_two(found, nodes)
+        is_one = sorted(found.values()) == [0, nodes]
+        event.conclude(*(ONE_ORDER if is_one else ("other", "")))
 
-    async def act(self, part: str, action: str) -> None:
-        """Break or mend a part, or have money spent twice. BenchError if there is none,
-        or it cannot be done."""
-        names = [each.name for each in self._session.descriptor.components]
-        is_chain = self._session.descriptor.world == "chain"
+    async def act(self, part: str, action: str) -> int:
+        """Break or repair a component, or spend money twice; returns the number of the
+        current event. BenchError if that is not possible."""
+        names = [each.name for each in self.descriptor.components]
+        is_chain = self.descriptor.world == "chain"
         is_known = action in ACTIONS or (action == DOUBLE and is_chain)
         if not is_known or part not in names:
             raise BenchError(f"there is no {part} that could be told to {action}")
-        if action == DOUBLE:
-            self._session.event(action, part, by="hand")
-            self._broken, self._counted = "", ""
-            self._broken_s = self._acted_s = None
-            self._find_out(self._spend_twice(part))
-            return
-        await self._observer.act(part, action)
+        if action != DOUBLE:
+            await self._observer.act(part, action)
         self._session.event(action, part, by="hand")
-        self._acted_s, self._counted = self._session.now_s, ""
-        if action in BROKEN:
-            label = label_of(part)
-            name = (
-                label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
-            )
-            happened, self._before = BROKEN[action]
-            self._broken, self._broken_s = f"{name} {happened}.", self._session.now_s
+        self._acted_s = self._session.now_s
+        if action == DOUBLE:
+            event = self._begin("Two orders use the same money.", "")
+            event.conclude("", "Which will count?")
+            self._acted_s = None
+            self._find_out(self._spend_twice(part, event))
+        elif action in BROKEN:
+            happened, noun = BROKEN[action]
+            self._begin(f"{_subject(part)} {happened}.", noun)
+        elif self._event is not None:
+            self._event.repair(self._shoppers)
+        return self._events
+
+    def _begin(self, happened: str, noun: str) -> Event:
+        """Start a new event. A count of the previous one must not be shown for it."""
+        if self._counting is not None:
+            self._counting.cancel()
+        self._event = Event(happened, noun, self._session.now_s)
+        self._events += 1
+        return self._event
+
+
+def _subject(part: str) -> str:
+    """A component's name at the start of a sentence."""
+    label = label_of(part)
+    return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
 
 
 @asynccontextmanager
-async def open_shop(load: SteadyLoad, progress: Progress) -> AsyncIterator[Shop]:
-    """Start it, and let shoppers come as soon as the doors are open; afterwards nothing
-    is left of it."""
+async def open_shop(
+    load: SteadyLoad, progress: Progress, failures: Failures | None = None
+) -> AsyncIterator[Shop]:
+    """Start a shop, whose shoppers come once its doors open, and stop it afterwards."""
     async with (
         steady_load(load, progress) as session,
         Observer(
-            session.descriptor.as_json(), split=session.split if load.faults else None
+            session.descriptor.as_json(),
+            split=session.split if load.faults else None,
+            failures=failures,
         ) as observer,
     ):
         page = await asyncio.to_thread(open_storefront, session.running)
-        shop = Shop(session, observer, page)
+        if session.descriptor.world == "chain":
+            await asyncio.to_thread(_offer_play_money, session.running)
+        shop = Shop(session, observer, page, failures)
         try:
             yield shop
         finally:
             await shop.close()
+
+
+def _offer_play_money(running: Running) -> None:
+    """Let visitors buy on the chain without the presenter's key."""
+    from chandlery.shop_contract.demo import fill_purse
+    from chandlery.shop_contract.keys import load_demo_accounts
+
+    *_, giver = load_demo_accounts(running.folder / ACCOUNTS)
+    fill_purse(JsonRpc(running.descriptor.endpoints[0].url), giver)
 
 
 class OpenChapter:
@@ -247,12 +293,12 @@ class OpenChapter:
         self._on_change = on_change
         self.chapter = chapter
         self.error = ""
+        self.failures = Failures()
         self._faults = ("split",) if cuts else ()
         self._folder = folder
         self._progress = progress
         self._shops: dict[str, Shop] = {}
-        self._told: list[str] = []
-        self._simulated: list[dict[str, Any]] = []
+        self._simulation = Simulation(folder, self.failures)
         self._is_ready, self._doors = asyncio.Event(), asyncio.Event()
         self._is_open = asyncio.Event()
         self._before: OpenChapter | None = None
@@ -266,6 +312,13 @@ class OpenChapter:
     def shops(self) -> list[Shop]:
         """Those that are ready, in the chapter's order."""
         return [self._shops[t] for t in self.chapter.targets if t in self._shops]
+
+    @property
+    def shown(self) -> Sequence[Shop | Simulation]:
+        """What the page draws: nothing until all shops are open."""
+        if not self._is_open.is_set() or self.error:
+            return ()
+        return self.shops if self.chapter.targets else (self._simulation,)
 
     async def open(self, before: "OpenChapter | None" = None) -> None:
         """Open all doors at the same moment, once every shop is ready, with the orders
@@ -284,12 +337,11 @@ class OpenChapter:
     async def state(self) -> dict[str, Any]:
         """What a page shows of it now; no shops until all are open."""
         is_open = self._is_open.is_set()
-        shops = [await shop.state() for shop in self.shops] if is_open else []
+        shops = [await shop.state() for shop in self.shown]
         return {
             "is_open": is_open,
             "error": self.error,
-            "shops": [*shops, *(self._simulated if is_open else [])],
-            "told": self._told,
+            "shops": shops,
             "kept": self._kept() if is_open else "",
         }
 
@@ -297,7 +349,7 @@ class OpenChapter:
         """Which orders came along."""
         if self._came:
             orders = plural(self._came, "order")
-            return f"The old shop's {orders} came along. {self.chapter.kept}"
+            return f"The old shop's {orders} were carried over. {self.chapter.kept}"
         return NEW if self.keeps_orders else self.chapter.kept
 
     async def close(self) -> None:
@@ -305,25 +357,16 @@ class OpenChapter:
         self._task.cancel()
         with suppress(asyncio.CancelledError):
             await self._task
+        await self._simulation.close()
 
     async def _run(self) -> None:
         try:
-            if not self.chapter.targets:
-                await self._simulate()
             async with asyncio.TaskGroup() as group:
                 for target in self.chapter.targets:
                     group.create_task(self._keep(target))
-        except* (BenchError, OSError) as errors:
-            self.error = f"This shop could not be started: {errors.exceptions[0]}"
-            self._is_ready.set()
-            self._is_open.set()
-
-    async def _simulate(self) -> None:
-        """What no real node does: the lab's lesson about a validator that lies."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        found = await asyncio.to_thread(run_equivocation, self._folder)
-        *self._told, said = told_of_a_liar(found)
-        self._simulated = [{"picture": picture_of_a_liar(), "said": said}]
+        except* Exception as errors:
+            self.error = "This shop is not running."
+            self.failures.report("Running the shop", errors)
         self._is_ready.set()
         await self._doors.wait()
         self._is_open.set()
@@ -337,10 +380,9 @@ class OpenChapter:
             self._is_ready.set()
             await self._doors.wait()
             if self._before is not None:
-                try:
+                # If this fails, the new shop opens without the old orders.
+                with self.failures.caught("Copying the orders"):
                     self._came = await self._before.shops[0].move(running)
-                except BenchError as error:  # this shop opens all the same
-                    self._progress(f"no orders came along: {error}")
 
     async def _keep(self, target: str) -> None:
         load = SteadyLoad(
@@ -352,7 +394,7 @@ class OpenChapter:
             signed=SIGNED,
             on_change=self._on_change,
         )
-        async with open_shop(load, self._progress) as shop:
+        async with open_shop(load, self._progress, self.failures) as shop:
             self._shops[target] = shop
             if len(self._shops) == len(self.chapter.targets):
                 self._is_ready.set()
@@ -379,48 +421,3 @@ def told_of_two(found: Mapping[str, int], nodes: int) -> str:
         for name, count in sorted(found.items(), key=lambda item: -item[1])
     ]
     return f"The order {', the one '.join(ends)}."
-
-
-def told_of_a_liar(found: EquivocationFindings) -> list[str]:
-    """What its double blocks came to, without a word that only experts know; last what
-    matters most."""
-    twice = len(found.double)
-    took = sum(found.heights[h].round == 0 for h in found.double if h in found.heights)
-    forked = sum(len(final.digests) > 1 for final in found.heights.values())
-    keepers = [name for name in found.evidence_by if name != LIAR]
-    ends = [
-        (took, "enough nodes signed the same one of the two. Only that one counts."),
-        (
-            twice - took,
-            "neither was signed by enough nodes. Then the next node had its turn, and "
-            "made an honest block.",
-        ),
-    ]
-    return [
-        f"{times(twice)}, {LIAR} showed two different blocks.",
-        *(f"{times(count)}, {end}" for count, end in ends if count),
-        f"{listed(keepers)} kept {LIAR}'s double signatures: a proof of the lie that "
-        "anybody can check.",
-        f"{plural(len(found.heights), 'block')} were written, and {forked or 'none'} "
-        "of them in two versions.",
-    ]
-
-
-def times(count: int) -> str:
-    """How often, in words."""
-    return {1: "Once", 2: "Twice"}.get(count, f"{count:,} times")
-
-
-def picture_of_a_liar() -> dict[str, Any]:
-    """The simulator's four nodes, as `picture.js` draws them."""
-    parts = [
-        {
-            "id": name,
-            "kind": "validator",
-            "label": f"{name}, the liar" if name == LIAR else name,
-            "state": "lies" if name == LIAR else "up",
-        }
-        for name in NAMES
-    ]
-    links = [{"from": a, "to": b, "per_s": None} for a, b in combinations(NAMES, 2)]
-    return {"parts": parts, "links": links}

@@ -17,6 +17,7 @@ from typing import Any
 
 from chandlery.bench.clients.interface import Progress
 from chandlery.bench.errors import BenchError
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.story.chapters import Book
 from chandlery.bench.story.shops import OpenChapter
 
@@ -31,6 +32,7 @@ class Story:
         self.book = book
         self.at = 0
         self.state: dict[str, Any] = {}
+        self.failures = Failures()
         self._folder = folder
         self._progress = progress
         self._running: dict[int, OpenChapter] = {}
@@ -40,6 +42,9 @@ class Story:
         self._acts: list[str] = []
         self._told = asyncio.Event()
         self._hurry = asyncio.Event()
+        # A state must not show the effect of an action that its `acts` does not list:
+        # a recording would rest on that state for ever.
+        self._acting = asyncio.Lock()
 
     async def go(self, number: int) -> None:
         """Show this chapter; BenchError if there is none."""
@@ -55,16 +60,28 @@ class Story:
             self._keeper = None
         self._close_all_but(home, self.book.after(home), self._keeper)
         self._turning = asyncio.create_task(self._turn(home))
+        self.failures.watch(self._turning, "Opening the chapter")
         self._hurry.set()
 
-    async def act(self, shop: int, part: str, action: str) -> None:
-        """Break or mend a part of a shop that is shown. BenchError."""
-        shops = self._running[self.book.home_of(self.at)].shops
-        if not 0 <= shop < len(shops):
-            raise BenchError("this shop is not open yet")
-        await shops[shop].act(part, action)
-        self._acts.append(f"{action} {shop} {part}")
-        self._hurry.set()
+    async def act(self, shop: int, part: str, action: str) -> int:
+        """Break or repair a component of a shop that is shown; returns the number of
+        that shop's current event. Raises BenchError."""
+        async with self._acting:
+            at, shops = self.at, self._running[self.book.home_of(self.at)].shown
+            if not 0 <= shop < len(shops):
+                raise BenchError("this shop is not open yet")
+            event = await shops[shop].act(part, action)
+            if at == self.at:
+                self._acts.append(f"{action} {shop} {part}")
+            await self._publish()
+        return event
+
+    def open_shops(self) -> dict[str, list[str]]:
+        """The endpoint URLs of the shops that are shown, by "central" or "chain"."""
+        chapter = self._running.get(self.book.home_of(self.at))
+        shops = chapter.shops if chapter is not None and chapter.shown else ()
+        descriptors = [shop.descriptor for shop in shops]
+        return {one.world: [e.url for e in one.endpoints] for one in descriptors}
 
     async def next_state(self) -> dict[str, Any]:
         """The state once it has been renewed."""
@@ -75,13 +92,23 @@ class Story:
         """Renew the state until cancelled."""
         while True:
             self._hurry.clear()
-            self.state = await self._look()
-            self._told.set()
-            self._told = asyncio.Event()
+            async with self._acting:
+                await self._publish()
             sells = all(shop.get("sold", 1) for shop in self.state.get("shops", ()))
             with suppress(TimeoutError):
                 async with asyncio.timeout(EVERY_S if sells else SOON_S):
                     await self._hurry.wait()
+
+    async def _publish(self) -> None:
+        """Renew the state. If that fails, publish the last one with the failure."""
+        state = self.state if self.state.get("at") == self.at else {"at": self.at}
+        with self.failures.caught("Updating the page"):
+            state = await self._look()
+        chapter = self._running.get(self.book.home_of(self.at))
+        failure = f"{self.failures.shown} {chapter.failures.shown if chapter else ''}"
+        self.state = {**state, "failure": failure.strip()}
+        self._told.set()
+        self._told = asyncio.Event()
 
     async def close(self) -> None:
         """Stop every process of every chapter."""
@@ -89,7 +116,8 @@ class Story:
             self._turning.cancel()
         for number in list(self._running):
             self._close(number)
-        await asyncio.gather(*self._closing, return_exceptions=True)
+        if self._closing:
+            await asyncio.wait(self._closing)
 
     async def _turn(self, number: int) -> None:
         """Open the doors when a chapter is seen, then prepare the next."""
@@ -119,6 +147,7 @@ class Story:
 
     def _close(self, number: int) -> None:
         task = asyncio.create_task(self._running.pop(number).close())
+        self.failures.watch(task, "Stopping a shop")
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
@@ -140,9 +169,10 @@ async def telling(book: Book, folder: Path, progress: Progress) -> AsyncIterator
     story = Story(book, folder, progress)
     await story.go(0)
     task = asyncio.create_task(story.keep_telling())
+    story.failures.watch(task, "Telling the story")
     try:
         yield story
     finally:
         task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await asyncio.wait({task})
         await story.close()

@@ -1,4 +1,4 @@
-"""The way of one real purchase through the parts, with the time that each part took.
+"""The path of one real purchase through the components, with the time that each took.
 
 Servers write a line for each request, with the time until the order was on disk.
 Nodes log what their consensus heard (`log.events`). The purchase is found in these by
@@ -98,18 +98,18 @@ def steps_on_servers(
     keeper = primary or next(n for n, role in roles.items() if role in KEEPERS)
     through = " and ".join(f"the {role}" for role in doors)
     copies = sum(role == "database" for role in roles.values()) > 1
-    disk = "writes the order to its disk" + (", and a copy does too" if copies else "")
+    disk = "writes the order to its disk" + (", and so does a copy" if copies else "")
     return [
         Step(
-            "The way there and back",
-            f"leads through {through}"
+            "The round trip",
+            f"passes through {through}"
             if doors
-            else "is short: all on one machine here",
+            else "is short, because it all runs on one machine",
             max(0.0, total_ms - line["ms"]),
         ),
         Step(
             label_of(str(line["server"])),
-            "knows the shopper, and checks price and stock",
+            "recognizes the shopper and checks price and stock",
             line["ms"] - line["database_ms"],
         ),
         Step(
@@ -141,12 +141,12 @@ def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
         steps += [
             Step(
                 label_of(last.peer or ""),
-                "has its turn, and proposes a block with the order",
+                "takes its turn and proposes a block",
                 max(0.0, proposed_s - accepted_s) * 1000,
             ),
             Step(
                 "The nodes",
-                "check the block, and sign it: three of four are enough",
+                "check and sign it; three of four are enough",
                 max(0.0, final_s - max(proposed_s, accepted_s)) * 1000,
             ),
         ]
@@ -156,7 +156,7 @@ def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
     told_s = record.final_ns / NS_PER_S - max(final_s, accepted_s)
     return [
         *steps,
-        Step("The shopper", "hears that it is final", max(0.0, told_s) * 1000),
+        Step("The shopper", "hears that the order is final", max(0.0, told_s) * 1000),
     ]
 
 
@@ -171,12 +171,17 @@ def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
         if part.role not in SERVERS or not path.is_file():
             continue
         with path.open("rb") as file:
-            file.seek(max(0, path.stat().st_size - NEWEST_BYTES))
+            if file.seek(max(0, path.stat().st_size - NEWEST_BYTES)):
+                file.readline()  # The tail may begin inside a line.
             for line in file:
-                if b'"database_ms"' in line and line.endswith(b"}\n"):
+                if b'"database_ms"' not in line:
+                    continue
+                try:
                     found = orjson.loads(line[line.index(b"{") :])
-                    if found["status"] == 201:
-                        yield found
+                except ValueError:
+                    continue  # Still being written, or cut short by a kill.
+                if found["status"] == 201:
+                    yield found
 
 
 def _heard(folder: Path, descriptor: Descriptor, zero_s: float) -> list[LogEntry]:

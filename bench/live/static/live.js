@@ -1,12 +1,14 @@
-// Asks for the run's state twice a second, and shows each target: its picture, and what
-// was sold in every second of the last minute, all on one scale.
+// Polls the run's state twice per second, and shows each target: its picture, and its sales in
+// every second of the last minute, all on one scale.
 
 import { drawPicture, drawTools } from "./picture.js";
 
 const PERIOD_MS = 500;
-const SHOWN = 60; // seconds
+const SHOWN = 60; // Seconds.
 const SPACE = "http://www.w3.org/2000/svg";
 const SPOILED = "Broken by hand: this trial does not count as a measurement.";
+const ENDED = "The run has ended; this is its last state.";
+const failure = document.getElementById("failure");
 const main = document.getElementById("targets");
 const said = document.getElementById("said");
 const sections = new Map();
@@ -27,17 +29,18 @@ function time(ms) {
   return ms < 1_000 ? `${Math.round(ms)} ms` : `${(ms / 1_000).toFixed(1)} s`;
 }
 
+// Sends an action, and shows why it failed if it did.
 async function post(body) {
   const headers = { "Content-Type": "application/json" };
-  const response = await fetch("act", { method: "POST", headers, body: JSON.stringify(body) });
-  return response.json();
+  const response = await fetch("act", { method: "POST", headers, body: JSON.stringify(body) }).catch(() => null);
+  const { error = "" } = (await response?.json()) ?? { error: ENDED };
+  write(said, error);
 }
 
 function makeSection(name) {
   const section = add(main, "section");
   const act = async (part, action) => {
-    const { error } = await post({ target: name, part, action });
-    write(said, error ?? "");
+    await post({ target: name, part, action });
     await refresh();
   };
   const picture = drawPicture(add(section, "div"), { act, tools });
@@ -51,7 +54,7 @@ function makeSection(name) {
   return { section, picture, chart, words, hand: add(section, "p", "hand"), act };
 }
 
-// Only a run in several places has a map.
+// Only a run with several sites has a map.
 async function showPlaces(shown, { places, picture }) {
   if (!places.length) return;
   shown.map ??= import("./map.js").then(({ drawMap }) => {
@@ -62,8 +65,8 @@ async function showPlaces(shown, { places, picture }) {
   (await shown.map).show(places, picture.parts);
 }
 
-// A bar for each second: candles sold, and above them who gave up. A line marks a part that
-// was broken or mended.
+// One bar per second shows candles sold and, above them, shoppers who gave up. A dashed line
+// marks a component that was broken or repaired.
 function drawSeconds(chart, { orders, unserved, changes, second }, top) {
   chart.setAttribute("viewBox", `0 0 ${SHOWN} ${top}`);
   const shape = (tag, name, attributes) => {
@@ -95,12 +98,12 @@ function show(target, top) {
   drawSeconds(chart, target, top);
   const wait = target.wait_ms === null ? "" : `, each after ${time(target.wait_ms)}`;
   write(words[0], `${target.sold.toLocaleString("en")} candles sold${wait}`);
-  write(words[1], target.missing ?? `the last minute, up to ${top} a second`);
+  write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 
-// Only an arena lets its visitors choose how many shoppers come.
-const slider = document.getElementById("visits");
+// Only the arena lets viewers choose the arrival rate.
+const slider = /** @type {HTMLInputElement} */ (document.getElementById("visits"));
 slider.addEventListener("input", () => shown(slider.value));
 slider.addEventListener("change", () => post({ rate: Number(slider.value) }));
 
@@ -109,9 +112,13 @@ function shown(value) {
 }
 
 async function refresh() {
-  const state = await (await fetch("state.json")).json();
+  const response = await fetch("state.json").catch(() => null);
+  if (!response) return null;
+  const state = await response.json();
+  write(failure, state.error ?? state.targets.map((target) => target.failure).join(" ").trim());
+  if (state.error) return state;
   isArena = Boolean(state.rate);
-  // Where something is measured, a click that was not meant must not spoil it.
+  // During a measurement, an accidental click must not spoil the trial.
   tools ??= drawTools(document.getElementById("tools"), { first: isArena ? "kill" : "" });
   document.getElementById("rate").hidden = !isArena;
   if (isArena && document.activeElement !== slider) {
@@ -126,15 +133,19 @@ async function refresh() {
 }
 
 async function follow() {
-  try {
-    if (!document.hidden) {
-      const { is_over } = await refresh();
-      if (is_over) write(said, "All is measured: the report lies in the run's folder.");
-    }
-    setTimeout(follow, PERIOD_MS);
-  } catch {
-    write(said, "The run has ended; what you see is its last state.");
-  }
+  const next = setTimeout.bind(null, follow, PERIOD_MS);
+  if (document.hidden) return next();
+  const state = await refresh().catch((error) => {
+    reportError(error);
+    return {};
+  });
+  if (!state) return write(said, ENDED);
+  if (state.is_over) write(said, "The measurement is finished. The report is in the run's folder.");
+  next();
 }
+
+// Shows a programming error on the page; the console has its details.
+for (const type of ["error", "unhandledrejection"])
+  addEventListener(type, () => write(said, "Something went wrong on this page. Reload it to continue."));
 
 follow();

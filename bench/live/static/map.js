@@ -1,29 +1,29 @@
-// Draws the places in which a shop stands, as they lie on the globe: who is where, what
-// people wait there for an order, and what is cut off. Parts look as in picture.js.
+// Draws a shop's sites on a world map: the components at each site, the order latency there, and
+// which sites are cut off. Components look as in picture.js.
 //
 //   import { drawMap } from "./map.js";
 //   const map = drawMap(element, { act: (place, action) => ..., tools });
-//   map.show(places, parts);                   // as often as there is news
+//   map.show(places, parts);                   // On every update.
 //
 // places: [{
-//   name: "tokyo",                             // `act` is told this
-//   at: [139.7, 35.7],                         // longitude, latitude; null: on no map
+//   name: "tokyo",                             // passed to `act`
+//   at: [139.7, 35.7],                         // longitude, latitude; null if unknown
 //   holds: [{ id: "db2", kind: "database", label: "Database 2", state: "up" }],
-//   said: "320 ms",                            // what an order waits there
-//   late: false,                               // somebody has waited for long
+//   said: "320 ms",                            // the order latency there
+//   late: false,                               // a shopper has been waiting for long
 //   fault: null,                               // or what is broken: "partition", "kill", ...
 // }]
-// parts: those of picture.js: how each is at this moment
+// parts: as in picture.js, with their current states
 //
-// A click, or Enter, asks `act` to "cut" a place off or to "join" it again, unless the tool
-// in hand does nothing. Without `act` it is a picture.
+// A click, or Enter, calls `act` with "cut" or "join", unless the selected tool does
+// nothing. Without `act` the map is not interactive.
 
 import { CROWN, PERSON, SHAPES, addStyle, html, set, svg, write } from "./picture.js";
 
-const TALLER = 1.25; // a degree to the north than one to the east, as between 30 and 45° N
-const AROUND = [16, 12]; // degrees beyond the outermost places, to the sides and up
-const LEAST = [70, 45]; // degrees: the outlines are coarse
-const GAP = 5; // pixels between what is written
+const TALLER = 1.25; // The length of a degree north relative to one east, as between 30 and 45° N.
+const AROUND = [16, 12]; // The margin around the outermost sites in degrees: horizontal, vertical.
+const LEAST = [70, 45]; // The smallest extent in degrees, because the outlines are coarse.
+const GAP = 5; // Pixels between labels.
 const ROUNDS = 80;
 const WORDS = {
   partition: "cut off",
@@ -96,7 +96,7 @@ const LAND = `M-136 -108l6-1-8-2-11 5 7-2 3 3zM346 -82l2-1-2-5-7-5-6 1zM349 -72l
 const sheet = new CSSStyleSheet();
 sheet.replaceSync(STYLE);
 
-// Moves boxes that cover each other apart, no further than they must, and none out of sight.
+// Moves overlapping boxes apart as little as possible, and keeps them in view.
 function untangle(boxes, size) {
   for (let round = 0; round < ROUNDS; round++) {
     boxes.forEach((one, at) => {
@@ -120,7 +120,9 @@ function untangle(boxes, size) {
 
 class WorldMap {
   constructor(element, { act = null, tools = { value: "cut" } }) {
-    Object.assign(this, { act, tools, labels: new Map() });
+    this.act = act;
+    this.tools = tools;
+    this.labels = new Map();
     this.land = svg("path", { class: "land", d: LAND });
     this.lines = svg("path", { class: "lines" });
     this.pins = svg("path", { class: "pins" });
@@ -142,7 +144,7 @@ class WorldMap {
       showPlace(this.labels.get(place.name), place, now);
     }
     const click = this.tools.value ? " A click cuts a place off, or brings it back." : "";
-    write(this.about, `What an order waits in each place.${click}`);
+    write(this.about, `How long an order takes in each place.${click}`);
     if (isNew) this.arrange();
   }
 
@@ -162,7 +164,7 @@ class WorldMap {
     return { element, at };
   }
 
-  // Everybody where they are on the globe, as large as there is room, each label below its pin.
+  // Scales the map to the available space, and puts each label below its pin.
   arrange() {
     const size = [this.ground.clientWidth, this.ground.clientHeight];
     if (!size[0]) return;

@@ -1,53 +1,53 @@
-// Draws one architecture as it is at this moment: who is there, what flows between them,
-// who is busy, leads, is dead or behind. No dependencies; the picture and its styles are
-// this one file of 24 kB, and a page needs no more than `default-src 'self'`.
+// Draws an architecture's current state: its components, the traffic between them, and which
+// are busy, leading, down or behind. This one file has no dependencies and includes its styles,
+// so a page needs no more than `default-src 'self'`.
 //
 //   import { drawPicture, drawTools } from "./picture.js";
 //   const tools = drawTools(document.getElementById("tools"));
 //   const picture = drawPicture(element, { act: (part, action) => ..., tools });
-//   picture.show(state);                       // as often as there is news
+//   picture.show(state);                       // On every update.
 //
-// The element has its size from the page; the picture fills it, and follows it.
+// The page sets the element's size. The picture fills it, and follows when it is resized.
 //
 // state: {
 //   title: "A replicated database",            // optional
 //   said: "Nobody could buy for 20 s.",        // optional: one large sentence
 //   alarm: false,                              // optional: it is bad news
 //   parts: [{
-//     id: "db1",                               // `act` is told this
+//     id: "db1",                               // passed to `act`
 //     kind: "people" | "dns" | "balancer" | "server" | "cache" | "database" | "edge" |
 //           "validator",
 //     label: "Database 1",
 //     state: "up" | "down" | "frozen" | "cut" | "starting" | "behind" | "lies",
-//     leads: false,                            // the primary (a crown); who made the
-//                                              // newest block (a pen)
+//     leads: false,                            // the primary (a crown), or the newest
+//                                              // block's proposer (a pen)
 //     big: false,                              // a bigger computer
-//     busy: 0.2,                               // cores that it uses, at most 1
-//     can: ["kill", "pause", "cut"],           // what `act` may be asked; none: a picture
+//     busy: 0.2,                               // CPU cores in use, at most 1
+//     can: ["kill", "pause", "cut"],           // the actions that `act` accepts
 //   }],
 //   links: [{ from: "balancer", to: "app1", per_s: 31.5, cut: false }],  // or per_s: null
-//   shoppers: { bought: 84, waiting: 2, left: 3, earlier: 1 },  // optional; `earlier` of
-//                                              // those who left are not meant by `said`
+//   shoppers: { bought: 84, waiting: 2, left: 3, earlier: 1 },  // optional; `earlier`
+//                                              // counts those who left before the event
 // }
 //
 // Options, all optional:
-//   act(part, action)  a part was clicked, or chosen by keyboard. With a tool in hand the
-//                      action is that tool's ("kill", "pause" or "cut"), and for a part
-//                      that is not well its remedy: "restart", "resume" or "join". On the
-//                      focused part Enter does the same, and K, F, C and S by name.
-//   tools              what `drawTools` returned: which tool is in hand
-//   isStill            nothing moves: for documents
+//   act(part, action)  Called when a component is clicked or chosen by keyboard. The action is
+//                      the selected tool's ("kill", "pause" or "cut"), or for a broken component
+//                      its remedy ("restart", "resume" or "join"). On a focused component,
+//                      Enter does the same; K, F, C and S kill, freeze, cut and start it.
+//   tools              The result of `drawTools`, which holds the selected tool.
+//   isStill            Turns off the animation, for reports.
 //
-// All pictures of a page share one scale: a dot is as many messages in each of them. The
-// page tells the colour behind the picture as `--ground`, and may style `h2` and `.said`.
+// All pictures on a page share one scale of messages per dot. The page sets the background
+// colour as `--ground`, and may style `h2` and `.said`.
 
-const CROSSES_S = 12; // a dot, the whole width: equally lively in a small picture
-const FRAME_MS = 125; // until then a dot has moved by its own width
-const DOTS_MAX = 260; // of all pictures together
+const CROSSES_S = 12; // The time in which a dot crosses the whole picture, whatever its size.
+const FRAME_MS = 125; // In one frame a dot moves by about its own width.
+const DOTS_MAX = 260; // In all pictures together.
 const SCALES = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 5_000, 20_000, 100_000];
-const NARROW = 520; // pixels: a phone, on which each row of parts is so high
+const NARROW = 520; // Pixels. Below this width, each row of components is ROW_HIGH pixels high.
 const ROW_HIGH = 88;
-const PERSON_WIDE = 17 / 48; // of a part
+const PERSON_WIDE = 17 / 48; // As a share of a component's width.
 const KEYS = { k: "kill", f: "pause", c: "cut", s: "" };
 const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
 const WORDS = {
@@ -60,10 +60,10 @@ const WORDS = {
   lies: "lies",
 };
 const TOOLS = { "": "does nothing", kill: "kills", pause: "freezes", cut: "cuts off" };
-// From above; the second kind stands in the middle of the first.
+// The rows, from the top. A row's second kind is placed in the middle of its first.
 const LEVELS = [["dns", "people"], ["edge"], ["balancer"], ["server", "cache"], ["database"]];
 
-// Parts and marks, in a square of 48: `b` is a body, lit while it works, `l` lines on it.
+// Icons in a 48-unit square: `b` is the body, lit while it works, and `l` the lines on it.
 const SHAPES = {
   dns: { b: "M22 5h4v5h14l5 5-5 5H26v22h-4V20H8V10h14z" },
   balancer: { b: "M24 4 45 24 24 44 3 24z", l: "M24 13v9l-9 8M24 22l9 8M24 22v12" },
@@ -156,10 +156,10 @@ const SPACE = "http://www.w3.org/2000/svg";
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
 const pictures = new Set();
 let timer = 0;
-let scale = 1; // messages that a dot stands for, in all of them
+let scale = 1; // Messages per dot, in all pictures.
 
 function addStyle() {
-  if (document.adoptedStyleSheets.some((sheet) => sheet.isPicture)) return;
+  if (document.adoptedStyleSheets.some((sheet) => "isPicture" in sheet)) return;
   const sheet = Object.assign(new CSSStyleSheet(), { isPicture: true });
   sheet.replaceSync(STYLE);
   document.adoptedStyleSheets.push(sheet);
@@ -179,7 +179,7 @@ function html(tag, name = "", ...children) {
   return element;
 }
 
-// Only what has changed is touched: a click or the focus never loses its part.
+// Only what has changed is written, so that a click or the focus is never lost.
 function set(element, name, value) {
   if (element.getAttribute(name) !== String(value)) element.setAttribute(name, value);
 }
@@ -188,8 +188,8 @@ function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-// What a click does, as a row of choices; `first` is in hand at the beginning. With "" a
-// click does nothing, for pages where one may spoil something.
+// Draws the choice of what a click does, with `first` selected. With "" a click does nothing, which
+// suits pages where it could spoil a measurement.
 export function drawTools(element, { first = "kill" } = {}) {
   addStyle();
   const box = html("fieldset", "picture-tools", html("legend", "", "A click"));
@@ -204,8 +204,8 @@ export function drawTools(element, { first = "kill" } = {}) {
   return tools;
 }
 
-// Where everybody stands, as shares of the stage: people above, data below. Validators are
-// equals, and stand in a ring.
+// The position of each component, as fractions of the stage: shoppers at the top, data at the
+// bottom, and validators in a ring.
 function arrange(parts) {
   const places = new Map();
   const ring = parts.filter(({ kind }) => kind === "validator");
@@ -231,7 +231,7 @@ function arrange(parts) {
   return { places, rows, columns };
 }
 
-// A line between two parts, and the dots that are under way on it.
+// A link between two components, and the dots that travel along it.
 class Wire {
   constructor() {
     this.line = svg("path");
@@ -239,7 +239,7 @@ class Wire {
     this.due = Math.random();
   }
 
-  // It bends around whoever stands between its ends. Nothing is under way to who is dead.
+  // The line bends around components between its ends. No dots travel to a dead component.
   show(link, [from, to], wide, bend) {
     this.rate = link.cut ? 0 : (link.per_s ?? 0);
     if (link.cut || link.isDead) this.dots = [];
@@ -251,7 +251,7 @@ class Wire {
     set(this.line, "class", link.cut ? "wire cut" : link.isUncounted ? "wire uncounted" : "wire");
   }
 
-  // As many dots as there are after a while at this rate.
+  // Places as many dots as there would be in the steady state.
   fill() {
     const count = Math.round((this.rate / scale) * (this.length / this.speed));
     this.dots = Array.from({ length: count }, (_, at) => ((at + 0.5) * this.length) / count);
@@ -275,8 +275,8 @@ class Wire {
   }
 }
 
-// A dot stands for as few messages as can still be told apart; not for fewer again before
-// there is ample room.
+// Chooses the finest scale at which dots stay distinct, with hysteresis so that it does not
+// flicker.
 function rescale() {
   let dots = 0;
   for (const { wires } of pictures)
@@ -294,12 +294,18 @@ function tick() {
     if (!picture.stage.isConnected) pictures.delete(picture);
     else if (!picture.rests) picture.move(FRAME_MS / 1_000);
   }
-  if (!pictures.size) timer = clearInterval(timer);
+  if (pictures.size) return;
+  clearInterval(timer);
+  timer = 0;
 }
 
 class Picture {
   constructor(element, { act = null, tools = { value: "kill" }, isStill = false }) {
-    Object.assign(this, { element, act, tools, isStill, parts: new Map(), wires: new Map() });
+    this.act = act;
+    this.tools = tools;
+    this.isStill = isStill;
+    this.parts = new Map();
+    this.wires = new Map();
     this.title = html("h2");
     this.said = html("p", "said");
     this.spoken = html("p", "spoken");
@@ -312,7 +318,7 @@ class Picture {
     element.classList.add("picture");
     element.replaceChildren(this.title, this.said, this.spoken, this.stage, this.scale);
     new ResizeObserver(() => {
-      if (!this.stage.clientWidth) pictures.delete(this); // its page has removed it
+      if (!this.stage.clientWidth) pictures.delete(this); // The page has removed it.
       else if (this.state) this.show(this.state);
     }).observe(this.stage);
   }
@@ -328,15 +334,16 @@ class Picture {
     this.said.hidden = state.said === undefined;
     write(this.said, state.said ?? "");
     set(this.said, "class", state.alarm ? "said alarm" : "said");
-    // Read aloud when something else happens, not whenever a second has passed.
+    // Screen readers announce a new event, but not every change of its numbers.
     const gist = (text) => text.replace(/\d+/g, "");
     if (gist(this.spoken.textContent) !== gist(state.said ?? "")) write(this.spoken, state.said ?? "");
     const { places, rows, columns } = arrange(state.parts);
     const isNarrow = this.stage.clientWidth < NARROW && !this.isStill;
     this.stage.style.minHeight = isNarrow ? `${rows * ROW_HIGH}px` : "";
+    /** @type {[number, number]} */
     const size = [this.stage.clientWidth, this.stage.clientHeight];
     const icon = Math.max(32, Math.min(120, (size[1] / rows) * 0.58, (size[0] / columns) * 0.5));
-    // In a narrow picture a name may take two lines.
+    // In a narrow picture, a label may take two lines.
     const lines = state.parts.flatMap(({ label }) => (isNarrow ? label.split(" ") : label));
     const longest = Math.max(8, ...lines.map(({ length }) => length));
     const least = isNarrow ? 13 : 11;
@@ -429,7 +436,7 @@ class Picture {
     if (this.tools.value && can.includes(action)) this.act(id, action);
   }
 
-  // A moment of the flow, for documents and for those who ask for less motion.
+  // A still frame, for reports and for users who prefer reduced motion.
   rest() {
     for (const wire of this.wires.values()) wire.fill();
     this.draw();
@@ -442,7 +449,7 @@ class Picture {
     this.isEmpty = isEmpty;
   }
 
-  // The canvas, as large as the stage. What moves needs no more points than a plain screen has.
+  // Sizes the canvas to the stage. An animation does not need high pixel density.
   fit(size) {
     const density = this.rests ? window.devicePixelRatio || 1 : 1;
     const [width, height] = size.map((length) => Math.round(length * density));
@@ -477,7 +484,7 @@ function showPart(element, part) {
   set(mark.lastElementChild, "d", MARKS[part.state] ?? "");
 }
 
-// Everybody who waits is there; while nobody does, a few who look at candles.
+// Draws one person per waiting shopper, and at least three.
 function showPeople(element, shoppers, room) {
   const [icon, label] = element.children;
   const { bought = 0, waiting = 0, left = 0, earlier = 0 } = shoppers ?? {};
@@ -503,5 +510,5 @@ export function drawPicture(element, options = {}) {
   return { show: (state) => picture.show(state) };
 }
 
-// For map.js, which draws the same parts.
+// For map.js, which draws the same components.
 export { CROWN, PERSON, SHAPES, addStyle, html, set, svg, write };

@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.arena import Door
+from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.server import Rate, make_app
 from chandlery.bench.results.folder import (
     HISTORY,
@@ -102,6 +103,19 @@ async def break_by_hand(
     assert any(gate.name == "parts touched by hand" for gate in trial.gates)
     for wrong in ({**click, "part": "x"}, {**click, "action": "erase"}):
         assert (await client.post("/act", json=wrong)).status == 409
+
+
+async def test_failed_background_work_is_logged_and_shown(
+    client: TestClient[Any, Any], run: RunFolder, caplog: pytest.LogCaptureFixture
+) -> None:
+    trial = run.trial("single", 2)
+    Failures(trial).report("Cutting off a site", OSError("no relay"))
+    assert "no relay" in (await state_of(client, "single"))["failure"]
+    (trial / HISTORY).write_bytes(b"{}\n")
+    answer = await client.get("/state.json")
+    assert answer.status == 500
+    assert "sent_ns" in (await answer.json())["error"]
+    assert "KeyError" in caplog.text
 
 
 async def test_no_other_page_may_touch_the_run(client: TestClient[Any, Any]) -> None:

@@ -114,7 +114,7 @@ def test_nobody_is_called_served_while_somebody_waits(tmp_path: Path) -> None:
     write_json(tmp_path / NOW, now)
     shoppers.read()
     assert shoppers.told() == shoppers.told(15.0)
-    assert mentions(shoppers.told(), "waits")
+    assert mentions(shoppers.told(), "waiting")
 
 
 def test_figures_are_those_of_the_records(tmp_path: Path) -> None:

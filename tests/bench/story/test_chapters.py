@@ -2,22 +2,26 @@
 
 import pytest
 
+from chandlery.bench.lab.lesson_run import LIAR
 from chandlery.bench.story.chapters import Chapter, load_book
+from chandlery.bench.story.event import EXPECTED
 from chandlery.bench.targets.spec import components_of, parse_target
 
 BOOK = load_book()
 CHAPTERS = BOOK.chapter
-ACTIONS = {"kill", "cut", "double"}
+ACTIONS = {"kill", "cut", "double", "lie"}
 
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
 def test_what_a_chapter_asks_for_can_be_done(chapter: Chapter) -> None:
     home = CHAPTERS[BOOK.home_of(CHAPTERS.index(chapter))]
     parts = [components_of(parse_target(target)) for target in home.targets]
+    parts = parts or [[LIAR]]
     for trial in chapter.trial:
         assert {trial.part, *trial.also} <= {*parts[trial.shop]}
         assert trial.right < len(trial.guesses)
         assert trial.action in ACTIONS
+        assert trial.expect in EXPECTED
 
 
 def test_every_chapter_on_the_way_but_the_last_leads_to_the_next() -> None:

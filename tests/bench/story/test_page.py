@@ -2,6 +2,7 @@
 shoppers then met, and leads past what is beside the way."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ TRIAL = Trial(
 SHOP = Chapter(
     *("shop", "One server", ("A shop.",), ("synthetic",)),
     next="More people come.",
-    trial=(TRIAL,),
+    trial=(TRIAL, replace(TRIAL, right=0, expect="unharmed")),
 )
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
@@ -42,9 +43,24 @@ def kill_and_guess(page: Guest) -> None:
     page.click("#kill")
     page.until(lambda: page.text("#kill") == TRIAL.do, "the question can be put")
     page.click("#kill")
+    page.wait_for("#kill[data-step='repair']")
     page.click("#next")
-    assert page.text(".guesses label.right") == TRIAL.guesses[TRIAL.right]
+    page.wait_for(".why[data-verdict='repair']")
     assert "can buy" in page.text(".said")
+    assert page.find("label.right") is None, "the orders have not been counted yet"
+    page.click("#kill[data-step='repair']")
+    assert page.text(".guesses label.right") == TRIAL.guesses[TRIAL.right]
+    assert mentions(page.text(".counted"), "still there")
+
+    page.click("#next")
+    assert "died" not in page.text(".said"), "the event belongs to the previous scene"
+    assert not page.text(".counted")
+    page.click(".guesses input")
+    page.click("#kill[data-step='act']")
+    page.wait_for("#kill[data-step='repair']")
+    page.click("#next")
+    page.wait_for(".why[data-verdict='different']")
+    assert page.find("label.right") is None, "the shop closed, against the prediction"
 
     page.click("#next")
     assert page.text(".answer") == CLOSER.title

@@ -5,18 +5,20 @@ import base64
 import gzip
 import json
 import re
+import time
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
-from chandlery.bench.story.chapters import Book, Chapter, Trial
+from chandlery.bench.story.chapters import Book, Chapter, Trial, load_book
+from chandlery.bench.story.classroom import serving_classroom
 from chandlery.bench.story.recording import recording
 from chandlery.bench.story.server import page_files, serving
 from chandlery.bench.story.shops import NEW, told_of_orders, told_of_two
 from chandlery.bench.story.story import Story, telling
-from tests.browser import other_processes
+from tests.browser import Chromium, Guest, other_processes
 from tests.common.wording import figures_in, mentions
 
 BOOK = Book(
@@ -80,6 +82,10 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
         told = await until(story, lambda s: s["shops"][0]["counted"])
         assert part(told) == "up"
         assert told["shops"][0]["counted"] == told_of_orders(sold, 0, "the crash")
+        assert told["shops"][0]["outcome"] == "repaired"
+        await story.act(0, "server", "kill")
+        shop = story.state["shops"][0]
+        assert (shop["event"], shop["outcome"], shop["counted"]) == (2, "", "")
 
 
 async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_clock(
@@ -220,10 +226,124 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
         assert "missing" not in counted["counted"]
 
         await story.act(0, "node1", "double")
-        told = await until(
-            story, lambda s: mentions(s["shops"][0]["said"], "same money")
-        )
+        told = await until(story, lambda s: s["shops"][0]["outcome"] == "one-order")
         assert told["shops"][0]["counted"] in {
             told_of_two({"node1": 4, "node3": 0}, 4),
             told_of_two({"node1": 0, "node3": 4}, 4),
         }
+
+
+@pytest.mark.parametrize("failing", ["way_of", "Shoppers.read", "Shop._count"])
+async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    failing: str,
+) -> None:
+    def fail(*_: object) -> None:
+        raise ValueError("half a line")
+
+    async def fail_later(*_: object) -> None:
+        fail()
+
+    async with telling(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
+        await until(story, sells)
+        with monkeypatch.context() as patch:
+            is_task = failing == "Shop._count"
+            name = f"chandlery.bench.story.shops.{failing}"
+            patch.setattr(name, fail_later if is_task else fail)
+            if is_task:
+                await story.act(0, "server", "pause")
+                await story.act(0, "server", "resume")
+            failed = await until(story, lambda state: "half a line" in state["failure"])
+        sold = failed["shops"][0]["sold"]
+        await until(story, lambda state: state["shops"][0]["sold"] > sold)
+    assert caplog.text.count("ValueError: half a line") == 1
+
+
+async def test_the_liar_is_caught_once_it_is_made_to_lie(tmp_path: Path) -> None:
+    def states(state: dict[str, Any]) -> list[str]:
+        return [part["state"] for part in state["shops"][0]["picture"]["parts"]]
+
+    [chapter] = [one for one in load_book().chapter if not one.targets and one.next]
+    [trial] = chapter.trial
+    async with telling(Book((chapter,), "?", ()), tmp_path, print) as story:
+        before = await until(story, lambda state: state.get("shops"))
+        assert (states(before), before["shops"][0]["outcome"]) == (["up"] * 4, "")
+        await story.act(0, trial.part, trial.action)
+        after = await until(story, lambda state: state["shops"][0]["outcome"])
+    assert after["shops"][0]["outcome"] == trial.expect
+    assert states(after).count("lies") == 1
+
+
+def buy_as_a_pupil(chromium: Chromium, url: str, name: str) -> None:
+    page = Guest(chromium, url)
+    page.open()
+    page.type("#address", "Room 12")
+    page.click("#buy")
+    if name:
+        page.type("#name", name)
+        page.type("#password", "a long enough password")
+        page.click("#register")
+        page.click("#buy")
+    page.wait_for("h1[data-view='order']")
+    page.assert_clean()
+    chromium.close_window(page.window)
+
+
+@pytest.mark.needs("chromium")
+async def test_pupils_buy_in_each_chapter_and_can_do_nothing_else(
+    tmp_path: Path,
+) -> None:
+    targets = ("single", "validators-1")
+    book = Book(tuple(Chapter(t, t, (), (t,)) for t in targets), "", ())
+    vote = {"jsonrpc": "2.0", "id": 1, "method": "qbft_proposeValidatorVote"}
+    chromium = Chromium(tmp_path)
+    try:
+        async with (
+            telling(book, tmp_path, lambda _: None) as story,
+            serving_classroom(story.open_shops, "127.0.0.1", 0) as url,
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http,
+        ):
+            for number, name in enumerate(("pupil", "")):
+                await story.go(number)
+                await until(story, lambda s, n=number: s["at"] == n and sells(s))
+                await asyncio.to_thread(buy_as_a_pupil, chromium, url, name)
+                kill = {"shop": 0, "part": "server", "action": "kill"}
+                assert (await http.post(f"{url}act", json=kill)).status == 404
+                for path in ("events", "admin/ledger", "metrics", "explorer/"):
+                    assert (await http.get(url + path)).status == 404
+                assert (await http.post(url, json=[vote])).status == 403
+    finally:
+        chromium.driver.quit()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(2_400)
+async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
+    tmp_path: Path,
+) -> None:
+    first = load_book().chapter[0]
+    async with (
+        telling(Book((first,), "?", ()), tmp_path, lambda _: None) as story,
+        serving(story, 0) as (_, address),
+        aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as page,
+    ):
+        await until(story, lambda state: sells(state) and state["shops"][0]["way"])
+        end_s, sold, traced = time.monotonic() + 30 * 60, 0, ""
+        async with page.get(f"{address}events") as events:
+            while time.monotonic() < end_s:
+                # The page keeps receiving new orders, and the paths of new ones.
+                async with asyncio.timeout(PATIENCE_S):
+                    async for line in events.content:
+                        if line.startswith(b"data: "):
+                            state = json.loads(line.removeprefix(b"data: "))
+                            assert state["failure"] == ""
+                            [shop] = state["shops"]
+                            if shop["sold"] > sold and shop["way"]["order"] != traced:
+                                break
+                assert shop["sold"] > sold
+                sold, traced = shop["sold"], shop["way"]["order"]
+        await story.act(0, "server", "kill")
+        await until(story, lambda state: state["shops"][0]["outcome"] == "closed")
+    print(f"{sold} orders")

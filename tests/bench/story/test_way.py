@@ -1,12 +1,19 @@
 """The way of a purchase, from what servers and nodes logged of it."""
 
+import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chandlery.bench.lab.diagrams import FINAL, LogEntry
 from chandlery.bench.results.descriptor import parse_descriptor
-from chandlery.bench.story.way import steps_on_chain, steps_on_servers
+from chandlery.bench.story.way import (
+    NEWEST_BYTES,
+    _purchases,
+    steps_on_chain,
+    steps_on_servers,
+)
 from tests.bench.made_run import attempted, descriptor
 
 WALL_S = 1_000.0
@@ -23,6 +30,17 @@ def test_a_server_s_line_divides_the_time_of_its_purchase() -> None:
     steps = steps_on_servers(SHOP, ORDER, lines, WALL_S, "database1")
     assert [step.ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])
     assert "balancer" in steps[0].does
+
+
+def test_a_log_is_read_wherever_its_lines_are_cut(tmp_path: Path) -> None:
+    whole = json.dumps({**line(5.0), "status": 201}).encode() + b"\n"
+    cut_by_a_kill = whole[:-10] + whole
+    [server] = [part.name for part in SHOP.components if part.role == "web"]
+    for cut in range(len(whole)):
+        log = whole * (NEWEST_BYTES // len(whole) + 2) + cut_by_a_kill + whole[:cut]
+        (tmp_path / f"{server}.log").write_bytes(log)
+        found = list(_purchases(tmp_path, SHOP))
+        assert len(found) >= NEWEST_BYTES // len(whole) - 5
 
 
 def test_nothing_is_told_where_two_purchases_fit() -> None:

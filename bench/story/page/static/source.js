@@ -1,11 +1,31 @@
-// Where the story comes from: the shops that run now, or a recording of them.
+// Where the story's states come from: the shops that are running now, or a recording of them.
+
+/**
+ * @typedef {object} Source
+ * @property {any} book The chapters, as in chapters.toml.
+ * @property {boolean} isLive
+ * @property {(show: (state: any) => void, lost: () => void) => void} follow
+ * @property {(chapter: number) => Promise<{error?: string}>} go
+ * @property {(shop: number, part: string, action: string) => Promise<{error?: string, event?: number}>} act
+ *   Resolves to the number of the shop's event once the action is done.
+ * @property {(state: any, shop: number) => string | undefined} primary The database to kill.
+ */
+
+const FRAME_MS = 1_000;
+const REPAIRS = ["restart", "resume", "join"];
+const NO_ANSWER = "The story's server did not answer. Look at the terminal where it runs.";
+
+const leaderIn = (state, shop) => state.shops?.[shop]?.picture.parts.find(({ leads }) => leads)?.id;
 
 async function send(body) {
-  const answer = await fetch("act", { method: "POST", body: JSON.stringify(body) });
-  const { error } = await answer.json();
-  return error ?? "";
+  try {
+    return await (await fetch("act", { method: "POST", body: JSON.stringify(body) })).json();
+  } catch {
+    return { error: NO_ANSWER };
+  }
 }
 
+/** @returns {Promise<Source>} */
 async function live() {
   const book = await (await fetch("book.json")).json();
   return {
@@ -18,20 +38,24 @@ async function live() {
     },
     go: (chapter) => send({ chapter }),
     act: (shop, part, action) => send({ shop, part, action }),
+    primary: leaderIn,
   };
 }
 
-// A recording is the states of a live page, each with its second. It plays until somebody did
-// something, and goes on when the viewer does the same.
+/**
+ * A recording holds the states of a live page, about one per second. It plays up to the next
+ * action of its presenter, and continues when the viewer does the same.
+ * @returns {Source}
+ */
 function recorded({ book, frames }) {
-  let place = 0;
-  let show = () => {};
-  const isSame = (one, other) => one.at === other.at && one.acts.length === other.acts.length;
-  const tell = () => show(frames[place]);
+  let position = 0;
+  let show = (_) => {};
+  const isSameSegment = (one, other) => one.at === other?.at && one.acts.length === other.acts.length;
+  const tell = () => show(frames[position]);
 
-  function find(wanted) {
+  function seek(wanted) {
     const found = frames.findIndex(wanted);
-    if (found >= 0) place = found;
+    if (found >= 0) position = found;
     tell();
     return found >= 0;
   }
@@ -42,22 +66,25 @@ function recorded({ book, frames }) {
     follow(draw) {
       show = draw;
       setInterval(() => {
-        if (frames[place + 1] && isSame(frames[place], frames[place + 1])) place += 1;
+        if (isSameSegment(frames[position], frames[position + 1])) position += 1;
         tell();
-      }, 1_000);
+      }, FRAME_MS);
       tell();
     },
     async go(chapter) {
-      const isThere = find(({ at }) => at === chapter);
-      return isThere ? "" : "This chapter was not recorded.";
+      return seek(({ at }) => at === chapter) ? {} : { error: "This chapter was not recorded." };
     },
     async act(shop, part, action) {
-      const [now, told] = [frames[place], `${action} ${shop} ${part}`];
-      const isNext = ({ at, acts }) => at === now.at && acts.at(-1) === told;
-      const isLater = (frame) => isNext(frame) && frame.acts.length > now.acts.length;
-      if (find(isLater) || find(isNext)) return "";
-      return "Nobody did this when the story was recorded.";
+      const now = frames[position];
+      const isAfter = ({ at, acts }) => at === now.at && acts.at(-1) === `${action} ${shop} ${part}`;
+      // A repair continues from here. Anything else starts at its first occurrence, which is
+      // the one that its own trial recorded.
+      const isLater = (frame) => REPAIRS.includes(action) && isAfter(frame) && frame.acts.length > now.acts.length;
+      if (seek(isLater) || seek(isAfter)) return { event: frames[position].shops[shop].event };
+      return { error: "This was not tried when the story was recorded." };
     },
+    // Only the kill of the chapter's first primary was recorded.
+    primary: ({ at }, shop) => leaderIn(frames.findLast((one) => one.at === at && !one.acts.length), shop),
   };
 }
 

@@ -1,29 +1,46 @@
-// The story's page. A chapter is a row of scenes: what this shop is, something to kill, and
-// why the shop grows; there it also leads to the chapters beside the way. Keys: right, page
-// down or N go on, left, page up or B go back, K kills and starts again.
+// The story's page. A chapter is a sequence of scenes: what the shop is, its trials (predict,
+// act, explain), and why the shop grows. Keys: right arrow, page down or N go forward; left
+// arrow, page up or B go back; K performs the trial's action, and undoes it.
 
 import { drawPicture } from "./picture.js";
 import { openSource } from "./source.js";
 
 const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
-const OUTCOMES = { kill: "down", cut: "cut", double: "up" }; // what a part is after that
-const WORDS = { kill: "Kill", pause: "Freeze", cut: "Cut off", restart: "Start", resume: "Start", join: "Join" };
+const STATES_AFTER = { kill: "down", cut: "cut" };
+const WORDS = { kill: "Kill", pause: "Freeze", cut: "Cut off", restart: "Start", resume: "Start", join: "Reconnect" };
+// What to say while a guess cannot be marked. See event.py for the outcomes.
+const VERDICTS = {
+  waiting: "Watch the picture: the result will show in a moment.",
+  repair: "The shop is closed. Repair it to see whether any orders were lost.",
+  counting: "As soon as the shop sells again, its orders are counted.",
+  different: "This time it went differently than usual, so no answer is marked. The headline says what happened.",
+};
 const at = (id) => document.getElementById(id);
-let source; // opened at the end of this file
+const buttonAt = (id) => /** @type {HTMLButtonElement} */ (at(id));
+/** @type {import("./source.js").Source} */
+let source;
 let chapters = [];
 const pictures = [];
 let state = {};
 let chapter = 0;
 let scene = 0;
-let guessed = null; // of the scene's trial
-let killed = ""; // the part, once this scene's deed was done to it
-let wasDown = false; // and seen to be as it is then
-let isSeen = false; // what came of it: only then a guess is judged
+let guessed = null; // The index of the chosen guess.
+let killed = ""; // The component that this scene's action was applied to.
+let event = 0; // The number of the event that the action caused.
+let isActing = false;
 let isExplained = false;
-let problem = ""; // why something was not done
-let asked = null; // what a click on the picture would do: { number, part, action }
+let judged = ""; // The verdict that is on screen.
+let earlierEvents = []; // By shop: an event from before this scene, which is not shown.
+let problem = ""; // Why the action failed.
+let asked = null; // A click on the picture that awaits confirmation: { number, part, action }.
 let drawn = "";
 
+/**
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {string} [name] The class name.
+ * @param {...(Node | string)} children
+ */
 function make(tag, name = "", ...children) {
   const element = document.createElement(tag);
   if (name) element.className = name;
@@ -48,12 +65,12 @@ function duration(ms) {
   return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
 }
 
-// The scenes of a chapter, by their number.
+// Scene 0 introduces the shop, one scene follows per trial, and the last one leads on.
 const trials = () => chapters[chapter].trial;
 const trial = () => trials()[scene - 1] ?? null;
 const isLastScene = () => scene > trials().length;
 
-// A chapter beside the way is told in the shop of the one before, and passed by who goes on.
+// An optional chapter is told in the shop of the previous one, and "Next" skips it.
 const homeOf = (number) => (chapters[number].beside ? homeOf(number - 1) : number);
 
 function onTheWay(step) {
@@ -67,48 +84,65 @@ function explain() {
   drawWords();
 }
 
+// Performs the trial's action, or repairs the component that is in its way.
 async function kill() {
-  const { part, shop, also, action } = trial() ?? {};
-  if (part === undefined || !state.is_open) return;
-  const [broken] = killed ? [] : unwell();
-  if (killed || broken) {
-    const name = killed || broken.id;
-    const remedy = REMEDIES[partState(shop, name)];
-    if (remedy) problem = await source.act(shop, name, remedy);
-    return drawWords();
+  if (!trial() || !state.is_open || isActing) return;
+  const { shop } = trial();
+  const broken = killed || unwell()[0]?.id;
+  const remedy = REMEDIES[partState(shop, broken)];
+  isActing = true;
+  try {
+    if (remedy) problem = (await source.act(shop, broken, remedy)).error ?? "";
+    else if (!broken) await perform(trial());
+  } finally {
+    isActing = false;
   }
-  const name = part === "primary" ? partsOf(shop).find(({ leads }) => leads)?.id : part;
-  if (!name) return;
-  problem = "";
-  for (const one of [...also.filter((each) => partState(shop, each) !== OUTCOMES[action]), name])
-    problem ||= await source.act(shop, one, action);
-  if (!problem) [killed, wasDown, isSeen] = [name, false, false];
-  if (state.shops) state.shops[shop].fate = ""; // that was of an earlier deed
   drawWords();
+}
+
+async function perform(current) {
+  const { part, shop, also, action } = current;
+  const name = part === "primary" ? source.primary(state, shop) : part;
+  problem = name ? "" : "No database is in charge at the moment. Try again in a few seconds.";
+  let done = {};
+  for (const one of [...also.filter((each) => partState(shop, each) !== STATES_AFTER[action]), name]) {
+    if (problem) return;
+    done = await source.act(shop, one, action);
+    problem = done.error ?? "";
+  }
+  if (!problem && current === trial()) [killed, event, earlierEvents[shop]] = [name, done.event, null];
 }
 
 const partsOf = (shop) => state.shops?.[shop]?.picture.parts ?? [];
 const labelOf = (shop, id) => partsOf(shop).find((part) => part.id === id)?.label;
 const partState = (shop, id) => partsOf(shop).find((part) => part.id === id)?.state;
 
-// Who must work again before the question can be put to this shop.
+// The components that must work again before the trial can start.
 function unwell() {
   const { shop, also } = trial();
   const isUnwell = ({ id, state: now }) => !also.includes(id) && (now in REMEDIES || now === "starting");
   return partsOf(shop).filter(isUnwell);
 }
 
-// Whether the shop has shut, or has sold on, while the part was dead.
-function watch() {
-  if (!killed || isSeen) return;
-  const { shop, shuts, action } = trial();
-  const now = partState(shop, killed);
-  const isDown = now === OUTCOMES[action];
-  wasDown ||= isDown;
-  isSeen = isDown && state.shops[shop].fate === (shuts ? "shut" : "open");
-  const isTooSoon = wasDown && !isDown && now === "up" && !isSeen; // mended before anybody noticed
-  if (isTooSoon) [killed, isExplained] = ["", false];
-  if (isTooSoon || (isSeen && isExplained)) drawWords();
+// "agrees" if the measurement on screen is what the trial predicts, else a key of VERDICTS.
+function verdict() {
+  if (!killed) return "";
+  const { shop, expect } = trial();
+  const shown = state.shops?.[shop];
+  if (!shown || shown.event < event) return "waiting";
+  if (shown.event > event) return "different";
+  if (shown.outcome === expect) return "agrees";
+  if (shown.outcome !== "closed") return shown.outcome ? "different" : "waiting";
+  if (expect !== "repaired") return expect === "recovered" ? "waiting" : "different";
+  return partState(shop, killed) in REMEDIES ? "repair" : "counting";
+}
+
+function followVerdict() {
+  const shown = killed && state.shops?.[trial().shop];
+  // A component that was repaired before anything could be measured can be killed again.
+  if (shown && shown.event === event && shown.outcome === "too-soon" && !unwell().length)
+    [killed, isExplained] = ["", false];
+  if (verdict() !== judged) drawWords();
 }
 
 async function go(number, last = false) {
@@ -118,8 +152,7 @@ async function go(number, last = false) {
   chapter = number;
   turn(last ? trials().length + 1 : 0);
   if (isOther) {
-    show(state);
-    const error = await source.go(number);
+    const { error } = await source.go(number);
     if (error) show({ error, is_open: true });
   }
 }
@@ -131,7 +164,9 @@ function turn(number) {
   isExplained = false;
   problem = "";
   asked = null;
+  earlierEvents = (state.shops ?? []).map((shop) => shop.event);
   drawWords();
+  show(state);
   scrollTo(0, 0);
 }
 
@@ -146,12 +181,13 @@ function back() {
   else go(onTheWay(-1), true);
 }
 
-// What is said
+// The text beside the picture
 
 function drawWords() {
+  judged = verdict();
   const told = chapters[chapter];
   const way = chapters.filter(({ beside }) => !beside);
-  const place = told.beside ? "To know more" : `Chapter ${way.indexOf(told) + 1} of ${way.length}`;
+  const place = told.beside ? "Optional chapter" : `Chapter ${way.indexOf(told) + 1} of ${way.length}`;
   const body = trial() ? tryIt(trial()) : isLastScene() ? growOn() : meet(told);
   const hadFocus = at("words").contains(document.activeElement);
   at("words").replaceChildren(make("p", "place", place), make("h1", "", told.title), ...body);
@@ -161,10 +197,10 @@ function drawWords() {
     if (number === chapter) one.setAttribute("aria-current", "step");
     else one.removeAttribute("aria-current");
   });
-  at("back").disabled = !chapter && !scene;
-  at("next").disabled = onTheWay(1) === chapters.length && isLastScene();
+  buttonAt("back").disabled = !chapter && !scene;
+  buttonAt("next").disabled = onTheWay(1) === chapters.length && isLastScene();
   drawLive();
-  if (hadFocus) [at("kill"), at("next")].find((one) => one && !one.disabled)?.focus({ preventScroll: true });
+  if (hadFocus) [buttonAt("kill"), buttonAt("next")].find((one) => one && !one.disabled)?.focus({ preventScroll: true });
 }
 
 function meet({ text, beside }) {
@@ -175,6 +211,7 @@ function meet({ text, beside }) {
 }
 
 function tryIt({ do: order, guesses, right, why }) {
+  const isMarked = isExplained && judged === "agrees";
   const options = guesses.map((words, number) => {
     const input = make("input");
     Object.assign(input, { type: "radio", name: "guess", checked: guessed === number });
@@ -184,11 +221,12 @@ function tryIt({ do: order, guesses, right, why }) {
       drawLive();
     });
     const label = make("label", "", input, words);
-    if (isExplained && isSeen && number === right) label.classList.add("right");
-    if (isExplained && isSeen && number === guessed && number !== right) label.classList.add("wrong");
+    if (isMarked && number === right) label.classList.add("right");
+    if (isMarked && number === guessed && number !== right) label.classList.add("wrong");
     return label;
   });
   const legend = make("legend", "", `${order}. What will happen?`);
+  /** @type {HTMLElement[]} */
   const parts = [make("fieldset", "guesses", legend, ...options)];
   const act = button(order, "main", kill);
   act.id = "kill";
@@ -196,10 +234,11 @@ function tryIt({ do: order, guesses, right, why }) {
   if (killed && !isExplained) row.append(button("Why?", "", explain));
   parts.push(row);
   if (problem) parts.push(make("p", "problem", problem));
-  if (isExplained && !isSeen) parts.push(make("p", "why", "Watch the shoppers: it shows in a moment."));
-  if (isExplained && isSeen) {
-    const verdict = guessed === null ? "" : guessed === right ? "You were right. " : "A surprise? ";
-    parts.push(make("p", "why", make("b", "", verdict), why));
+  if (isExplained) {
+    const praise = guessed === null ? "" : guessed === right ? "You were right. " : "Surprised? ";
+    const words = make("p", "why", ...(isMarked ? [make("b", "", praise), why] : [VERDICTS[judged]]));
+    words.dataset.verdict = judged;
+    parts.push(words);
   }
   return parts;
 }
@@ -209,7 +248,7 @@ function growOn() {
   const more = chapters.flatMap(({ title, beside }, number) =>
     beside && number !== chapter && homeOf(number) === home ? [button(title, "answer", () => go(number))] : [],
   );
-  const closer = more.length ? [make("h2", "", "To know more first"), make("div", "answers", ...more)] : [];
+  const closer = more.length ? [make("h2", "", "Optional chapters"), make("div", "answers", ...more)] : [];
   const { next: reason } = chapters[home];
   if (reason) return [make("h2", "", "And then?"), make("p", "", reason), ...closer];
   const advice = make("p", "why");
@@ -217,7 +256,7 @@ function growOn() {
   const { choice: choices, question } = source.book;
   const answers = choices.map(({ text, advice: words }) => {
     const answer = button(text, "answer", () => {
-      for (const one of answers) one.setAttribute("aria-pressed", one === answer);
+      for (const one of answers) one.setAttribute("aria-pressed", String(one === answer));
       write(advice, words);
     });
     return answer;
@@ -225,23 +264,19 @@ function growOn() {
   return [make("h2", "", question), make("div", "answers", ...answers), advice];
 }
 
-// What the shops tell
+// The pictures and their measurements
 
 function drawWay() {
   const place = at("way");
   for (const { way } of pictures) way.hidden = !place || pictures.length < 2;
   if (!place) return;
-  if (state.told?.length) {
-    const lines = state.told.map((words) => make("li", "", make("span", "", words)));
-    place.replaceChildren(make("h2", "", "What came of it"), make("ol", "", ...lines));
-  }
   const ways = (state.shops ?? []).flatMap(({ way }, number) => (way ? [{ ...way, number }] : []));
   const orders = ways.map(({ order, number }) => `${number} ${order}`).join();
   if (!ways.length || drawn === orders) return;
   drawn = orders;
-  const note = make("p", "total", "ms: thousandths of a second");
+  const note = make("p", "total", "1 ms is a thousandth of a second.");
   if (pictures.length < 2) return place.replaceChildren(...ways.flatMap(wayOf), note);
-  for (const way of ways) pictures[way.number].way.replaceChildren(...wayOf(way)); // side by side
+  for (const way of ways) pictures[way.number].way.replaceChildren(...wayOf(way));
   place.replaceChildren(note);
 }
 
@@ -254,7 +289,7 @@ function wayOf(way) {
     return make("li", "", words, make("span", "time", duration(ms)), meter);
   });
   const total = make("p", "total", `From the click to “thank you”: ${duration(way.total_ms)}`);
-  return [make("h2", "", "The way of one order"), make("ol", "", ...steps), total];
+  return [make("h2", "", "The path of one order"), make("ol", "", ...steps), total];
 }
 
 function drawShop(shop, number) {
@@ -265,29 +300,39 @@ function drawShop(shop, number) {
     const link = make("a", "", "Buy a candle here yourself");
     Object.assign(link, { target: "_blank", rel: "noopener" });
     const hands = make("p", "hands");
-    const below = make("div", "below", numbers, counted, link);
+    const classroom = make("p", "classroom");
+    const below = make("div", "below", numbers, counted, link, classroom);
+    const steps = make("ul", "steps");
     const way = make("div", "way");
-    at("shops").append(make("section", "shop", stage, hands, below, way));
+    at("shops").append(make("section", "shop", stage, hands, below, steps, way));
     const act = (part, action) => ask(number, part, action);
-    pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, hands, way };
+    pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, classroom, hands, steps, way };
     drawn = "";
   }
-  const { picture, numbers, counted, link } = pictures[number];
+  const { picture, numbers, counted, link, classroom, steps } = pictures[number];
+  // An event stays on screen during its own scene, and for as long as something is broken.
+  const isBroken = partsOf(number).some(({ state: now }) => now in REMEDIES || now === "lies");
+  const showsEvent = isBroken || shop.event !== earlierEvents[number];
+  const said = (showsEvent ? shop.said : (shop.said_now ?? shop.said)).replace(/(\d) (?=\S)/g, "$1\u00a0");
+  const { shoppers } = shop.picture;
+  const earlier = showsEvent ? shoppers?.earlier : shoppers?.left;
   const title = chapters[chapter].shops[number] ?? "";
-  const { title: _, ...parts } = shop.picture;
-  const said = shop.said.replace(/(\d) (?=\S)/g, "$1\u00a0");
-  picture.show({ ...parts, title, said });
+  const lines = shop.steps ?? [];
+  if (steps.textContent !== lines.join("")) steps.replaceChildren(...lines.map((words) => make("li", "", words)));
+  picture.show({ ...shop.picture, title, said, shoppers: shoppers && { ...shoppers, earlier } });
   drawHands(number);
   link.hidden = !shop.page || !source.isLive;
   if (shop.sold === undefined) return;
   const sold = `${shop.sold.toLocaleString("en")} new order${shop.sold === 1 ? "" : "s"}`;
   const isShut = shop.wait_ms === null || shop.fate === "shut";
   write(numbers, isShut ? sold : `${sold}; a shopper waits ${duration(shop.wait_ms)}`);
-  write(counted, shop.counted);
+  write(counted, showsEvent ? shop.counted : "");
   if (link.href !== shop.page) link.href = shop.page;
+  if (source.book.classroom)
+    write(classroom, `On your own device: ${new URL(new URL(shop.page).pathname, source.book.classroom)}`);
 }
 
-// Below the picture: asks before a click breaks something, and starts what is dead.
+// The buttons below the picture confirm a click on a component, and repair broken ones.
 function drawHands(number) {
   const { hands } = pictures[number];
   const { part, action, error = "" } = asked?.number === number ? asked : {};
@@ -298,7 +343,7 @@ function drawHands(number) {
   const label = labelOf(number, part);
   if (action) offers.unshift([`${WORDS[action]} ${label}`, part, action], ["No", "", ""]);
   const gist = JSON.stringify([offers, error]);
-  if (hands.dataset.gist === gist) return; // a click never loses its button
+  if (hands.dataset.gist === gist) return; // Replacing a button could lose a click on it.
   hands.dataset.gist = gist;
   const buttons = offers.map(([words, ...wish]) => button(words, "", () => order(number, ...wish)));
   hands.replaceChildren(...buttons, error);
@@ -312,30 +357,31 @@ function ask(number, part, action) {
 }
 
 async function order(number, part, action) {
-  const error = action && (await source.act(number, part, action));
+  const { error } = action ? await source.act(number, part, action) : { error: "" };
   asked = error ? { number, error } : null;
   if (pictures[number]) drawHands(number);
 }
 
 function drawLive() {
-  watch();
+  followVerdict();
   drawWay();
   if (at("kept")) write(at("kept"), state.kept ?? "");
-  const act = at("kill");
+  const act = buttonAt("kill");
   if (!act) return;
-  const { shop, do: order, action } = trial();
-  const [broken] = killed ? [] : unwell();
-  const now = killed ? partState(shop, killed) : broken?.state;
+  const { shop, do: order } = trial();
+  const broken = killed || unwell()[0]?.id;
+  const now = partState(shop, broken);
   const remedy = WORDS[REMEDIES[now]];
-  if (!killed && !broken) write(act, order);
-  else if (remedy) write(act, killed ? `${remedy} ${labelOf(shop, killed)} again` : `First ${remedy.toLowerCase()} ${broken.label} again`);
-  else if (now === "starting") write(act, "It is starting …");
-  else write(act, wasDown && OUTCOMES[action] !== "up" ? "It is back" : order);
-  act.disabled = killed || broken ? !(now in REMEDIES) : guessed === null;
+  const label = labelOf(shop, broken);
+  if (remedy) write(act, killed ? `${remedy} ${label} again` : `First ${remedy.toLowerCase()} ${label} again`);
+  else write(act, now === "starting" ? "It is starting …" : order);
+  act.dataset.step = remedy ? "repair" : now === "starting" ? "starting" : killed ? "done" : "act";
+  act.disabled = !state.is_open || (broken ? !remedy : guessed === null);
 }
 
 function show(news) {
   state = news;
+  write(at("failure"), state.failure ?? "");
   const shops = state.shops ?? [];
   const isWaiting = !state.is_open;
   if (isWaiting || pictures.length !== shops.length) {
@@ -361,12 +407,20 @@ function lost() {
 
 const KEYS = { ArrowRight: next, PageDown: next, n: next, ArrowLeft: back, PageUp: back, b: back, k: kill };
 
-addEventListener("keydown", (event) => {
-  const isTaken = event.ctrlKey || event.metaKey || event.altKey || event.target.closest(".part");
-  const isChoice = event.target.matches("input") && event.key.startsWith("Arrow");
-  const act = KEYS[event.key] ?? KEYS[event.key.toLowerCase()];
+// Shows a programming error on the page; the console has its details.
+function showFailure() {
+  write(at("failure"), "Something went wrong on this page. Reload it to continue.");
+}
+
+addEventListener("error", showFailure);
+addEventListener("unhandledrejection", showFailure);
+addEventListener("keydown", (press) => {
+  const target = /** @type {Element} */ (press.target);
+  const isTaken = press.ctrlKey || press.metaKey || press.altKey || target.closest(".part");
+  const isChoice = target.matches("input") && press.key.startsWith("Arrow");
+  const act = KEYS[press.key] ?? KEYS[press.key.toLowerCase()];
   if (!act || isTaken || isChoice) return;
-  event.preventDefault();
+  press.preventDefault();
   act();
 });
 at("next").addEventListener("click", next);
@@ -383,13 +437,15 @@ openSource().then((opened) => {
   });
   at("chapters").append(...buttons);
   drawWords();
-  let isNew = true; // a page that was loaded again goes on where the story is
+  let isNew = true; // A reloaded page continues in the current chapter.
   source.follow((news) => {
     if (isNew && news.at !== undefined && news.at !== chapter) {
       chapter = news.at;
       drawWords();
     }
     isNew = false;
-    if (news.at === chapter) show(news);
+    if (news.at !== chapter) return;
+    if (news.at !== state.at) earlierEvents = (news.shops ?? []).map((shop) => shop.event);
+    show(news);
   }, lost);
 });

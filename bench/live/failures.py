@@ -1,0 +1,72 @@
+"""Logs failed background work, and keeps a sentence about it for the page.
+
+    failures = Failures()
+    failures.watch(asyncio.create_task(count()), "Counting the orders")
+    with failures.caught("Reading the logs"):
+        ...
+    failures.shown  # "Counting the orders failed: the shop does not answer."
+
+With a folder, the sentence is also written to a file there, so that a page served by
+another process can show it (`failures_in`).
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+FILE = "failures.txt"
+
+logger = logging.getLogger(__name__)
+
+
+class Failures:
+    """The current failure of each kind of work."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self._folder = folder
+        self._sentences: dict[str, str] = {}
+
+    @property
+    def shown(self) -> str:
+        """One sentence per failure; empty if nothing has failed."""
+        return " ".join(self._sentences.values())
+
+    def report(self, work: str, error: BaseException) -> None:
+        """Log the error with its traceback, unless it only repeats the last one."""
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        sentence = f"{work} failed: {str(error).rstrip('.') or type(error).__name__}."
+        if self._sentences.get(work) == sentence:
+            return
+        self._sentences[work] = sentence
+        logger.error("%s", sentence, exc_info=error)
+        if self._folder is not None:
+            (self._folder / FILE).write_text(self.shown, encoding="utf-8")
+
+    @contextmanager
+    def caught(self, work: str) -> Iterator[None]:
+        """Report an exception instead of raising it. Success withdraws the report."""
+        try:
+            yield
+        except Exception as error:
+            self.report(work, error)
+        else:
+            self._sentences.pop(work, None)
+
+    def watch(self, task: asyncio.Task[Any], work: str) -> None:
+        """Report the task's exception if it ends with one."""
+
+        def on_done(_: object) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.report(work, error)
+
+        task.add_done_callback(on_done)
+
+
+def failures_in(folder: Path) -> str:
+    """What another process reported in this folder."""
+    path = folder / FILE
+    return path.read_text(encoding="utf-8") if path.exists() else ""
