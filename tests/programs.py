@@ -34,6 +34,7 @@ DEBIAN = {
     "systemd-analyze": "systemd",
 }
 NPM = {
+    "typescript": ("typescript@5.9.3",),
     "foundry": (
         *("@foundry-rs/anvil@1.7.1", "@foundry-rs/cast@1.7.1"),
         *("@foundry-rs/forge@1.7.1", "solc@0.8.39"),
@@ -187,9 +188,13 @@ def node_for(folder: str) -> str | None:
     return None
 
 
-def main() -> int:
-    """Bring all; 1 if something could not be had, which is named."""
+def main(names: Sequence[str] = ()) -> int:
+    """Install everything, or only these folders of NPM; 1 if something failed."""
     FOLDER.mkdir(exist_ok=True)
+    if names:
+        faults = [_fault_of(lambda name=name: _from_npm(name)) for name in names]
+        sys.stderr.writelines(f"{fault}\n" for fault in faults if fault)
+        return int(any(faults))
     steps: list[Callable[[], None]] = [_all_of_debian]
     steps += [lambda name=name: _from_npm(name) for name in NPM]
     steps += [lambda name=name: _from_pypi(name) for name in PYPI]
@@ -303,4 +308,4 @@ def _run(*command: str, first: str = "") -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))
