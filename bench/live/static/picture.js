@@ -220,7 +220,7 @@ function arrange(parts) {
     });
   });
   const angles = ring.map((_, at) => (2 * Math.PI * (at - 0.5)) / ring.length);
-  const high = 0.62 / rows / Math.max(0.5, ...angles.map(Math.cos).map(Math.abs));
+  const high = 0.54 / rows / Math.max(0.5, ...angles.map(Math.cos).map(Math.abs));
   const wide = ring.length > 1 ? 0.4 / Math.max(...angles.map(Math.sin).map(Math.abs)) : 0;
   ring.forEach(({ id }, at) => {
     const middle = (levels.length + rows - 0.1) / 2 / rows;
@@ -342,7 +342,8 @@ class Picture {
     this.stage.style.minHeight = isNarrow ? `${rows * ROW_HIGH}px` : "";
     /** @type {[number, number]} */
     const size = [this.stage.clientWidth, this.stage.clientHeight];
-    const icon = Math.max(32, Math.min(120, (size[1] / rows) * 0.58, (size[0] / columns) * 0.5));
+    const share = state.parts.some(({ big }) => big) ? 0.46 : 0.58; // Of a row; its label needs the rest.
+    const icon = Math.max(32, Math.min(120, (size[1] / rows) * share, (size[0] / columns) * 0.5));
     // In a narrow picture, a label may take two lines.
     const lines = state.parts.flatMap(({ label }) => (isNarrow ? label.split(" ") : label));
     const longest = Math.max(8, ...lines.map(({ length }) => length));

@@ -30,6 +30,7 @@ from tests.shop_contract.storefront.faults import (
 JAR, TAPER = ({"shape": shape, "size": 0, "scent": 0} for shape in (3, 1))
 # The page's clock stands still, so that a tap is quick however slow this machine is.
 STILL_CLOCK = "{ const now = performance.now(); performance.now = () => now; }"
+CENTRE = "document.querySelector('#buy-basket').scrollIntoView({ block: 'center' })"
 STORED = "return JSON.stringify([sessionStorage, localStorage])"
 # Each window is a separate visitor, and all press the button on the same signal.
 VISITOR = """
@@ -137,7 +138,7 @@ def test_only_a_deliberate_press_pays(
     # The layout shifts after the first half of a double tap.
     design(shopper, "jar", "small", "none", 1)
     shopper.click("#add")
-    run("document.querySelector('#buy-basket').scrollIntoView({ block: 'center' })")
+    run(CENTRE)
     run("arguments[0].style.visibility = 'hidden'", shopper.find("#buy-basket"))
     tap(shopper, "#buy-basket")
     run("arguments[0].style.visibility = ''", shopper.find("#buy-basket"))
@@ -145,13 +146,11 @@ def test_only_a_deliberate_press_pays(
     assert shopper.find("#status [data-event='in-basket']")
     # The amount changes just before a press.
     shopper.open("#design")
-    run(STILL_CLOCK + "document.querySelector('#buy-basket').scrollIntoView()")
+    run(STILL_CLOCK + CENTRE)
     set_price(JAR, 6 * 10**15)
     notice(shopper, "price-changed")
-    shifted = "return arguments[0].getBoundingClientRect().bottom < innerHeight"
-    if run(shifted, shopper.find("#buy-basket")):
-        tap(shopper, "#buy-basket")
-        notice(shopper, "page-changed")
+    tap(shopper, "#buy-basket")
+    notice(shopper, "page-changed")
     assert central_shop.orders(token) == []
     shopper.wait_for("#buy-basket").send_keys(Keys.ENTER)
     number = order_number(shopper)

@@ -69,10 +69,10 @@ class Central(Server):
         super().__init__(Path(descriptor["control"]), "server")
         self.url = f"{shop.url}/"
         self._shop, self._owner = shop, shop.staff_token("walk-")
+        self._customer, self._last = f"walker-{secrets.token_hex(4)}", 0
 
     def begin(self) -> None:
-        self._customer = f"walker-{secrets.token_hex(4)}"
-        self._received, self._last = self._money(), 0
+        self._received = self._money()
         while orders := self._orders():
             self._last = orders[-1]["id"]
 
@@ -190,11 +190,13 @@ def backend(
         chandlery("network", "down", directory)
 
 
-@pytest.fixture(scope="module")
-def driver() -> Iterator[Chrome]:
+@pytest.fixture
+def driver(backend: Backend) -> Iterator[Chrome]:
     """Two windows, which are tiny because painting would take most of the CPU time."""
 
     def prepare(options: ChromeOptions) -> None:
+        for flag in ("--disable-gpu", "--window-size=320,200"):
+            options.add_argument(flag)
         options.page_load_strategy = "normal"
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
 
@@ -222,6 +224,10 @@ def test_each_confirmed_line_is_ordered_once_and_nothing_else_is(
     backend: Backend, driver: Chrome, seeds: range
 ) -> None:
     counts: Counter[str] = Counter()
+    for window in driver.window_handles:
+        driver.switch_to.window(window)
+        driver.get(backend.url)
+    Walk(backend, driver, 0).sign_in(is_new=True)
     for seed in seeds:
         walk = Walk(backend, driver, seed)
         try:

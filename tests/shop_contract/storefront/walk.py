@@ -47,17 +47,21 @@ const read = () => {
   if (!isIdle || ["closed", "failed"].includes(view)) return null;
   const lines = all("#basket li").map((line) => line.textContent);
   const page = { view, lines, said: at("#status").textContent, is_known: !!at("#who") };
-  if (!wanted || view === wanted || page.said.startsWith("Thank you") && !window.isRead)
-    return page;
+  const isThanked = page.said.startsWith("Thank you");
+  if (isThanked) at("#status .close").click();
+  if (!wanted || view === wanted || isThanked) return page;
   location.hash = wanted;
 };
 const end = performance.now() + 1000;
 return new Promise(function look(resolve) {
   const page = !window.isLeaving && document.readyState === "complete" && read();
-  if (page) window.isRead = page.said.startsWith("Thank you");
   if (page || window.isLeaving || performance.now() > end) resolve(page || null);
   else setTimeout(look, 10, resolve);
 });
+"""
+FORGET_LINES = """
+for (const name of Object.keys(localStorage))
+  if (name.startsWith("chandlery checkout")) localStorage.removeItem(name);
 """
 # Presses a pay button and returns what it stood for. The page reloads after `delay`
 # milliseconds, or with "answer" as soon as the shop has answered.
@@ -146,9 +150,10 @@ class Walk:
     """One customer with two tabs."""
 
     def __init__(self, backend: Backend, driver: Chrome, seed: int) -> None:
-        """The browser has two windows, and keeps them for the next walk."""
+        """The browser's two windows stay open and signed in between walks."""
         self._backend, self._driver = backend, driver
-        self._tabs = [*driver.window_handles]
+        current = driver.current_window_handle
+        self._tabs = sorted(driver.window_handles, key=lambda tab: tab != current)
         self._dice = random.Random(seed)
         self._unused = self._dice.sample(DESIGNS, len(DESIGNS))
         self._lines: list[Line] = []
@@ -165,8 +170,7 @@ class Walk:
             **{self.price_change: 1, self.sell_out: 1},
         }
         self._backend.begin()
-        self._forget_the_last_customer()
-        self._sign_in(is_new=True)
+        self._js(FORGET_LINES)
         try:
             for step in self._dice.choices([*steps], [*steps.values()], k=STEPS):
                 self._note(step.__name__)
@@ -232,7 +236,7 @@ class Walk:
         stored = self._js("return JSON.stringify([sessionStorage, localStorage])")
         assert "Tallow" not in stored
         self._basket.clear()
-        self._sign_in(is_new=False)
+        self.sign_in(is_new=False)
 
     def price_change(self) -> None:
         design = self._victim()
@@ -311,20 +315,11 @@ class Walk:
         assert {order.design for order in orders} <= {n.design for n in self._lines}
         assert paid == sum(order.total for order in orders)
 
-    def _forget_the_last_customer(self) -> None:
-        """Park both tabs on a file of the shop's origin, and clear their storage."""
-        for _ in self._tabs:
-            self._switch_tabs()
-            if not self._driver.current_url.endswith(".svg"):
-                self._driver.get(f"{self._backend.url}static/candle.svg")
-            self._js("sessionStorage.clear(); localStorage.clear()")
-        self._driver.execute_cdp_cmd("Network.clearBrowserCookies", {})
-
     def _switch_tabs(self) -> None:
         self._tabs.reverse()
         self._driver.switch_to.window(self._tabs[0])
 
-    def _sign_in(self, is_new: bool) -> None:
+    def sign_in(self, is_new: bool) -> None:
         self._show("account")
         self._js(self._backend.sign_in(is_new))
         page = self._settle()

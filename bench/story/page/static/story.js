@@ -309,7 +309,7 @@ function drawShop(shop, number) {
     pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, classroom, hands, steps, way };
     drawn = "";
   }
-  const { picture, numbers, counted, link, classroom, steps } = pictures[number];
+  const { picture, link, steps } = pictures[number];
   // An event stays on screen during its own scene, and for as long as something is broken.
   const isBroken = partsOf(number).some(({ state: now }) => now in REMEDIES || now === "lies");
   const showsEvent = isBroken || shop.event !== earlierEvents[number];
@@ -319,10 +319,14 @@ function drawShop(shop, number) {
   const title = chapters[chapter].shops[number] ?? "";
   const lines = shop.steps ?? [];
   if (steps.textContent !== lines.join("")) steps.replaceChildren(...lines.map((words) => make("li", "", words)));
-  picture.show({ ...shop.picture, title, said, shoppers: shoppers && { ...shoppers, earlier } });
   drawHands(number);
   link.hidden = !shop.page || !source.isLive;
-  if (shop.sold === undefined) return;
+  if (shop.sold !== undefined) drawFigures(pictures[number], shop, showsEvent);
+  // The picture comes last, because it fills the space that the rest leaves.
+  picture.show({ ...shop.picture, title, said, shoppers: shoppers && { ...shoppers, earlier } });
+}
+
+function drawFigures({ numbers, counted, link, classroom }, shop, showsEvent) {
   const sold = `${shop.sold.toLocaleString("en")} new order${shop.sold === 1 ? "" : "s"}`;
   const isShut = shop.wait_ms === null || shop.fate === "shut";
   write(numbers, isShut ? sold : `${sold}; a shopper waits ${duration(shop.wait_ms)}`);

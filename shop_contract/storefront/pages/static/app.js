@@ -99,6 +99,8 @@ export class App {
       scrollTo(0, 0);
       if (name === "basket") document.getElementById(name)?.focus();
     }
+    // A payment that a reload interrupted is looked up without waiting for the first poll.
+    if (view.redraw && this.checkout.open().some(({ state }) => state === "pending")) this.#poll();
   }
 
   /** @returns {Promise<View>} */
@@ -205,6 +207,12 @@ export class App {
     this.#tell(h("p", { class: `notice ${kind}`, "data-event": event }, text));
   }
 
+  // Reports news that the shopper did not ask for, below a control and without scrolling.
+  announce(control, event, text) {
+    this.#control = control;
+    inBackground(() => this.#tell(h("p", { class: "notice", "data-event": event }, text), false));
+  }
+
   // Shows an error, next to the form field that caused it if there is one.
   fail(error, control = null) {
     const notice = failure(error);
@@ -229,13 +237,13 @@ export class App {
     (near?.closest(".buttons, .field, .wide") ?? near)?.after(status);
   }
 
-  #tell(notice) {
+  #tell(notice, scrolls = true) {
     const close = h("button", { type: "button", class: "close", title: "Close" }, "×");
     close.addEventListener("click", () => status.replaceChildren());
     notice.append(" ", close);
     this.#place();
     status.replaceChildren(notice);
-    status.scrollIntoView({ block: "nearest" });
+    if (scrolls) status.scrollIntoView({ block: "nearest" });
   }
 
   // Like `attempt`, for an action that moves an order, money or stock. If it may have happened

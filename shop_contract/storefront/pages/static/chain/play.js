@@ -30,7 +30,7 @@ export async function hasMoneyToGive({ state }) {
 // response was lost, does no harm.
 export async function giveMoney(contract, chainId, to) {
   const { state, rpc } = contract;
-  const hasMoney = async () => (await state.account(to)).balance >= GIFT / 10n;
+  const hasMoney = async () => (await state.account(to)).balance >= GIFT / 2n;
   if ((await hasMoney()) || !(await hasMoneyToGive(contract))) return;
   const purse = new DemoSigner(rpc, chainId, PURSE);
   const gift = { to, data: new Uint8Array(), value: GIFT, gas: TRANSFER_GAS };

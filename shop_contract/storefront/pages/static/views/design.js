@@ -146,8 +146,9 @@ class Workbench {
     if (this.#app.checkout.isPaying) return;
     const repriced = await this.#reload();
     if (this.#app.checkout.isPaying) return;
-    if (repriced.length && this.#buy.isConnected)
-      inBackground(() => this.#app.say("price-changed", `The price has changed: ${repriced.join(", ")}.`));
+    const control = this.#basket.part.hidden ? this.#buy : this.#basket.pay;
+    if (repriced.length && control.isConnected)
+      this.#app.announce(control, "price-changed", `The price has changed: ${repriced.join(", ")}.`);
     await this.open.findOut();
   }
 
