@@ -296,9 +296,11 @@ def make_app(folder: Path) -> web.Application:
         return web.Response(text=text, content_type=kind, headers=HEADERS)
 
     async def state(_: web.Request) -> web.Response:
-        with failures.caught("Reading the run"):
+        try:
             return json_answer(await watched.state())
-        return json_answer({"error": failures.shown}, 500)
+        except Exception as error:
+            failures.report("Reading the run", error)
+            return json_answer({"error": failures.shown}, 500)
 
     async def act(request: web.Request) -> web.Response:
         try:

@@ -75,7 +75,7 @@ def test_figures_are_printed_as_json_on_request(
 
 def test_every_lesson_tells_before_and_asks_after() -> None:
     for lesson in LESSONS:
-        assert any(text.startswith("Expect: ") for text in lesson.before)
+        assert any(text.startswith("What to expect: ") for text in lesson.before)
         assert len(lesson.questions) == 3
         assert lesson.acts or not lesson.target
 
