@@ -63,6 +63,7 @@ export const REASONS = {
   wrong_key_file: "This is not the shop's key file. Choose the one named delivery.pem.",
   wrong_demo_key: "This is not a key. A key has 64 hexadecimal digits.",
   unreadable_address: "This address cannot be read with the key file that you chose.",
+  node_behind: "The shop is catching up. Try again in a moment.",
   history_pruned: "This order is so old that the shop's computers no longer keep its history.",
   unproven: "The shop's answer could not be verified, so it is not shown. Try again later.",
   refused: "The shop refused this, and this attempt did nothing.",

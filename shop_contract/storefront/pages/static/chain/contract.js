@@ -176,7 +176,7 @@ export class Contract {
     } catch (error) {
       if (error instanceof Refused) return error;
     }
-    return new Refused("the transaction failed in its block");
+    return new Refused("the transaction failed in its block", "refused");
   }
 
   // Matching logs, oldest first, as the asked node reports them. The newest blocks are searched

@@ -116,7 +116,7 @@ export class ProvenState {
       ["eth_getBlockByNumber", hex(number), false],
       ["qbft_getCommitCertificate", hex(number)],
     ]);
-    if (!block || !certificate) throw new Refused("the node is behind");
+    if (!block || !certificate) throw new Refused("the node is behind", "node_behind");
     check(Number(block.number) === number, "it is another block");
     return [block, certificate.raw];
   }
