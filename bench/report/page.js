@@ -33,7 +33,7 @@ for (const table of document.querySelectorAll("table.sortable")) {
 
 let unfolded = [];
 addEventListener("beforeprint", () => {
-  unfolded = [...document.querySelectorAll("details:not([open])")];
+  unfolded = [...document.querySelectorAll("details")].filter((part) => !part.open);
   unfolded.forEach((part) => (part.open = true));
 });
 addEventListener("afterprint", () => unfolded.forEach((part) => (part.open = false)));
