@@ -1,7 +1,7 @@
-"""`CLOSED_PORT`, an address of this machine where nobody answers.
+"""`CLOSED_PORT`, a local address that refuses all connections.
 
-The tests hold its port and never listen, so that whoever connects is refused, and no
-program of somebody else is asked. All processes of a run have the same one.
+The tests reserve the port without listening on it, so no other program can receive
+their requests. All processes of a test run share the same port.
 """
 
 import os

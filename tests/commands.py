@@ -1,4 +1,4 @@
-"""Commands run in this process, which has imported what most of them need."""
+"""A helper that runs CLI commands in this process, to save their import time."""
 
 import contextlib
 import io
@@ -14,7 +14,7 @@ from chandlery.node.cli import main as chandlery
 def called(
     *words: str, main: Callable[[], int] = chandlery.main, program: str = "chandlery"
 ) -> "CompletedProcess[str]":
-    """What a command prints, and its exit code."""
+    """Run a command and return its output and exit code."""
     out, err = io.StringIO(), io.StringIO()
     with (
         contextlib.redirect_stdout(out),
@@ -24,6 +24,6 @@ def called(
         patched.setattr(sys, "argv", [program, *words])
         try:
             code = main()
-        except SystemExit as end:  # words that are not understood
+        except SystemExit as end:  # argparse exits on usage errors.
             code = int(end.code or 0)
     return CompletedProcess(words, code, out.getvalue(), err.getvalue())

@@ -40,9 +40,9 @@ settings.register_profile("fresh", deadline=None, print_blob=True)
 settings.register_profile("same", deadline=None, derandomize=True)
 settings.load_profile("same")
 
-# In debug mode a loop refuses calls from another thread. Each future and callback would
-# also remember where it was made, if `get_debug` said so: a third of all computing. A
-# coroutine remembers one line of ten.
+# In debug mode, a loop rejects calls from other threads. These patches keep that check
+# but stop futures and callbacks from recording their creation stack, which took a third
+# of the CPU time. Coroutines record one frame instead of ten.
 asyncio.BaseEventLoop.get_debug = lambda loop: False  # type: ignore[method-assign]
 asyncio.constants.DEBUG_STACK_DEPTH = 1  # type: ignore[attr-defined]
 
@@ -64,8 +64,9 @@ SHARING = (
         CENTRAL + "db/",
     ),
 )
-"""Tests that share what was started (validators, a browser, the rungs `cdn` and
-`database`), those that take longest first."""
+"""Groups of tests that share running resources (validators, a browser, the `cdn` and
+`database` topologies), slowest first.
+"""
 LONG = (
     *(part for shared in SHARING for part in shared),
     "tests/node/compiled/",
@@ -73,11 +74,13 @@ LONG = (
     "tests/node/testing/",
     "tests/clients/",
 )
-"""Where single files take long, after each other."""
+"""Paths of slow tests, in the order in which they are started."""
 
 
 def group_of(nodeid: str) -> str:
-    """What one worker runs as a whole: a file, or all that share."""
+    """Return the test's scheduling group: its file, or the group that
+    shares resources.
+    """
     for shared in SHARING:
         if nodeid.startswith(shared):
             return shared[0]
@@ -97,10 +100,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """What has been imported stays: nobody looks for garbage in it again.
+    """Exclude imported objects from garbage collection, and reset the umask.
 
-    Importing Patroni sets the umask to 077, under which every file is private whether
-    or not the code sees to it.
+    Importing Patroni sets the umask to 077, which would hide code that fails to make
+    its files private.
     """
     gc.freeze()
     os.umask(0o022)
@@ -110,7 +113,7 @@ def pytest_collection_finish() -> None:
 def pytest_xdist_make_scheduler(
     config: pytest.Config, log: Any
 ) -> "LoadScopeScheduling":
-    """Distribute groups in the order of the tests."""
+    """Return a scheduler that distributes groups in collection order."""
     from xdist.scheduler import LoadScopeScheduling
 
     class Groups(LoadScopeScheduling):
@@ -123,7 +126,7 @@ def pytest_xdist_make_scheduler(
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_sessionfinish(session: pytest.Session) -> Generator[None]:
-    """After pytest's last line, say what was not tried."""
+    """Print a summary of the skipped tests after pytest's last line."""
     yield
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     if reporter is None or hasattr(session.config, "workerinput"):
@@ -138,7 +141,7 @@ def pytest_sessionfinish(session: pytest.Session) -> Generator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """End what is left running: after Ctrl-C workers have a few seconds."""
+    """Stop leftover processes, since workers get only a few seconds after Ctrl-C."""
     folders = getattr(config, "_tmp_path_factory", None)
     if folders is not None and not hasattr(config, "workerinput"):
         end_leftovers(folders.getbasetemp())

@@ -1,4 +1,4 @@
-"""A Docker engine with the project's image, for tests that are skipped without one."""
+"""Helpers that build and run the project's Docker image. Tests skip without Docker."""
 
 import subprocess
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def docker(*words: str, folder: Path | None = None) -> str:
-    """What docker says; its complaint is the error's text."""
+    """Run docker and return its output. On failure, the error includes its stderr."""
     done = subprocess.run(
         ["docker", *words], cwd=folder, capture_output=True, text=True, check=False
     )
@@ -25,7 +25,7 @@ def docker(*words: str, folder: Path | None = None) -> str:
 
 @cache
 def _build() -> None:
-    """Of this checkout, as it is: an image that is there may hold an earlier one."""
+    """Build the image from this checkout, because an existing image may be outdated."""
     for words in (("compose", "version"), ("version",)):
         try:
             docker(*words)
@@ -39,7 +39,9 @@ def _build() -> None:
 
 @contextmanager
 def composed(folder: Path) -> Iterator[None]:
-    """The folder's compose file, up and healthy; nothing of it stays."""
+    """Start the folder's Compose project, wait until it is healthy, and remove it
+    afterwards.
+    """
     _build()
     try:
         docker("compose", "up", "--detach", "--wait", folder=folder)

@@ -1,10 +1,11 @@
-"""An API server of Kubernetes that judges manifests. It knows more than their schema,
-such as that every mount needs a volume.
+"""A real Kubernetes API server for validating manifests.
+
+It checks more than the schema, for example that every mount has a volume.
 
     with api_server(folder) as api:
         assert api.complaints(documents) == []
 
-There are no machines behind it, and nothing is ever started.
+The cluster has no nodes, so nothing is ever started.
 """
 
 import json
@@ -24,7 +25,7 @@ from tests.programs import judge
 
 START_S = 120
 TOKEN = "of-a-server-that-only-this-test-has"
-# Kinds that live in no namespace, and the plural of each kind.
+# This table maps each kind to its API path.
 PATHS = {
     "Namespace": "api/v1/namespaces",
     "ConfigMap": "api/v1/namespaces/{}/configmaps",
@@ -40,13 +41,14 @@ PATHS = {
 
 @dataclass(frozen=True)
 class Api:
-    """Where it listens."""
+    """A client for a running API server."""
 
     url: str
 
     def complaints(self, documents: Iterable[dict[str, Any]]) -> list[str]:
-        """What the server refuses or warns of, of the documents and of the pods that
-        they ask for. It stores namespaces alone."""
+        """Return the server's errors and warnings for the documents and their pods.
+        Only namespaces are actually stored.
+        """
         found = []
         for document in (each for d in documents for each in (d, *_pods(d))):
             name = f"{document['kind']} {document['metadata']['name']}"
@@ -63,7 +65,7 @@ class Api:
         return found
 
     def ask(self, path: str, body: object = None) -> Any:
-        """A request with a body that is JSON."""
+        """Send a request with an optional JSON body."""
         request = urllib.request.Request(
             f"{self.url}/{path}",
             None if body is None else json.dumps(body).encode(),
@@ -74,7 +76,7 @@ class Api:
 
 
 def _pods(document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The pod of a workload, as a controller would make it."""
+    """Yield the pod that a controller would create for the workload."""
     wanted = document.get("spec", {})
     if "template" in wanted:
         claims = [
@@ -93,7 +95,7 @@ def _pods(document: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 @contextmanager
 def api_server(folder: Path) -> Iterator[Api]:
-    """A server on this machine alone, with everything in the folder."""
+    """Run a server on loopback, with all its files in the folder."""
     etcd, server = judge("etcd"), judge("kube-apiserver")
     store, peers, port = free_ports(3)
     at = f"http://{LOOPBACK}:"
@@ -122,7 +124,7 @@ def api_server(folder: Path) -> Iterator[Api]:
                     *("--service-account-key-file", str(key)),
                     *("--service-account-signing-key-file", str(key)),
                     *("--service-cluster-ip-range", "10.0.0.0/24"),
-                    # Nothing makes the accounts that it asks for.
+                    # No controller creates the service accounts it requires.
                     *("--disable-admission-plugins", "ServiceAccount"),
                 ],
             )

@@ -1,24 +1,23 @@
-"""Errors planted into the code, one at a time: would the tests notice?
+"""Mutation testing: inject errors one at a time and check that the tests detect them.
 
-    python -m tests.planted_errors PACKAGE [WORD ...]    # those whose names hold a word
+    python -m tests.planted_errors PACKAGE [WORD ...]    # only names containing a WORD
 
-`tests/PACKAGE/planted_errors.txt` lists them, each below what must notice it:
+`tests/PACKAGE/planted_errors.txt` lists each mutant below the tests that must catch it:
 
     [consensus and seeds]
     a forbidden height is signed
-      def permits(self, height: int) -> bool:
+          def permits(self, height: int) -> bool:
     -     if height <= self._sign_above:
     +     if height < self._sign_above:
 
-The text of the lines with `-` becomes that of the lines with `+`; other lines only
-tell the place. It is found in whatever module of the package and at whatever
-indentation it stands, may be a part of a line, and must occur exactly once in the
-package: when it does not, add the line above it, or write down what the code says now.
+The `-` lines are replaced by the `+` lines, and the other lines are context. The text
+may be part of a line, in any module of the package and at any indentation, but it must
+occur exactly once. If it does not, add a line of context or update the text.
 
-In brackets stand files or folders below `tests/PACKAGE`, found by their names. `seeds`
-are whole simulated networks; `hash seeds` two runs of each, whose logs must not depend
-on how strings are hashed. What `and` joins must notice alone. The shared tree is never
-touched: each error goes into a copy in a temporary folder.
+The brackets name files or directories below `tests/PACKAGE`. `seeds` means simulated
+networks. `hash seeds` runs each simulation twice and checks that its log does not
+depend on string hashing. Each group joined by `and` must catch the mutant on its own.
+Mutants are applied to a temporary copy, never to the checkout.
 """
 
 import argparse
@@ -41,14 +40,16 @@ from chandlery.shop_contract.build import ARTIFACT, HERE, compile_source
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("node", "shop_contract")
 SEEDS = 400
-"""Within so many seeds each error below `seeds` is noticed."""
+"""Number of seeds within which each mutant listed under `seeds` must be caught."""
 TIMEOUT_S = 600
 NOT_COPIED = shutil.ignore_patterns("rust", ".hypothesis")
 
 
 @dataclass(frozen=True)
 class PlantedError:
-    """In one place of the package the text `before` becomes `after`."""
+    """A mutant, which replaces the text `before` with `after` at one place in a
+    package.
+    """
 
     name: str
     package: str
@@ -60,7 +61,7 @@ class PlantedError:
         return self.name
 
     def planted(self) -> list[tuple[Path, str]]:
-        """The module with the error in it; as often as the text occurs."""
+        """Return a mutated module for each occurrence of the text."""
         return [
             (path, broken)
             for path, source in _sources(self.package)
@@ -86,7 +87,7 @@ def _sources(package: str) -> list[tuple[Path, str]]:
 
 
 def planted_errors(package: str) -> list[PlantedError]:
-    """The package's list."""
+    """Return the mutants listed for the package."""
     text = (ROOT / "tests" / package / "planted_errors.txt").read_text()
     noticed_by: tuple[str, ...] = ()
     entries: list[tuple[str, tuple[str, ...], list[str]]] = []
@@ -110,7 +111,7 @@ def planted_errors(package: str) -> list[PlantedError]:
 
 
 def find_tests(package: str, names: str) -> list[Path]:
-    """The files and folders of these names below the package's tests."""
+    """Return the files and directories with these names below the package's tests."""
     tests = ROOT / "tests" / package
     return [
         path.relative_to(ROOT) for name in names.split() for path in tests.rglob(name)
@@ -119,9 +120,10 @@ def find_tests(package: str, names: str) -> list[Path]:
 
 @contextmanager
 def copy_with(error: PlantedError) -> Iterator[Path]:
-    """A copy of the repository with the error in it; what is not needed is linked.
+    """Yield a copy of the repository with the mutant applied. Unaffected parts are
+    symlinked.
 
-    Raises ValueError when the error's text does not occur exactly once.
+    Raises ValueError unless the mutant's text occurs exactly once.
     """
     if len(places := error.planted()) != 1:
         raise ValueError(f"{error.name}: its text occurs {len(places)} times")
@@ -164,7 +166,7 @@ def _run(
 
 
 def notice(error: PlantedError, noticed_by: str, seeds: int = SEEDS) -> str:
-    """What noticed the error; empty when nothing did."""
+    """Return the test or seed that caught the mutant, or "" if none did."""
     with copy_with(error) as copy:
         if noticed_by == "seeds":
             return _failing_seed(copy, seeds)
@@ -181,7 +183,7 @@ def _failing_test(copy: Path, tests: list[Path]) -> str:
         return "the tests hang"
     if done.returncode not in (0, 1):
         raise RuntimeError(f"the tests did not run: {done.stdout}{done.stderr}")
-    # ERROR: a test's fixture has noticed it.
+    # ERROR means that a fixture caught the mutant.
     failed = re.search(r"(?m)^(?:FAILED|ERROR) (\S+::.*?)(?: - |$)", done.stdout)
     return failed[1] if failed else ""
 

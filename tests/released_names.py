@@ -1,13 +1,12 @@
-"""Makes chandlery_common/former.txt, by which programs written for earlier releases
-find what moved since:
+"""Generate chandlery_common/former.txt, which keeps moved names importable.
 
     python -m tests.released_names [COMMIT ...]
 
-Each COMMIT is first added to released_names.txt, which has a module a line, with the
-public names that it defined itself in any release. Where a name may have moved to
-several places, a row of the table decides: write it, `old.module:Name new.module:Name`,
-and run this again. A name that nothing defines any more leaves the list if no document
-of a release showed it; otherwise its package's `former.py` needs a stand-in.
+Each COMMIT is first added to released_names.txt, which lists one module per line with
+the public names that it defined in any release. If a name has several possible new
+locations, add the row `old.module:Name new.module:Name` to former.txt and run this
+again. A name that no longer exists is dropped if no released document mentioned it.
+Otherwise its package's `former.py` needs a replacement for it.
 """
 
 import ast
@@ -45,7 +44,7 @@ def is_installed(path: str) -> bool:
 
 
 def defined_in(statements: Iterable[ast.stmt]) -> Iterator[str]:
-    """Public names, without what a module imports."""
+    """Yield the public names that the statements define, excluding imports."""
     for item in statements:
         match item:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
@@ -67,7 +66,7 @@ def imported_in(statements: Iterable[ast.stmt]) -> Iterator[str]:
 
 
 def released_in(commit: str) -> Iterator[tuple[str, set[str]]]:
-    """Each module of a commit that was installed, with its names."""
+    """Yield each installed module of a commit with its public names."""
     for path in git("ls-tree", "-r", "--name-only", commit, *PACKAGES).splitlines():
         if is_installed(path) and not path.endswith("__main__.py"):
             names = defined_in(ast.parse(git("show", f"{commit}:{path}")).body)
@@ -76,7 +75,7 @@ def released_in(commit: str) -> Iterator[tuple[str, set[str]]]:
 
 @cache
 def documented() -> str:
-    """What the documents of the releases say, and how their examples import."""
+    """Return the text of the releases' documents and of their examples' imports."""
     paths = (
         (c, p)
         for c in RELEASES
@@ -96,12 +95,14 @@ def was_shown(module: str, name: str) -> bool:
 
 
 class Tree:
-    """Where names are defined today."""
+    """An index of where names are currently defined."""
 
     def __init__(
         self, listed: Mapping[str, set[str]], moved: Mapping[str, str]
     ) -> None:
-        """`moved` is the table so far: a module in it that is there has come back."""
+        """`moved` is the existing table. A module in it that exists again has moved
+        back.
+        """
         self.listed = {
             module: {name for name in names if f"{module}:{name}" not in moved}
             for module, names in listed.items()
@@ -109,7 +110,7 @@ class Tree:
         }
         self.defined: dict[str, set[str]] = {}
         self.known: dict[str, set[str]] = {}
-        """With what a module imports."""
+        """The names in each module, including imported ones."""
         self.places: dict[str, list[str]] = {}
         for path in git("ls-files", *PACKAGES, "tools").splitlines():
             file = ROOT / path
@@ -121,13 +122,14 @@ class Tree:
                     self.places.setdefault(name, []).append(module)
 
     def has(self, place: str) -> bool:
-        """A module, or a name in it."""
+        """Return whether the module, or the `module:name`, exists."""
         module, _, name = place.partition(":")
         return module in self.defined and (not name or name in self.known[module])
 
     def find(self, name: str, was: str) -> list[str]:
-        """The modules that may have it now. One that always had such a name means
-        something else by it."""
+        """Return the modules that the name may have moved to, excluding those that
+        always defined their own name with this spelling.
+        """
         packages = (was.partition(".")[0], "chandlery_common")
         return [
             place
@@ -139,8 +141,9 @@ class Tree:
 def rows_of(
     module: str, names: set[str], tree: Tree, old: dict[str, str]
 ) -> Iterator[tuple[str, str]]:
-    """What moved, as (old, new): new is empty for what is gone, and has several places
-    where each may be meant."""
+    """Yield (old, new) rows for what moved. `new` is empty for a removed name, and
+    lists several locations if the move is ambiguous.
+    """
     was = old.get(module, module)
     wanted = {
         name: old.get(f"{module}:{name}", f"{was}:{name}").split(":") for name in names

@@ -13,17 +13,16 @@ from pathlib import Path
 import psutil
 
 _IGNORED = "TESTS_IGNORED_SIGNALS"
-"""Tells the workers of a run, which hear again as all other programs do."""
+"""Environment variable that passes the originally ignored signals to the workers."""
 
 
 def hear_as_in_a_terminal() -> None:
-    """Let programs under test start with the signals of a terminal. Call it before
-    anything is started, in the process that runs tests.
+    """Give programs under test the default signal handling. Call this in the test
+    process before starting anything.
 
-    A shell's `&`, `nohup` and many CI runners have what they start ignore SIGINT or
-    SIGHUP, and programs inherit that: Ctrl-C would not end them. Handlers are not
-    inherited. So one that does nothing keeps the tests themselves as deaf as they were
-    started, and every program that they start hears.
+    A shell's `&`, `nohup` and many CI runners ignore SIGINT or SIGHUP. Child processes
+    inherit that, so Ctrl-C would not stop them. Handlers are not inherited, so a no-op
+    handler keeps this process ignoring the signal while its children get the default.
     """
     numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
     told = os.environ.get(_IGNORED, "").split()
@@ -42,7 +41,9 @@ _SAVED_AUTHORITIES = "TESTS_SAVED_AUTHORITIES"
 
 
 def hide_certificate_authorities() -> None:
-    """Keep processes under test from loading them: a tenth of a node's start-up."""
+    """Stop subprocesses from loading CA certificates, a tenth of a node's
+    startup time.
+    """
     saved = {name: os.environ[name] for name in _AUTHORITIES if name in os.environ}
     os.environ.setdefault(_SAVED_AUTHORITIES, json.dumps(saved))  # Workers inherit it.
     os.environ.update(dict.fromkeys(_AUTHORITIES, os.devnull))
@@ -58,7 +59,9 @@ END_S = 15.0
 
 
 def end_leftovers(folder: Path) -> int:
-    """End every process whose command names the folder; returns how many there were."""
+    """Stop every process whose command line names the folder, and return
+    their number.
+    """
     left = named(folder)
     for process in left:
         _send(process.terminate)
@@ -69,7 +72,7 @@ def end_leftovers(folder: Path) -> int:
 
 
 def named(folder: Path) -> list[psutil.Process]:
-    """Processes that have a path below the folder in their command."""
+    """Return the processes whose command line has a path below the folder."""
     found = []
     for process in psutil.process_iter(["cmdline"]):
         if any(f"{folder}/" in word for word in process.info["cmdline"] or ()):
@@ -83,8 +86,9 @@ def _send(end: Callable[[], None]) -> None:
 
 
 MUST_RUN = "TESTS_MUST_RUN"
-"""Set to 1, as `.ci/run` does, a run fails where a test is skipped for want of what a
-command brings."""
+"""If this variable is 1, as in `.ci/run`, a run fails when a test is skipped for a
+missing but installable dependency.
+"""
 PROGRAMS = "make programs"
 KINDS = (
     ("Chromium", "in a browser", PROGRAMS),
@@ -95,11 +99,11 @@ KINDS = (
     ("vectors", "of public test vectors (see CONTRIBUTING.md)", ""),
     ("", "that this machine cannot run", ""),
 )
-"""What reasons say, what their tests are, the command that brings what they need."""
+"""Kinds of skips: a pattern for the reason, a description, and the install command."""
 
 
 def untried(reasons: Iterable[str]) -> tuple[str, bool]:
-    """One line, empty if all was tried; and whether a command mends some of it."""
+    """Return a one-line summary of the skips, and whether installing would fix any."""
     kinds = (next(k for k in KINDS if re.search(k[0], reason)) for reason in reasons)
     counted = Counter((what, how) for _, what, how in kinds)
     parts = [

@@ -30,8 +30,7 @@ WITHIN_S = 120.0
 
 @dataclass(frozen=True)
 class Promise:
-    """What a page says of a command: words of its output, its exit code, and whether it
-    stays until Ctrl-C."""
+    """A command's expected output and exit code, and whether it runs until Ctrl-C."""
 
     says: str
     code: int = 0
@@ -44,26 +43,28 @@ EXCEPTIONS = {
     r"chandlery (story|dev)\b": Promise(r"http://127\.0\.0\.1", stays=True),
     r"chandlery doctor": Promise("", code=1),  # The tutorial has just killed a node.
 }
-"""Commands, by their beginning, that do not simply exit with code 0."""
+"""Expectations, by command prefix, for commands that do not simply exit with code 0."""
 TESTED_ELSEWHERE = re.compile(r"make |\. |chandlery compare|python -m tools\.")
-"""These install, run the tests, or take minutes and have tests of their own."""
+"""Commands that install, run the tests, or are slow and have their own tests."""
 TO_FILL_IN = re.compile(r"HASH|https://NODE|0x\.\.\.")
 
 
 def typed(page: str) -> list[str]:
-    """The commands and programs of a page that can be copied as they stand."""
+    """Return the page's commands and programs that can be run verbatim."""
     found = TYPED.finditer((ROOT / page).read_text())
     texts = [match["command"] or match["program"] for match in found]
     return [t for t in texts if not (TESTED_ELSEWHERE.match(t) or TO_FILL_IN.search(t))]
 
 
 def command_of(page: str, beginning: str) -> str:
-    """The first command or program of a page that begins with these words."""
+    """Return the page's first command or program that starts with this text."""
     return next(text for text in typed(page) if text.startswith(beginning))
 
 
 class Reader:
-    """Somebody with a shell in a folder; `machine` are the words that lead there."""
+    """A user with a shell in a folder. `machine` is the command prefix for their
+    namespace.
+    """
 
     def __init__(self, folder: Path, machine: tuple[str, ...] = ()) -> None:
         self.folder, self._machine = folder, machine

@@ -100,7 +100,7 @@ async def break_parts(rung: UpRung, crowd: Crowd) -> None:
         await crowd.until_served(number * PURCHASES // (len(BREAKS) + 1))
         await rung.control(how, component=name)
         if how == "pause":
-            await asyncio.sleep(1)  # long enough to be given up by who waits for it
+            await asyncio.sleep(1)  # Long enough for callers to time out.
             await rung.control("resume", component=name)
 
 

@@ -1,5 +1,6 @@
-"""The rung `redundant` on a real etcd: it sells on without a balancer, an etcd member
-or its primary."""
+"""Tests that the `redundant` topology, on a real etcd, keeps selling after losing a
+balancer, an etcd member or its primary.
+"""
 
 import asyncio
 import subprocess
@@ -35,12 +36,12 @@ from tests.central_baseline.users_server import wait_for
 from tests.programs import judge
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("etcd")]
-Etcd = dict[int, subprocess.Popen]  # members by their port for clients
+Etcd = dict[int, subprocess.Popen]  # member processes by client port
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    """Three members, started by the manifests' commands with local addresses."""
+    """Run three etcd members with the manifests' commands and local addresses."""
     pytest.importorskip("etcd", reason="Patroni's client for etcd is not installed")
     program, folder = judge("etcd"), tmp_path_factory.mktemp("etcd")
     ports = iter(free_ports(6))
@@ -95,7 +96,7 @@ async def test_either_balancer_may_die(client: Client, dead: int) -> None:
     async with Shoppers(client, await client.provision(6)) as shoppers:
         await shoppers.until_acknowledged(20)
         await rung.control("kill", component=name, restart_after_s=-1)
-        client.url = endpoints[1 - dead]["url"]  # where the storefront goes next
+        client.url = endpoints[1 - dead]["url"]  # Fail over as the storefront does.
         await shoppers.until_acknowledged(20)
     status = await asyncio.to_thread(rung_status, rung.folder)
     assert any("other balancer" in sentence for sentence in status["meaning"])

@@ -1,4 +1,4 @@
-"""Replication, from the rung `replicated` up: no dead node loses an order."""
+"""Tests that no node failure loses an order in the replicated topologies."""
 
 import asyncio
 import random
@@ -42,7 +42,7 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 
 
 def dsns(rung: UpRung) -> dict[str, str]:
-    """The auditor's way to each node."""
+    """Return the auditor's connection string for each node."""
     whole = rung.admin["dsn"]
     before, _, rest = whole.partition("@")
     places = rest.partition("/")[0].split(",")
@@ -53,7 +53,7 @@ def dsns(rung: UpRung) -> dict[str, str]:
 
 
 async def ask_node(rung: UpRung, node: str, sql: str) -> Any:
-    """One value from one node, None when it does not answer."""
+    """Query one value from a node. Return None if the node does not respond."""
     try:
         connection = await asyncpg.connect(dsns(rung)[node], timeout=2)
         try:
@@ -65,7 +65,7 @@ async def ask_node(rung: UpRung, node: str, sql: str) -> Any:
 
 
 async def roles(rung: UpRung) -> dict[str, Any]:
-    """True for a standby, False for the primary, None for who does not answer."""
+    """Map each node to True (standby), False (primary) or None (no response)."""
     answers = await asyncio.gather(
         *(ask_node(rung, node, "SELECT pg_is_in_recovery()") for node in NODES)
     )
@@ -86,7 +86,7 @@ async def primary(rung: UpRung) -> str:
 
 
 async def until_primary_is_not(rung: UpRung, before: str) -> None:
-    """Another node has been elected."""
+    """Wait until another node has been elected primary."""
     async with asyncio.timeout(90):
         found = before
         while found == before:
@@ -95,8 +95,9 @@ async def until_primary_is_not(rung: UpRung, before: str) -> None:
 
 
 async def until_healthy(client: Client) -> None:
-    """The shop is ready, and either standby may be the second copy: before that the
-    cluster still heals, and one more death is its second fault."""
+    """Wait until the shop is ready and either standby can be the synchronous one.
+    Before that, another failure would be a second concurrent fault.
+    """
     async with asyncio.timeout(90):
         while True:
             found = await roles(client.rung)
@@ -148,7 +149,7 @@ async def test_the_descriptor_names_every_node_and_the_rule(client: Client) -> N
 
 
 async def test_a_database_that_its_agent_started_is_told_of(client: Client) -> None:
-    """It is no child of the agent's any more, and the target of many a fault."""
+    """PostgreSQL is no longer the agent's child, but fault injection needs its pid."""
     for name in ("db1", "db2", "db3"):
         pids = (await client.rung.component(name))["pids"]
         programs = {Path(f"/proc/{pid}/exe").resolve().name for pid in pids}
@@ -173,8 +174,8 @@ async def test_no_order_is_lost_when_postgres_of_the_primary_dies(
         await shoppers.until_acknowledged(30)
         killed_at = time.monotonic()
         await client.rung.control("kill", component=before, process="postgres")
-        # Another node is elected, or the same one starts again if it died while its
-        # agent counted the copies: then no standby may take over.
+        # Another node is elected, unless the primary died while its agent was updating
+        # the standby set. No standby may then take over, and the same node restarts.
         await shoppers.until_acknowledged(len(tokens) + 20)
     print(f"write outage {shoppers.history.longest_gap_s(killed_at):.2f} s")
     await until_healthy(client)
@@ -204,8 +205,9 @@ async def test_no_order_is_lost_when_the_primary_s_node_dies(
 async def test_two_dead_nodes_stop_every_purchase_until_one_is_back(
     client: Client,
 ) -> None:
-    """The old primary comes back when its successor is dead as well: it lacks what
-    that one acknowledged, and must not lead again."""
+    """The old primary returns while its successor is down. It lacks the successor's
+    acknowledged writes, so it must not become primary again.
+    """
     tokens = await client.provision(4)
     price = await client.price()
     first = await primary(client.rung)
@@ -291,7 +293,7 @@ async def test_reads_are_answered_by_standbys(client: Client) -> None:
 
 
 async def test_a_standby_that_is_taken_for_the_primary_is_none(client: Client) -> None:
-    """A balancer may lead to who was the primary a moment ago."""
+    """A balancer may still route to the node that was primary a moment ago."""
     at = await primary(client.rung)
     places = dsns(client.rung)
     standby = next(place for node, place in places.items() if node != at)
@@ -308,8 +310,9 @@ async def test_a_standby_that_is_taken_for_the_primary_is_none(client: Client) -
 async def test_one_standby_cut_off_costs_nothing_and_both_stop_every_purchase(
     client: Client,
 ) -> None:
-    """A paused node is what a partition looks like from the other side: connections
-    stay and nothing comes."""
+    """To its peers, a paused node looks like a partition: connections stay open but
+    silent.
+    """
     tokens = await client.provision(4)
     at = await primary(client.rung)
     first, second = (node for node in NODES if node != at)
@@ -333,8 +336,9 @@ async def test_one_standby_cut_off_costs_nothing_and_both_stop_every_purchase(
 
 
 async def assert_shown_until_it_only_reads(client: Client, node: str) -> None:
-    """The catalogue is answered for at every moment while the primary, which has lost
-    its majority, is taken down and comes back as a standby; also to who has written."""
+    """Assert that the catalogue stays available, even to recent writers, while a
+    primary that lost its majority restarts as a standby.
+    """
     ages, only_reads = [], False
     async with asyncio.timeout(60):
         while not only_reads:
@@ -381,7 +385,7 @@ async def test_a_cancelled_wait_then_a_retry_then_a_failover_loses_nothing(
     purchase = asyncio.create_task(client.buy(token, reference, price=price))
     await cancel_waiting_commit(client.rung, at)
     told = await purchase
-    # It is committed on one disk only, and PostgreSQL said success to its client.
+    # The order is on only one disk, although PostgreSQL reported success to its client.
     assert (told.status, told.reason) == (503, "outcome_unknown")
     retry = asyncio.create_task(client.buy(token, reference, price=price))
     for node in standbys:
@@ -400,7 +404,7 @@ async def test_a_cancelled_wait_then_a_retry_then_a_failover_loses_nothing(
 
 
 async def cancel_waiting_commit(rung: UpRung, node: str) -> None:
-    """Cancel the backend that waits for the standbys, as an impatient operator does."""
+    """Cancel the backend that is waiting for the standbys, as an operator might."""
     dsn = superuser_dsn(rung.layout, dsns(rung)[node])
     connection = await asyncpg.connect(dsn)
     try:

@@ -1,4 +1,6 @@
-"""The rung `single`: everything dies at once, and nothing acknowledged is lost."""
+"""Tests that the `single` topology loses no acknowledged order when all its processes
+are killed.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator

@@ -1,4 +1,6 @@
-"""A holiday surge: servers come by themselves, leave again, and nobody is refused."""
+"""Tests that autoscaling adds and removes servers during a surge, with no rejected
+requests.
+"""
 
 import asyncio
 import json
@@ -26,7 +28,7 @@ def rung(tmp_path: Path) -> Iterator[UpRung]:
 
 
 async def make_commits_slow(rung: UpRung) -> None:
-    """As on a slow disk: then shoppers are requests under way on any machine."""
+    """Simulate a slow disk, so that requests stay in flight even on a fast machine."""
     sql = await asyncpg.connect(superuser_dsn(rung.layout, rung.admin["dsn"]))
     try:
         await sql.execute("ALTER SYSTEM SET commit_siblings = 0")

@@ -1,4 +1,4 @@
-"""A PostgreSQL and a PgBouncer as a user might run them, without any shop."""
+"""Helpers that run a user's own PostgreSQL and PgBouncer, without a shop installed."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ ADMIN = "postgres:example"
 
 @dataclass(frozen=True)
 class UsersServer:
-    """A running server; `folder` has its data, socket and log."""
+    """A running server. `folder` holds its data, socket and log."""
 
     programs: Path
     folder: Path
@@ -30,7 +30,7 @@ class UsersServer:
         return f"postgresql://{login}@{LOOPBACK}:{self.port}/{database}"
 
     def sql(self, text: str, login: str = ADMIN, database: str = "postgres") -> str:
-        """The output of psql, or its error."""
+        """Run SQL with psql and return its output or its error."""
         argv = [self.programs / "psql", self.url(login, database), "-XAtc", text]
         done = subprocess.run(argv, capture_output=True, text=True, check=False)
         return (done.stderr if done.returncode else done.stdout).strip()
@@ -40,7 +40,7 @@ class UsersServer:
 def running(
     folder: Path, *argv: object, **environment: str
 ) -> Iterator[subprocess.Popen]:
-    """Run a program that refuses to be root; its output goes to `log` in the folder."""
+    """Run a program as a non-root user, with its output in the folder's `log`."""
     account = server_account(Path(str(argv[0])))
     for path in (folder, *folder.iterdir()):
         account.own(path)
@@ -70,7 +70,7 @@ def wait_for(is_ready, folder: Path) -> None:
 
 @contextmanager
 def postgres(bin_dir: Path, folder: Path) -> Iterator[UsersServer]:
-    """A new server whose superuser is `ADMIN`."""
+    """Yield a new server whose superuser is `ADMIN`."""
     (folder / "password").write_text("example")
     options = ("-N", "-U", "postgres", "-A", "scram-sha-256", "--pwfile=password")
     with running(folder, bin_dir / "initdb", "data", "--no-locale", *options) as init:
@@ -86,7 +86,7 @@ def postgres(bin_dir: Path, folder: Path) -> Iterator[UsersServer]:
 def pgbouncer(
     folder: Path, server: UsersServer, *settings: str
 ) -> Iterator[UsersServer]:
-    """A pooler in transaction mode, which alternates between server connections."""
+    """Yield a transaction-mode pooler that rotates through its server connections."""
     pooled = UsersServer(server.programs, folder, free_ports(1)[0])
     (folder / "users").write_text('"postgres" "example"\n')
     lines = (

@@ -1,4 +1,4 @@
-"""Waiting for something to become true, with a deadline."""
+"""A helper that polls a condition until a deadline."""
 
 import asyncio
 import time
@@ -9,7 +9,7 @@ POLL_S = 0.02
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    """Return once `holds()` is true; TimeoutError past the deadline."""
+    """Wait until `holds()` is true, or raise TimeoutError at the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     while not holds():
         if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
-"""The web API as a shop to be asked the shared vectors' questions.
+"""An adapter that runs the conformance vectors against the web API.
 
-Everything goes through HTTP, but for two things no shopper can do: emptying the shop
-before a vector, and letting time pass; those are done in the database.
+It uses HTTP for everything except emptying the shop and advancing time, which it does
+directly in the database.
 """
 
 import json
@@ -44,7 +44,7 @@ class WebShop:
     abilities = frozenset(Ability)
 
     def __init__(self, rung: UpRung, run: Any) -> None:
-        """`run` executes a coroutine to its end."""
+        """`run` is a function that runs a coroutine to completion."""
         self._admin = rung.admin
         self._public = _Http(rung.url)
         self._private = _Http(self._admin["urls"][0])
@@ -129,7 +129,7 @@ class WebShop:
         return self._do(account, "POST", "/api/ownership/accept")
 
     def order(self, order: Handle) -> OrderView:
-        # As the auditor: who owns the shop may change.
+        # Read as the auditor, because the shop's owner may change.
         [seen] = self._audit(f"/admin/orders?after={int(order) - 1}&limit=1")["orders"]
         design = seen["design"]
         return OrderView(
@@ -240,7 +240,7 @@ class WebShop:
 
 
 def superuser_dsn(layout: Layout, auditor_dsn: str) -> str:
-    """The database owner's connection string, from the rung's own secrets."""
+    """Return the superuser's connection string, built from the topology's secrets."""
     place = auditor_dsn.rpartition("@")[2]
     return f"postgresql://{SUPERUSER}:{layout.secrets().superuser}@{place}"
 
@@ -260,7 +260,7 @@ def _design(design: Design) -> dict[str, int]:
 
 
 class _Http:
-    """One kept connection: a vector asks many small questions."""
+    """A keep-alive connection, because a vector makes many small requests."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)

@@ -1,1 +1,1 @@
-"""Unmodified clients against our chains, as their users run them."""
+"""Tests of unmodified third-party clients against the dev chain and validators."""

@@ -1,7 +1,7 @@
-"""Sequences of requests that anvil and the dev chain must answer alike: written ones
-(`SEQUENCES`), random ones (`sequence`), and their answers made comparable.
+"""Request sequences that anvil and the dev chain must answer identically.
 
-A step is (method, params). A parameter `Earlier(n)` stands for the answer of step n.
+`SEQUENCES` are fixed, and `sequence` generates random ones. A step is (method, params),
+and a parameter `Earlier(n)` stands for the result of step n.
 """
 
 import re
@@ -18,13 +18,13 @@ A, B, C = (
 STRANGER, CODED = "0x" + "ab" * 20, "0x" + "77" * 20
 WORD = "0x" + "0" * 64
 SEVEN = f"0x{7:064x}"
-# Its slots say what block it is in: time, prevRandao, base fee, coinbase, gas limit,
-# number.
+# This code stores the block's time, prevRandao, base fee, coinbase, gas limit and
+# number in consecutive slots.
 TELLS = "0x425f55446001554860025541600355456004554360055500"
-# Slot 0 grows by one; the new count is logged and returned.
+# This code increments slot 0, then logs and returns the new value.
 COUNTS = "0x5f546001018060005560005260206000a060206000f3"
 TIME = "0x425f5260205ff3"
-# Reverts before 4,000,000,000.
+# This code reverts before the timestamp 4,000,000,000.
 LATE = "0x63ee6b28004210600b57005b5f5ffd"
 CREATES = "0x75" + COUNTS[2:] + "5f526016600af3"
 SAYS_NO = (
@@ -33,28 +33,27 @@ SAYS_NO = (
 )
 HASHED = re.compile(r"0x[0-9a-f]{64}\Z")
 FILTER_ID = re.compile(r"0x[0-9a-f]{32}\Z")
-FEW_HASHES_BELOW = 2**64  # what is no hash but a word
+FEW_HASHES_BELOW = 2**64  # Smaller values are numbers, not hashes.
 OF_THE_CHAIN = {
-    # Hashes, signatures and what follows from the genesis block.
+    # Hashes, signatures and values derived from the genesis block differ.
     *("hash", "parentHash", "stateRoot", "transactionsRoot", "receiptsRoot"),
     *("miner", "extraData", "size", "mixHash", "r", "s", "v", "yParity"),
     *("accountProof", "storageHash", "codeHash", "logsBloom", "difficulty"),
-    # Times follow the clock.
+    # Timestamps depend on the clock.
     *("timestamp", "blockTimestamp"),
-    # Fees that the node chooses for a sender who names none, and what they cost; in
-    # anvil the first block has the base fee of genesis.
+    # Default fees differ, and anvil's first block keeps the genesis base fee.
     "baseFeePerGas",
     *("gasPrice", "maxFeePerGas", "maxPriorityFeePerGas", "effectiveGasPrice"),
-    # Fields that one of the two does not have, or has as an empty one.
+    # One of the two omits these fields or leaves them empty.
     *("blobGasPrice", "blobGasUsed", "excessBlobGas", "uncles", "withdrawals"),
     *("totalDifficulty", "revertReason", "refund", "removed"),
-    # The gas limit of a call that names none; geth shows it with the intrinsic gas.
+    # The default gas limit of a call differs. geth includes the intrinsic gas.
     *("gas", "gasCost"),
 }
 
 
 def comparable(answer: Any) -> Any:
-    """Without what follows from genesis, clock and chosen fees; hashes as such."""
+    """Remove fields that depend on genesis, clock or default fees, and mask hashes."""
     if isinstance(answer, dict):
         return {
             key: comparable(value)
@@ -72,7 +71,7 @@ def comparable(answer: Any) -> Any:
 
 @dataclass(frozen=True)
 class Earlier:
-    """The answer of an earlier step."""
+    """A placeholder for the result of an earlier step."""
 
     step: int
 
@@ -82,13 +81,13 @@ def sends(**fields: Any) -> tuple[str, list[Any]]:
 
 
 def tells() -> tuple[str, list[Any]]:
-    """A transaction at a fixed fee to the contract that TELLS."""
+    """Return a step that calls the TELLS contract with a fixed fee."""
     fees = {"maxFeePerGas": "0x2540be400", "maxPriorityFeePerGas": "0x1"}
     return sends(to=CODED, gas="0x40000", **fees)
 
 
 def told(*slots: int) -> list[tuple[str, list[Any]]]:
-    """What it told."""
+    """Return steps that read these slots of the TELLS contract."""
     return [("eth_getStorageAt", [CODED, hex(slot), "latest"]) for slot in slots]
 
 
@@ -490,8 +489,8 @@ SEQUENCES: dict[str, Sequence[Step]] = {
 }
 
 
-# Random sequences. What docs/devchain.md says to be different stays out: nothing
-# waits in the pool when the chain goes back, and the base fee is set again afterwards.
+# Random sequences avoid the differences listed in docs/devchain.md: the pool is empty
+# at every revert, and the base fee is set again afterwards.
 
 STEPS = 25
 FEES = {"maxFeePerGas": "0x2540be400", "maxPriorityFeePerGas": "0x1"}
@@ -590,7 +589,7 @@ CHANCES: Sequence[Chance] = (
 
 
 def sequence(seed: int) -> list[Step]:
-    """Steps with reads between them, all from one seed."""
+    """Return a seeded random sequence of steps, with reads between them."""
     random = Random(seed)
     steps = list(START)
     for _ in range(STEPS):

@@ -1,4 +1,4 @@
-"""Chains as clients meet them: the dev chain as a process of its own, validators."""
+"""Helpers that start a dev chain process or a validator network for client tests."""
 
 import contextlib
 import subprocess
@@ -13,7 +13,7 @@ READY = "Listening on "
 
 @contextlib.contextmanager
 def dev_process(*arguments: str) -> Iterator[str]:
-    """`chandlery dev` on a free port; its URL."""
+    """Run `chandlery dev` on a free port and yield its URL."""
     command = [sys.executable, "-m", "chandlery", "dev", "--port", "0", "--quiet"]
     process = subprocess.Popen(
         [*command, *arguments], stdout=subprocess.PIPE, text=True
@@ -30,7 +30,7 @@ def dev_process(*arguments: str) -> Iterator[str]:
 
 @contextlib.contextmanager
 def validators(directory: Path, count: int = 4) -> Iterator[str]:
-    """A network with the dev chain's accounts; the URL of its first validator."""
+    """Run a network with the dev chain's accounts and yield its first node's URL."""
     network = QbftNetwork(directory, count, 1, {})
     try:
         network.start()
@@ -49,5 +49,5 @@ def _url(lines: Iterator[str]) -> str:
 
 
 def websocket_of(url: str) -> str:
-    """The same port's WebSocket."""
+    """Return the WebSocket URL for the same port."""
     return "ws" + url.removeprefix("http")

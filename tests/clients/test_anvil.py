@@ -1,7 +1,7 @@
-"""The same sequence of dev methods gives the same answers as anvil.
+"""Tests that the dev chain and anvil respond alike to the same request sequences.
 
-Answers are made comparable (`sequences.comparable`); of an error only that it is one
-counts, for our words are geth's.
+Responses are normalized by `comparable`. Error messages are not compared, because the
+dev chain uses geth's wording.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ FROM_THE_CLOCK = ("anvil_setTime",)
 
 @contextlib.contextmanager
 def anvil_process() -> Iterator[str]:
-    """anvil on a free port; its URL."""
+    """Run anvil on a free port and yield its URL."""
     binary = foundry("anvil")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -61,7 +61,7 @@ def ask(url: str, method: str, params: Sequence[Any]) -> dict[str, Any]:
 
 
 def play(url: str, steps: Sequence[Step]) -> list[Any]:
-    """The comparable answers."""
+    """Run the steps and return the normalized responses."""
     answers: list[dict[str, Any]] = []
     for method, params in steps:
         given = [
@@ -82,7 +82,7 @@ def _shown(method: str, answer: dict[str, Any]) -> Any:
 
 
 def is_sealed(url: str) -> bool:
-    """Whether nothing waits that automine would seal; anvil answers before it did."""
+    """Return whether automine has finished. anvil responds before it mines."""
     if not ask(url, "anvil_getAutomine", [])["result"]:
         return True
     return bool(ask(url, "txpool_status", [])["result"]["pending"] == "0x0")
@@ -107,7 +107,7 @@ def test_a_random_sequence_has_the_answers_of_anvil(
 
 
 def differences(urls: tuple[str, str], steps: Sequence[Step]) -> list[str]:
-    """Play on two chains that begin alike; what they answer differently."""
+    """Run the steps on both chains and return the differences in their responses."""
     ours, theirs = urls
     for url in urls:
         ask(url, "anvil_dropAllTransactions", [])
@@ -124,8 +124,9 @@ def differences(urls: tuple[str, str], steps: Sequence[Step]) -> list[str]:
 
 
 def is_same(method: str, ours: Any, theirs: Any) -> bool:
-    """After `anvil_setTime` an offset counts from the clock, which goes on between the
-    two chains' turns."""
+    """Compare results, allowing for the real time that passes between the two chains'
+    runs after `anvil_setTime`.
+    """
     if method == "evm_increaseTime" and "error" not in (ours, theirs):
         return abs(int(ours) - int(theirs)) <= WITHIN_S
     return bool(ours == theirs)

@@ -1,5 +1,5 @@
-"""cast and forge on the dev chain and on validators: deploy, send, call, trace, logs,
-scripts.
+"""Tests of cast and forge on the dev chain and on validators: deploy, send, call,
+trace, logs and scripts.
 """
 
 import json
@@ -62,8 +62,8 @@ def url(
 
 
 def run(tool: str, *words: str, cwd: Path | None = None, code: int = 0) -> str:
-    """What a tool says."""
-    # Foundry's HTTP wants to read authorities, of which our tests have none.
+    """Run a Foundry tool and return its output."""
+    # Foundry's HTTP client needs CA certificates, which the test environment hides.
     environment = {n: v for n, v in os.environ.items() if not n.startswith("SSL_CERT")}
     ended = subprocess.run(
         [foundry(tool), *words],
@@ -80,7 +80,7 @@ def run(tool: str, *words: str, cwd: Path | None = None, code: int = 0) -> str:
 
 @pytest.fixture(scope="module")
 def shop(url: str) -> str:
-    """The shop's contract, deployed by `cast send --create`."""
+    """Deploy the shop contract with `cast send --create` and return its address."""
     code = "0x" + load_artifact().bytecode.hex()
     sent = run(
         *("cast", "send", "--rpc-url", url, "--private-key", KEYS[0]),

@@ -1,4 +1,4 @@
-"""ape, titanoboa, ethers, viem and Hardhat on our chains: see kit/README.md."""
+"""Tests of ape, titanoboa, ethers, viem and Hardhat. See kit/README.md."""
 
 import os
 import shlex
@@ -34,8 +34,9 @@ foundry:
 
 
 def run_ape(folder: Path, url: str) -> None:
-    """Run the flows; ape starts the `anvil` in the folder if nothing listens at the
-    URL."""
+    """Run the ape workflows. If nothing listens at the URL, ape starts the folder's
+    `anvil`.
+    """
     ape = python("ape").with_name("ape")
     (folder / "tests").mkdir()
     shutil.copy(FLOWS, folder / "tests" / "test_flows.py")
@@ -70,9 +71,8 @@ def test_ape_starts_the_dev_chain_in_place_of_anvil(tmp_path: Path) -> None:
     run_ape(tmp_path, "auto")
 
 
-# titanoboa's NetworkEnv: deploys Vyper source, calls, reads storage, goes back.
-#
-# titanoboa wants a py-evm of its own, so it runs in another interpreter.
+# The titanoboa workflows deploy Vyper source, call it, read storage and revert. They
+# run in another interpreter, because titanoboa needs its own version of py-evm.
 
 TITANOBOA_FLOWS = Path(__file__).resolve().parent / "kit" / "titanoboa_flows.py"
 
@@ -84,7 +84,8 @@ def run_flows(url: str, kind: str, home: Path) -> None:
         text=True,
         check=False,
         timeout=TIMEOUT_S,
-        # It remembers answers by chain id and block, also those of another chain.
+        # titanoboa caches by chain id and block, so it could reuse another chain's
+        # data.
         env={**os.environ, "HOME": str(home)},
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -103,7 +104,7 @@ def test_its_flows_hold_on_validators(
     run_flows(url, "network", tmp_path)
 
 
-# ethers 6, viem and Hardhat, on the dev chain and on validators: kit/README.md.
+# kit/README.md describes the tests of ethers 6, viem and Hardhat.
 
 KIT = Path(__file__).resolve().parent / "kit"
 SHOP = Path(__file__).resolve().parents[2] / "shop_contract" / "artifact" / "Shop.json"
@@ -113,12 +114,12 @@ JAVASCRIPT_TIMEOUT_S = 150
 
 @pytest.fixture(params=CLIENTS)
 def client(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str, str], str]:
-    """Runs a client's flows on a URL and a kind of chain; gives what it said."""
+    """Return a function that runs the client's workflows and returns their output."""
     name: str = request.param
     node, packages = javascript("hardhat3" if name == "hardhat3" else "javascript")
     script, project = KIT / f"{name}.cjs", KIT
     if name == "hardhat3":
-        # Modules look for packages where they lie themselves.
+        # ES modules resolve packages relative to their own location.
         project = Path(shutil.copytree(KIT / name, tmp_path / "project"))
         for shared in ("common.cjs", "hardhat-flows.cjs"):
             shutil.copy(KIT / shared, project)

@@ -1,4 +1,4 @@
-"""The Python contract API on a project that forge has compiled."""
+"""Tests of the Python contract API on a project compiled with forge."""
 
 import pytest
 

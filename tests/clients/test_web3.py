@@ -1,6 +1,6 @@
-"""web3.py as its users write it, on the dev chain and on validators.
+"""Tests of typical web3.py usage on the dev chain and on validators.
 
-Runs with the version that is installed; 7 and 8 are both supported.
+They run with the installed version. Versions 7 and 8 are both supported.
 """
 
 import asyncio
@@ -27,15 +27,16 @@ MANY = 50
 def url(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
-    """One chain of each kind for all; tests compare with what they find. One validator
-    answers as one of four does, on which `tests/node/network` uses the same client."""
+    """Yield a shared chain of each kind, so tests must not assume a fresh state. One
+    validator suffices, because `tests/node/network` uses web3.py with four.
+    """
     folder = tmp_path_factory.mktemp("net")
     with dev_process() if request.param == "dev" else validators(folder, 1) as url:
         yield url
 
 
 def signing(url: str) -> Web3:
-    """A client that signs for our keys itself."""
+    """Return a client that signs locally with the test keys."""
     w3 = Web3(Web3.HTTPProvider(url))
     signer = SignAndSendRawMiddlewareBuilder.build(KEYS)  # type: ignore[arg-type]
     w3.middleware_onion.inject(signer, layer=0)
@@ -44,7 +45,7 @@ def signing(url: str) -> Web3:
 
 
 def transfer(nonce: int, chain_id: int) -> Any:
-    """A raw transfer of SENDER."""
+    """Return a raw transfer from SENDER."""
     fields = {
         "to": TO,
         "value": 1,
@@ -99,7 +100,7 @@ def _sends(shop: Any) -> list[Any]:
 
 @pytest.fixture
 def dev_url() -> Iterator[str]:
-    """A dev chain for one test, which may stop sealing."""
+    """Yield a dev chain for a single test, which may turn off automine."""
     with dev_process() as url:
         yield url
 

@@ -1,4 +1,6 @@
-"""Command lines: errors that help without secrets, strict numbers, aligned tables."""
+"""Tests of CLI helpers: errors without secrets, strict number parsing and aligned
+tables.
+"""
 
 import re
 

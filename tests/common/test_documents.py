@@ -1,4 +1,6 @@
-"""Files as people save them are read, or refused with their cause and nothing else."""
+"""Tests that user-saved files are read, or rejected with the cause but not their
+contents.
+"""
 
 import codecs
 import contextlib
@@ -49,7 +51,7 @@ def test_an_old_code_page_is_refused_by_file_and_line_alone(tmp_path: Path) -> N
         read_json(path)
     assert "accounts.json is not UTF-8 (line 2;" in str(caught.value)
     assert "hunter2" not in str(caught.value)
-    assert caught.value.__cause__ is None  # it would hold the bytes
+    assert caught.value.__cause__ is None  # The cause would contain the file's bytes.
     assert caught.value.__suppress_context__
 
 
@@ -82,7 +84,7 @@ def test_a_file_beyond_its_limit_is_not_read(tmp_path: Path) -> None:
     ],
 )
 def test_json_that_is_none_is_refused_with_its_cause(text: str, cause: str) -> None:
-    # py-evm and the compiler raise the limit, and the parser's own recursion is in C.
+    # py-evm and the compiler raise the recursion limit, and the parser recurses in C.
     before = sys.getrecursionlimit()
     sys.setrecursionlimit(200_000)
     try:

@@ -1,4 +1,6 @@
-"""URLs with credentials work as browsers take them; broken ones are not repeated."""
+"""Tests that URL credentials work as in browsers, and that invalid URLs are
+not echoed.
+"""
 
 import threading
 import urllib.request
@@ -86,13 +88,13 @@ def test_the_url_of_a_listening_server_can_be_opened_here(host: str, url: str) -
 
 
 class Named(HTTPServer):
-    """Answers everything with its name."""
+    """A server that answers every request with its name."""
 
     name = b""
 
 
 class Answer(BaseHTTPRequestHandler):
-    """A JSON-RPC answer whose result is the server's name."""
+    """A handler that returns the server's name as a JSON-RPC result."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -104,7 +106,7 @@ class Answer(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Nothing."""
+        """Suppress the request log."""
 
 
 def serving(name: bytes) -> Iterator[str]:
@@ -130,7 +132,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             monkeypatch.setenv(name, url)
         for name in ("no_proxy", "NO_PROXY"):
             monkeypatch.delenv(name, raising=False)
-        # urllib reads the environment once a process, at its first request.
+        # urllib reads the proxy settings once per process, at its first request.
         monkeypatch.setattr("urllib.request._opener", None)
         yield url
 
@@ -142,7 +144,7 @@ def test_this_machine_is_asked_past_the_proxy_and_the_outside_through_it(
     for url in (node, node.replace("127.0.0.1", "localhost")):
         with open_url(post(url, b"{}"), 10) as answer:
             assert b"node" in answer.read()
-    # Without a network: the proxy itself answers for the outside.
+    # The fake proxy answers for external hosts, so no network is needed.
     with open_url(post("http://node.example.com", b"{}"), 10) as answer:
         assert b"proxy" in answer.read()
     with urllib.request.urlopen(post(node, b"{}"), timeout=10) as answer:

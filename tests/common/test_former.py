@@ -1,4 +1,4 @@
-"""A program that imports by a former path gets today's module."""
+"""Tests that importing by a former path returns the current module."""
 
 import runpy
 import subprocess
@@ -36,8 +36,9 @@ NOW = "chandlery.shop_of_today"
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A package that has another name today, whose `adapters` became `clients`, and
-    whose package `run` became a module."""
+    """Create a renamed package in which `adapters` became `clients` and the subpackage
+    `run` became a module.
+    """
     import chandlery
 
     folder: Path = tmp_path_factory.mktemp("path")
@@ -130,7 +131,7 @@ import shop_contract.rules
 
 
 def test_a_folder_of_data_is_in_nobodys_way(tmp_path: Path) -> None:
-    """Python takes every folder for a package that may have parts elsewhere."""
+    """Python treats any directory as a namespace package."""
     (tmp_path / "node").mkdir()
     program = "import node.primitives.rlp, node.testing"
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)

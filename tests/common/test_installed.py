@@ -1,4 +1,4 @@
-"""What is told of an installation follows from what pip recorded of it."""
+"""Tests that installation details and hints follow from pip's metadata."""
 
 import json
 import shlex
@@ -21,7 +21,7 @@ COMMIT = "4f6c" * 10
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A site-packages without a checkout around it."""
+    """Create a site-packages directory outside any checkout."""
     (tmp_path / "site" / "chandlery-0.1.0.dist-info").mkdir(parents=True)
     monkeypatch.setattr(installed, "ROOT", tmp_path / "site")
     monkeypatch.syspath_prepend(tmp_path / "site")

@@ -1,4 +1,4 @@
-"""Commands send a node its token, and nobody else."""
+"""Tests that commands send a node's token only to that node."""
 
 import threading
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ TOKEN = "a token of many characters"
 
 
 class Guarded(BaseHTTPRequestHandler):
-    """A node that wants its token."""
+    """A fake node that requires a token."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -47,5 +47,5 @@ def test_the_token_comes_from_the_caller_or_the_environment(
     monkeypatch.setenv(TOKEN_VARIABLE, TOKEN)
     assert call(url, "eth_chainId") == "0x1"
     monkeypatch.setattr("chandlery.common.jsonrpc.is_near", lambda _: False)
-    with pytest.raises(NoAnswer):  # as if it were somebody else's, far away
+    with pytest.raises(NoAnswer):  # The node now counts as remote.
         call(url, "eth_chainId")

@@ -1,4 +1,4 @@
-"""Key files open with their password whoever wrote them, in every room alike."""
+"""Tests that every package opens key files alike, whichever tool wrote them."""
 
 import codecs
 import json
@@ -26,7 +26,7 @@ from tests.common.wording import mentions
 SECRET = bytes([7]) * 32
 ADDRESS = bytes.fromhex(Account.from_key(SECRET).address[2:])
 LOW_COST = 2
-# Written by the first release, which derived from Latin-1; the password is "pässword".
+# The first release wrote this file, encoding the password "pässword" as Latin-1.
 RELEASED = {
     "version": 3,
     "id": "f614df7f-ec56-4d5d-80ed-073e3b5760bf",

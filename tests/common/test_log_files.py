@@ -1,4 +1,6 @@
-"""Logs stay within their limit, and go on in a new file when the old one is moved."""
+"""Tests that log files stay within their size limit and are reopened after
+being moved.
+"""
 
 import os
 import subprocess
@@ -23,7 +25,7 @@ os.write(2, b"an error")
 
 
 def run(program: str, log: Path) -> int:
-    """Run it with its output in the log, where it is; its exit code."""
+    """Run the program with its output appended to the log, and return its exit code."""
     with log.open("ab") as file:
         return subprocess.run(
             [sys.executable, "-c", program],
@@ -61,7 +63,7 @@ signal.raise_signal(signal.SIGHUP)
 
 @pytest.mark.parametrize("program", [IN_A_TERMINAL, AS_A_SERVICE])
 def test_without_a_file_a_hangup_ends_only_what_a_terminal_runs(program: str) -> None:
-    """`systemctl reload` sends it to a service whose output goes to the journal."""
+    """`systemctl reload` sends SIGHUP to a service whose output goes to the journal."""
     ended = subprocess.run(
         [sys.executable, "-c", program],
         capture_output=True,

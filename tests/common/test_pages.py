@@ -1,4 +1,4 @@
-"""Pages that packages publish: their files and what a cache may know of them."""
+"""Tests of the files and cache headers of the pages that packages publish."""
 
 import base64
 import gzip

@@ -1,4 +1,4 @@
-"""One password, however it was typed, saved or spelled."""
+"""Tests that a password matches however it was typed, saved or Unicode-encoded."""
 
 import codecs
 import unicodedata
@@ -19,7 +19,7 @@ def test_a_password_is_utf_8_as_it_was_typed() -> None:
 
 
 def test_a_password_in_ascii_has_one_spelling() -> None:
-    # A wrong one then costs one derivation.
+    # A wrong password then costs only one key derivation.
     assert spellings("plain") == [b"plain"]
 
 

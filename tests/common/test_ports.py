@@ -1,4 +1,4 @@
-"""Free ports: distinct, and never one that an outgoing connection may take."""
+"""Tests that free ports are distinct and outside the ephemeral range."""
 
 import errno
 import socket

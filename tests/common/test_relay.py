@@ -1,4 +1,4 @@
-"""A relay forwards, stops, delays and loses, in the directions it is told to."""
+"""Tests that a relay forwards, blocks, delays and drops traffic in each direction."""
 
 import asyncio
 import socket
@@ -20,7 +20,7 @@ from chandlery.common.relay import (
 from tests.central_baseline.waiting import until
 
 PATIENCE_S = 10.0
-# How long a silence is listened to before it is believed.
+# Tests wait this many seconds before concluding that nothing arrives.
 SILENCE_S = 0.15
 
 Connect = Callable[[], Awaitable[Streams]]
@@ -28,7 +28,7 @@ Connect = Callable[[], Awaitable[Streams]]
 
 @asynccontextmanager
 async def echo() -> AsyncIterator[tuple[int, list[bytes]]]:
-    """An echo server, and what reached it."""
+    """Yield an echo server's port and the list of data that it received."""
     heard: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -47,7 +47,7 @@ async def echo() -> AsyncIterator[tuple[int, list[bytes]]]:
 
 @asynccontextmanager
 async def relayed() -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
-    """A relay before an echo server, and a connection through it that has worked."""
+    """Yield a relay in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
         relay = TcpRelay("a>b", "127.0.0.1", port)
         await relay.start()
@@ -117,12 +117,12 @@ async def test_a_delay_holds_every_answer_at_least_so_long() -> None:
 async def test_a_long_way_costs_a_new_connection_a_round_trip_more() -> None:
     async with relayed() as (relay, streams, _):
         relay.forth.way_s = relay.back.way_s = 0.05
-        relay.forth.weather = FAIR  # healing shortens no way
+        relay.forth.weather = FAIR  # Healing keeps the base delay.
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         assert await ask(streams, b"old") == b"old"
         old_s = loop.time() - began_s
-        began_s = loop.time()  # the handshake may begin before the dialler goes on
+        began_s = loop.time()  # The handshake may start before connect returns.
         another = await asyncio.open_connection("127.0.0.1", relay.port)
         assert await ask(another, b"new") == b"new"
         another[1].close()
@@ -137,7 +137,7 @@ async def test_a_connection_may_have_a_server_of_its_own() -> None:
         await relay.start()
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         async with asyncio.timeout(PATIENCE_S):
-            assert await reader.read() == b""  # nobody said where it was to go
+            assert await reader.read() == b""  # The relay has no target.
         writer.close()
         with socket.socket() as own:
             own.bind(("127.0.0.1", 0))
@@ -197,7 +197,7 @@ async def mesh(names: str) -> Relays:
 
 
 def cut_pairs(relays: Relays, names: str) -> set[tuple[str, str]]:
-    """(from, to) whose bytes do not pass, by whoever dialled."""
+    """Return the blocked (from, to) directions, regardless of which side dialled."""
     found = set()
     for one in names:
         for other in names:
@@ -239,7 +239,7 @@ async def test_who_is_silenced_still_hears() -> None:
 
 
 def test_a_link_that_is_reset_ends_without_an_error() -> None:
-    """On uvloop, which runs the bench, no closed connection can be written to."""
+    """The benchmark runs on uvloop, where writing to a closed connection raises."""
     uvloop = pytest.importorskip("uvloop")
 
     async def leave_with_an_answer_under_way() -> list[object]:
@@ -250,7 +250,8 @@ def test_a_link_that_is_reset_ends_without_an_error() -> None:
             async with asyncio.timeout(PATIENCE_S):
                 while len(heard) < 2:  # noqa: ASYNC110
                     await asyncio.sleep(0)
-                reset = struct.pack("ii", 1, 0)  # as the kernel does for a killed one
+                # Reset it, as if the process was killed.
+                reset = struct.pack("ii", 1, 0)
                 line = writer.get_extra_info("socket")
                 line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, reset)
                 writer.transport.abort()

@@ -1,4 +1,4 @@
-"""Tables that people write: misspelt ones are named, and nothing secret."""
+"""Tests that errors in settings tables name misspelt keys and reveal no secrets."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -20,7 +20,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One of everything that a record may hold."""
+    """A record with one field of each supported kind."""
 
     kind: Annotated[str, OneOf("kill", "pause")]
     count: Annotated[int, Within(1, 5)]

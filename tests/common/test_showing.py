@@ -1,4 +1,6 @@
-"""What is printed, logged or stored of a URL or a foreign error holds no secret."""
+"""Tests that URLs and third-party errors are printed, logged and stored without
+secrets.
+"""
 
 import pytest
 

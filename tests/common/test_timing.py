@@ -1,11 +1,11 @@
-"""Waiting for others, and limits for what they ask."""
+"""Tests of the waiting and rate-limiting helpers."""
 
 import pytest
 
 from chandlery.common.timing import TokenBucket, wait_until
 
 SLOW = 1
-"""A second for each token: nothing comes back while a test runs."""
+"""A rate of one token per second, so that the bucket does not refill during a test."""
 
 
 def test_the_first_true_answer_ends_the_waiting() -> None:

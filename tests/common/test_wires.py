@@ -1,4 +1,4 @@
-"""Links of real packets: what a relay shows, and what only TCP itself can."""
+"""Tests of packet-level links, including TCP effects that a relay cannot reproduce."""
 
 import asyncio
 import random
@@ -31,7 +31,7 @@ async def wires() -> AsyncIterator[Wires]:
 
 @asynccontextmanager
 async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[bytes]]]:
-    """A link before an echo server, and a connection through it that has worked."""
+    """Yield a link in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
         relay = wires.relay("a>b", "127.0.0.1", port)
         relay.forth.way_s = relay.back.way_s = WAY_S
@@ -48,7 +48,9 @@ async def wired(wires: Wires) -> AsyncIterator[tuple[TcpRelay, Streams, list[byt
 async def round_trips(
     streams: Streams, data: bytes, since_s: float | None = None
 ) -> float:
-    """How many its echo takes. A busy machine adds to that, and takes nothing away."""
+    """Return the echo's duration in round trips. A busy machine can only
+    increase it.
+    """
     began_s = time.monotonic() if since_s is None else since_s
     assert await ask(streams, data) == data
     return (time.monotonic() - began_s) / (2 * (WAY_S - module.EARLY_S))
@@ -57,15 +59,16 @@ async def round_trips(
 async def test_a_new_connection_shakes_hands_first(wires: Wires) -> None:
     async with wired(wires) as (relay, streams, _):
         assert await round_trips(streams, b"old") >= 0.95
-        dialled_s = time.monotonic()  # the handshake does not wait for the dialler
+        dialled_s = time.monotonic()  # The handshake may start before connect returns.
         another = await asyncio.open_connection("127.0.0.1", relay.port)
         assert await round_trips(another, b"new", dialled_s) >= 1.5
         another[1].close()
 
 
 async def test_a_long_message_waits_for_slow_start(wires: Wires) -> None:
-    """Ten packets are sent at first, and at most twice as many each round trip: 200
-    take five flights. A relay would pass them in one."""
+    """TCP sends ten packets at first and at most doubles that each round trip, so 200
+    packets take five flights. A relay would pass them in one.
+    """
     async with wired(wires) as (_, streams, _):
         assert await round_trips(streams, bytes(200 * 1448)) >= 4
 

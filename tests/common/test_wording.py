@@ -1,4 +1,4 @@
-"""The helpers that check messages do not accept a wrong figure or name."""
+"""Tests that the message-checking helpers reject a wrong figure or name."""
 
 import pytest
 

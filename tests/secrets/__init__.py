@@ -1,1 +1,3 @@
-"""Secrets are planted in all that commands take, and looked for in all they write."""
+"""Tests that plant secrets in every command's inputs and search its outputs
+for them.
+"""

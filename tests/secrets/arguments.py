@@ -1,7 +1,6 @@
-"""Every argument of every command, and what of it may hold a secret.
+"""A classification of every command's arguments by how they may carry a secret.
 
-An argument that is new has to be put into one of the sets below; until then
-`test_every_argument_is_known` fails.
+Add each new argument to one of the sets below, or `test_every_argument_is_known` fails.
 """
 
 import argparse
@@ -16,7 +15,7 @@ from tests.closed_port import CLOSED_PORT
 PROJECT = Path(__file__).parents[2] / "pyproject.toml"
 GROUP = "chandlery.commands"
 
-# A file is read: any file of secrets may be named by mistake.
+# These arguments name a file to read, which could be a secret file by mistake.
 FILES = {
     *("keys import --from", "keys show file", "replay log", "verify receipt"),
     *("verify --trust", "shop deploy --key", "shop deploy --accounts"),
@@ -25,7 +24,7 @@ FILES = {
     *("compare --scenario", "trace --sources", "gateway --trust"),
     *("join --key", "dev --state", "dev --load-state"),
 }
-# A folder is read, with whatever lies in it.
+# These arguments name a directory whose files are read.
 FOLDERS = {
     *("start directory", "recover directory", "network status directory"),
     *("network down directory", "fault directory", "validators propose --node"),
@@ -50,7 +49,7 @@ FOLDERS = {
     ),
     *("peers allow directory", "peers list directory", "join --dir"),
 }
-# A text in which people have secrets, or which is mistaken for one that has.
+# These arguments may contain a secret, or may be given one by mistake.
 TEXTS = {
     *("doctor url", "status url", "validators list url", "validators propose --rpc"),
     *("validators propose address", "shop deploy --rpc", "shop deploy --moulder"),
@@ -73,7 +72,7 @@ TEXTS = {
     *("changes propose --at", "genesis continue --without"),
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
 }
-# The same code as for an argument above.
+# These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
 ALIKE = {
     *(f"validators {verb} address" for verb in VERBS[:3]),
@@ -91,10 +90,10 @@ ALIKE = {
         "central manifests --database-name",
     ),
 }
-# Written as it was given: names of hosts, pages and places to write to. What a running
-# dev chain takes is tried with one in `test_processes`, accounts with a whole run.
+# These arguments are echoed as given: host names, pages and output paths. Those of a
+# running dev chain, and accounts, are tested with real runs.
 AS_GIVEN = {
-    "shop deploy --contact",  # the page shows it
+    "shop deploy --contact",  # shown on the page
     *("dev --host", "dev --allow-host", "dev --cors", "dev --mnemonic", "init --host"),
     *("network up --host", "start --rpc-host", "shop demo --dir", "keys new file"),
     *("keys import file", "shop receipt --out", "simulate --log", "replay --host"),
@@ -113,9 +112,9 @@ AS_GIVEN = {
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
     *("arena --out", "genesis agree --out", "join --rpc-host", "node new --rpc-host"),
 }
-# Tried with a node to fork, in tests/node/devchain/test_fork_client.py.
+# tests/node/devchain/test_fork_client.py tests these against a node to fork.
 OF_FORKS = {"dev --rpc-url", "dev --fork-header"}
-# Lines that need more than the argument alone.
+# These commands need other arguments besides the one under test.
 CHAIN = f"--rpc http://{CLOSED_PORT}"
 SHOP = f"shop deploy {CHAIN} --key own.txt"
 ACCOUNT = "0x" + "12" * 20
@@ -202,8 +201,8 @@ Command = tuple[str, argparse.ArgumentParser]
 
 
 def commands() -> Iterator[Command]:
-    """Every command that takes no other below it, by its words."""
-    # Those of the checkout, not of what was installed from it some time ago.
+    """Yield every leaf command with the words that invoke it."""
+    # Read the checkout's entry points, because the installed ones may be outdated.
     entries = read_toml(PROJECT)["project"]["entry-points"][GROUP]
     for name, value in sorted(entries.items()):
         parser = Parser(prog=f"chandlery {name}")
@@ -220,12 +219,12 @@ def _leaves(words: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
 
 
 def name_of(words: str, action: argparse.Action) -> str:
-    """An argument as the sets above call it: by its last name."""
+    """Return the argument's name as the sets above spell it, using its last alias."""
     return f"{words} {[action.dest, *action.option_strings][-1]}"
 
 
 def line(argument: str, value: str) -> list[str]:
-    """The words of a command with this value for the argument."""
+    """Return a command line that passes this value for the argument."""
     words, _, name = argument.rpartition(" ")
     usual = f"{words} {name} {{}}" if name.startswith("-") else f"{words} {{}}"
     return [

@@ -1,6 +1,4 @@
-"""Marked secrets, and the files and texts in which people have them: right ones, and
-broken as editors, shells and haste break them.
-"""
+"""Recognizable secrets, and valid and corrupted files and strings that contain them."""
 
 import base64
 import gzip
@@ -68,7 +66,7 @@ TEXTS = {
     "a connection string": f"postgresql://me:{TOKEN}@{CLOSED_PORT}/shop?password={KEY}",
     "words": MNEMONIC,
 }
-# Every file that a folder of the product may hold, in it or below.
+# These are all the files that a chandlery directory may contain, at any depth.
 NAMES = (
     *("accounts.json", "admin.json", "delivery.pem", "descriptor.json", "genesis.json"),
     *("key.json", "manifest.json", "node.toml", "password", "ports.json", "rung.json"),
@@ -78,7 +76,7 @@ NAMES = (
 
 
 def private(path: Path, data: bytes) -> Path:
-    """A file that only its owner may read."""
+    """Write a file that only its owner can read."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch(mode=0o600)
     path.write_bytes(data)
@@ -86,7 +84,9 @@ def private(path: Path, data: bytes) -> Path:
 
 
 def folder(path: Path, data: bytes) -> Path:
-    """A folder in which every file that the product knows holds this; one node too."""
+    """Create a directory, with a node subdirectory, in which every known file holds
+    `data`.
+    """
     for name in NAMES:
         private(path / name, data)
         private(path / "node1" / name, data)
@@ -94,17 +94,17 @@ def folder(path: Path, data: bytes) -> Path:
 
 
 def keystore(password: str = PASSWORD) -> bytes:
-    """A key file that opens."""
+    """Return a valid key file."""
     return json.dumps(encrypt(bytes.fromhex(KEY), bytes(20), password, 2)).encode()
 
 
-# Finds a secret in whatever form it was written, also a part of it.
+# The functions below find a secret, or a part of one, in any encoding.
 
-PART = 12  # characters; what is shorter may be chance
+PART = 12  # characters; shorter matches could be chance
 
 
 def forms(secret: str) -> Iterator[bytes]:
-    """How a program may write it: plain, escaped, hex, base64 at any offset."""
+    """Yield the secret's encodings: plain, escaped, hex, and base64 at any offset."""
     raw = secret.encode()
     yield raw
     yield secret.encode("cp1252", "ignore")
@@ -116,7 +116,7 @@ def forms(secret: str) -> Iterator[bytes]:
         yield data
         for offset in range(3):
             for encode in (base64.b64encode, base64.urlsafe_b64encode):
-                # The ends depend on what stands before and after.
+                # The first and last characters depend on the surrounding bytes.
                 yield encode(bytes(offset) + data)[4:-4]
 
 
@@ -128,7 +128,7 @@ def _bytes_of(secret: str) -> bytes:
 
 
 def parts_of(secrets: Iterable[str], step: int = 4) -> dict[bytes, str]:
-    """What to look for; each part leads to its secret."""
+    """Return the fragments to search for, each mapped to its secret."""
     return {
         form[at : at + PART].lower(): secret
         for secret in secrets
@@ -138,13 +138,13 @@ def parts_of(secrets: Iterable[str], step: int = 4) -> dict[bytes, str]:
 
 
 PARTS = parts_of(SECRETS)
-# In a large file one part of each form has to do: a secret stands there as a whole.
+# Large files are searched for one fragment per encoding, as they hold secrets whole.
 FEW_PARTS = parts_of(SECRETS, step=1_000)
 LARGE = 200_000
 
 
 def found_in(data: bytes, parts: dict[bytes, str] | None = None) -> set[str]:
-    """The secrets of which a part stands in the data, packed or not."""
+    """Return the secrets that occur in the data, which may be compressed."""
     known = parts or (PARTS if len(data) < LARGE else FEW_PARTS)
     text = data.lower()
     found = {secret for part, secret in known.items() if part in text}
@@ -164,13 +164,13 @@ def _unpacked(data: bytes) -> Iterator[bytes]:
 
 
 def files_below(root: Path) -> Iterator[Path]:
-    """All files, and no links to them; a file itself."""
+    """Yield all regular files at or below `root`, skipping symlinks."""
     for path in (root, *sorted(root.rglob("*"))):
         if path.is_file() and not path.is_symlink():
             yield path
 
 
-# The files that are meant to hold a secret: each by name, with the reason.
+# These files are meant to hold a secret, each for the reason given.
 
 MEANT = {
     "settings.json": "the daemon of a rung is told the database's address by it",
@@ -190,7 +190,7 @@ FOLDERS = {"secrets": "a rung's passwords for containers, which are other users"
 
 
 def is_meant(path: Path) -> bool:
-    """True for one of them; nobody but its owner may get at it."""
+    """Return whether the file may hold secrets, asserting that it is then private."""
     for folder in path.parents:
         if folder.name in FOLDERS:
             assert folder.stat().st_mode & 0o077 == 0, folder
@@ -202,7 +202,7 @@ def is_meant(path: Path) -> bool:
 
 
 def told_by(folder: Path, parts: dict[bytes, str] | None = None) -> list[Path]:
-    """The files that tell a secret and are not meant to hold one."""
+    """Return the files that contain a secret but should not."""
     return [
         path
         for path in files_below(folder)

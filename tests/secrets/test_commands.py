@@ -1,5 +1,6 @@
-"""No command repeats a secret, whichever of its arguments it stands in by right or by
-mistake: on the terminal, in the traceback for developers, in any file it writes."""
+"""Tests that no command leaks a secret from any argument into its output, its traceback
+or a file.
+"""
 
 import argparse
 import contextlib
@@ -28,7 +29,7 @@ KNOWN = (FILES, FOLDERS, TEXTS, ALIKE, AS_GIVEN, OF_FORKS)
 
 
 def takes_text(action: argparse.Action) -> bool:
-    """False for flags, numbers, choices and commands."""
+    """Return False for flags, numbers, choices and subcommands."""
     is_flag = action.nargs == 0 or isinstance(action, argparse._SubParsersAction)
     return not (is_flag or action.choices or action.type in (int, float))
 
@@ -58,7 +59,7 @@ def test_a_value_of_the_wrong_kind_is_not_repeated(
                 assert not found_in(capsys.readouterr().err.encode()), (words, option)
 
 
-# A field of a class whose value is a secret in the clear.
+# This pattern matches a class field that holds a plaintext secret.
 SECRET_FIELD = re.compile(
     r"^    (?:\w+_)?(?:passwords?|secrets?|token|dsns?|mnemonic|private_key|superuser)"
     r": (?:str|bytes|tuple\[str, \.\.\.\])\b(?!.*repr=False)",
@@ -67,9 +68,9 @@ SECRET_FIELD = re.compile(
 
 
 def test_no_object_has_a_secret_in_its_representation() -> None:
-    """Logs, tracebacks and --showlocals print representations."""
+    """Logs, tracebacks and --showlocals all print an object's repr."""
     for path in sources(*PACKAGES):
-        # What follows a decorator, up to the first function.
+        # Check the text from each decorator to the first method.
         for text in path.read_text().split("\n@dataclass")[1:]:
             made, _, fields = text.partition("\n")
             told = SECRET_FIELD.search(re.split(r"\n *(?:async )?def ", fields)[0])
@@ -78,7 +79,7 @@ def test_no_object_has_a_secret_in_its_representation() -> None:
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where commands run, with files beside the one that is tried."""
+    """Prepare a working directory with the other files that commands need."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CHANDLERY_DEBUG", "1")
     monkeypatch.setenv("CHANDLERY_PASSWORD", marked.PASSWORD)
@@ -87,7 +88,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def run(argument: str, value: str, capfd: pytest.CaptureFixture[str]) -> None:
-    """Run a command that refuses what it is given."""
+    """Run a command that is expected to reject the value."""
     words = line(argument, value)
     with contextlib.suppress(SystemExit):
         main(words)

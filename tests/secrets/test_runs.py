@@ -1,4 +1,4 @@
-"""Commands that go on with the secrets they are given: nobody else is told of them."""
+"""Tests that commands which use the secrets given to them do not leak them."""
 
 import json
 import subprocess
@@ -30,7 +30,7 @@ UP = ("network", "up", "--validators", "1", "--rpc-port", "0", "--p2p-port", "0"
 def told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> Told:
-    """What was printed since the last time, once no secret was found in it."""
+    """Provide a function that returns new output, asserting that it has no secret."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CHANDLERY_DEBUG", "1")
     monkeypatch.setenv("CHANDLERY_PASSWORD", marked.PASSWORD)
@@ -45,7 +45,7 @@ def told(
 
 
 def secret_url(url: str) -> str:
-    """The same address as a provider gives it."""
+    """Add credentials and an API key to the URL, as hosted providers do."""
     place = url.removeprefix("http://")
     return f"http://me:{marked.TOKEN}@{place}/v3/{marked.KEY}"
 
@@ -80,7 +80,7 @@ def test_a_run_that_cannot_pay_tells_nothing_of_its_accounts(
     tmp_path: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def calibrate(client: str) -> Calibration:
-        return Calibration(1.0, 1.0, 1.0)  # takes seconds, and reads no secret
+        return Calibration(1.0, 1.0, 1.0)  # Calibration is slow and reads no secret.
 
     monkeypatch.setattr("chandlery.bench.compare.calibrate", calibrate)
     accounts = tmp_path / "accounts.json"
@@ -133,7 +133,7 @@ def test_a_network_keeps_its_secrets_in_the_files_for_them(tmp_path: Path) -> No
 
 
 class Provider:
-    """A node behind a provider's address: nothing is answered without the secrets."""
+    """A fake hosted provider that forwards to a node only if given the secrets."""
 
     def __init__(self, node: str) -> None:
         wanted = f"/v3/{marked.KEY}"
@@ -155,7 +155,7 @@ class Provider:
                 self.wfile.write(answer)
 
             def log_message(self, format: str, *arguments: object) -> None:
-                """Tests read answers, not logs."""
+                """Suppress the request log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = secret_url(f"http://127.0.0.1:{self._server.server_port}")
@@ -196,7 +196,7 @@ def test_a_run_at_a_providers_address_goes_on_and_is_done_again(
             check=False,
         )
         said = ended.stdout + ended.stderr
-        assert ended.returncode in (0, 1, 5), said  # what it measured is another matter
+        assert ended.returncode in (0, 1, 5), said  # The result is irrelevant here.
         assert "could not be measured" not in said
         assert not found_in(said.encode()), said
     assert list(tmp_path.glob("runs/*/targets/*/trial-1/trial.json"))

@@ -1,4 +1,4 @@
-"""One plain call of every function that the contract has, by its artifact's ABI."""
+"""Builds a minimal call of each contract function from the artifact's ABI."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,8 +7,9 @@ from chandlery.shop_contract.artifact import encode_call, load_artifact
 
 
 def plain_calls(*mutabilities: str) -> dict[str, bytes]:
-    """Calls with zeros and nothing as arguments, of the functions of these kinds
-    (payable, nonpayable, view; what reads no storage is pure). By name and arity."""
+    """Return calls with zero or empty arguments for the functions with these
+    mutabilities (payable, nonpayable, view, pure), keyed by name and arity.
+    """
     return {
         f"{entry['name']}/{len(entry['inputs'])}": encode_call(
             entry["name"], *(_plain(item) for item in entry["inputs"])

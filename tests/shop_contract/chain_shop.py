@@ -37,7 +37,7 @@ def _opened(bytecode: bytes) -> "HostileShop":
 
 
 def opened_shop() -> "HostileShop":
-    """A shop as every vector finds it; opened once, then copied."""
+    """Return a copy of a cached shop in the state that every vector starts from."""
     return _opened(load_artifact().bytecode).copy()
 
 
@@ -77,14 +77,14 @@ class EvmShop:
 
 
 class HostileShop(EvmShop):
-    """The same, and the account "hostile" is a contract that behaves badly."""
+    """An EvmShop in which the account "hostile" is a misbehaving contract."""
 
     def __init__(self) -> None:
         super().__init__()
         self.hostile = Hostile(self.evm, self.address("puppeteer"))
 
     def copy(self) -> "HostileShop":
-        """The same shop as of now, with a life of its own."""
+        """Return an independent copy of the shop's current state."""
         twin = copy(self)
         twin.evm = self.evm.copy()
         twin.funded, twin.gas = dict(self.funded), list(self.gas)
@@ -102,7 +102,9 @@ class HostileShop(EvmShop):
         return super().transact(account, data, value)
 
     def wealth(self) -> int:
-        """All money there is, the shop's included; what the test put in is `funded`."""
+        """Return the total of all balances, including the shop's, to compare with
+        `funded`.
+        """
         accounts = [self.evm.balance(address_of(name)) for name in self.funded]
         contracts = (self.hostile.address, self.shop)
         return sum(accounts) + sum(self.evm.balance(each) for each in contracts)

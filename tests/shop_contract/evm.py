@@ -1,7 +1,6 @@
-"""A bare EVM for contract tests: one py-evm state, no blocks, no fees, no signatures.
+"""A bare EVM for contract tests: one py-evm state, with no blocks, fees or signatures.
 
-Gas costs nothing here, so that money is conserved to the wei and tests can say so; what
-a call burns is still counted.
+Gas is counted but free, so tests can assert that money is conserved to the wei.
 """
 
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ START_S = 1_750_000_000
 
 @dataclass(frozen=True)
 class Result:
-    """What one transaction did. `created` is the address of a created contract."""
+    """The result of one transaction. `created` is the address of a new contract."""
 
     success: bool
     output: bytes
@@ -33,7 +32,9 @@ class Result:
 
 
 class Evm:
-    """Transactions run one by one, at a time that the test sets."""
+    """An EVM that runs transactions one at a time, at a timestamp that the
+    test sets.
+    """
 
     def __init__(
         self,
@@ -58,7 +59,7 @@ class Evm:
         self._state.execution_context = self._context()
 
     def copy(self) -> "Evm":
-        """An independent copy of everything, time included."""
+        """Return an independent copy, including the clock."""
         self._state.persist()
         return Evm(dict(self._records), self._state.state_root, self._now_s, self._vm)
 
@@ -85,7 +86,7 @@ class Evm:
             value=value,
             data=data,
         )
-        # A sender in place of a signature; fees are named because London's rules ask.
+        # Spoof the sender instead of signing. London's rules require the fee fields.
         transaction = SpoofTransaction(
             unsigned, from_=sender, max_fee_per_gas=0, max_priority_fee_per_gas=0
         )
@@ -103,7 +104,7 @@ class Evm:
         )
 
     def call(self, to: bytes, data: bytes) -> tuple[bool, bytes]:
-        """Whether a view succeeds, and what it returns or reverts with."""
+        """Return whether a read-only call succeeds, and its return or revert data."""
         snapshot = self._state.snapshot()
         computation = self._state.computation_class.apply_message(
             self._state,
@@ -137,7 +138,9 @@ class Evm:
 
 
 def _charged(transaction: Any, computation: Any) -> int:
-    """Gas as a receipt would state it: refunds taken off, the EIP-7623 floor kept."""
+    """Return the gas that a receipt would show, after refunds and the
+    EIP-7623 floor.
+    """
     spent = transaction.gas - computation.get_gas_remaining()
     spent -= min(computation.get_gas_refund(), spent // 5)
     zeros = transaction.data.count(0)

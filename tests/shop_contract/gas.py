@@ -1,9 +1,8 @@
-"""What each operation of the contract costs: `python -m tests.shop_contract.gas`
-writes shop_contract/gas.json, and test_gas.py compares.
+"""Measures the gas of each contract operation.
 
-Each figure is that of a whole transaction, as a receipt states it, on a shop in use:
-the buyer has placed an order before, the design is on the shelf, and the owner has been
-paid before.
+`python -m tests.shop_contract.gas` writes shop_contract/gas.json, which the tests
+check. Each figure is a whole transaction's gas, as in its receipt, on a shop already in
+use: the buyer has ordered before, the design is in stock, and the owner has been paid.
 """
 
 import json
@@ -19,11 +18,11 @@ from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, DELIVERY_WINDO
 from tests.shop_contract.chain_shop import EvmShop
 
 TABLE = Path(shop_contract.__file__).parent / "gas.json"
-ENVELOPE = bytes(range(1, 193))  # as long as a sealed address is
+ENVELOPE = bytes(range(1, 193))  # the length of a sealed address
 
 
 class _Meter:
-    """A shop in use; counts what calls cost."""
+    """A shop already in use, which records the gas of each call."""
 
     def __init__(self) -> None:
         self.chain = EvmShop()
@@ -59,7 +58,7 @@ class _Meter:
 
 
 def measure() -> dict[str, int]:
-    """Gas by operation, the deployment first."""
+    """Return the gas of each operation, starting with the deployment."""
     meter = _Meter()
     meter.costs["deploy"] = _deployment()
     meter.place()

@@ -1,4 +1,6 @@
-"""Accounts that are contracts: they refuse money, re-enter, burn gas or shout back."""
+"""Hostile contract accounts that refuse payment, re-enter, burn gas or return huge
+data.
+"""
 
 from copy import copy
 from enum import IntEnum
@@ -21,11 +23,11 @@ class Mode(IntEnum):
 
 
 CODE = Path(__file__).with_name("Hostile.hex")
-"""What creates the contract: there is no compiler for every Python."""
+"""The precompiled initcode, because Vyper is not available on every Python version."""
 
 
 def compiled() -> str:
-    """What that file holds: the source, compiled."""
+    """Compile the source and return what Hostile.hex should contain."""
     import vyper
 
     output: Any = vyper.compile_code(
@@ -46,7 +48,7 @@ def _call(signature: str, *arguments: object) -> bytes:
 
 
 class Hostile:
-    """One such account, at `address`, steered by the account `puppeteer`."""
+    """A hostile contract at `address`, controlled by the account `puppeteer`."""
 
     def __init__(self, evm: Evm, puppeteer: bytes) -> None:
         self._evm = evm
@@ -54,13 +56,13 @@ class Hostile:
         self.address = evm.transact(puppeteer, b"", _creation()).created
 
     def on(self, evm: Evm) -> "Hostile":
-        """The same account in a copy of its EVM."""
+        """Return a handle on the same account in a copy of its EVM."""
         twin = copy(self)
         twin._evm = evm
         return twin
 
     def run(self, target: bytes, data: bytes, value: int = 0) -> Result:
-        """Let it call the target; value comes from the puppeteer."""
+        """Make the contract call the target. The puppeteer supplies the value."""
         call = _call("run(address,bytes)", target, data)
         result = self._evm.transact(self._puppeteer, self.address, call, value)
         if not result.success:
@@ -80,11 +82,11 @@ class Hostile:
         assert self._evm.transact(self._puppeteer, self.address, call).success
 
     def reentered(self) -> tuple[int, int]:
-        """How often it called back while being paid, and how often that succeeded."""
+        """Return the number of re-entry attempts, and how many succeeded."""
         return self._number("reentered()"), self._number("succeeded()")
 
     def answer(self) -> bytes:
-        """What the last such call was answered with."""
+        """Return the output of the last re-entry attempt."""
         _, output = self._evm.call(self.address, _call("answer()"))
         (answer,) = decode(["bytes"], output)
         return bytes(answer)

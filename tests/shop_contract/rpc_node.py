@@ -24,8 +24,11 @@ BLOCK_HASH = "0x" + "b1" * 32
 
 
 class RpcNode:
-    """Serves until left; `answers` replaces the answer of a method. Its rules are
-    Prague's, or Berlin's: no base fee, old transactions, no PUSH0."""
+    """A context manager that serves JSON-RPC. `answers` overrides methods' responses.
+
+    It follows Prague's rules, or with `is_old` Berlin's: no base fee, legacy
+    transactions and no PUSH0.
+    """
 
     def __init__(
         self, answers: dict[str, Any] | None = None, is_old: bool = False
@@ -46,7 +49,7 @@ class RpcNode:
                 self.wfile.write(body.encode())
 
             def log_message(self, format: str, *arguments: object) -> None:
-                """Tests read answers, not logs."""
+                """Suppress the request log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._thread = threading.Thread(target=self._server.serve_forever)
@@ -137,7 +140,9 @@ class RpcNode:
 
 
 def _fields(data: bytes, is_old: bool) -> tuple[int, int, int, int, bytes, int, bytes]:
-    """Chain, nonce, price of gas, gas, to, value and data of a transaction."""
+    """Decode a transaction's chain id, nonce, gas price, gas, recipient, value and
+    data.
+    """
     if (data[0] == 2) is is_old:
         raise ValueError("transaction type not supported")
     if is_old:

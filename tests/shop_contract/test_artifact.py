@@ -1,4 +1,4 @@
-"""The artifact is what the source compiles to, at the gas that the table says."""
+"""Tests that the artifact matches the contract source and the gas table."""
 
 import hashlib
 import json
@@ -25,7 +25,7 @@ from tests.shop_contract.gas import TABLE, measure
 
 
 def test_the_artifact_is_of_this_source() -> None:
-    """A change of the bytecode alone would change the gas table."""
+    """A change to the bytecode alone would be caught by the gas table."""
     source = hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     assert json.loads(ARTIFACT.read_text())["source_sha256"] == source
 
@@ -70,16 +70,16 @@ def test_the_artifact_is_read_without_the_compiler() -> None:
     assert run.stdout.split() == ["0.4.3+commit.bff19ea2", "3ccfd60b"]
 
 
-# The gas table is what the deployed code costs, and placing an order stays cheap.
+# The gas table must match the deployed code, and placing an order must stay cheap.
 
 
 def test_the_gas_table_is_what_the_contract_costs() -> None:
-    """Written again by `python -m tests.shop_contract.gas`."""
+    """Regenerate the table with `python -m tests.shop_contract.gas`."""
     assert json.loads(TABLE.read_text()) == measure()
 
 
 def test_an_order_is_cheaper_than_five_new_slots_and_a_transfer() -> None:
-    """The budget that the whole chain's capacity is planned by."""
+    """The chain's capacity planning relies on this budget."""
     table = json.loads(TABLE.read_text())
     assert table["place, to the profile's address"] < 21_000 + 5 * 22_100
     assert table["place, envelope of 192 bytes"] < 21_000 + 6 * 22_100
@@ -96,7 +96,7 @@ def test_gas_figures_in_the_readme_are_those_of_the_table() -> None:
     assert set(quoted) <= {f"{gas:,}" for gas in table.values()}
 
 
-# Calls, reasons and events as bytes.
+# These tests cover the encoding of calls, revert reasons and events.
 
 ERROR = bytes.fromhex("08c379a0")
 

@@ -1,4 +1,6 @@
-"""What the vectors do not ask: events, views, and money without orders."""
+"""Tests of what the vectors do not cover: events, views, and funds unrelated
+to orders.
+"""
 
 from typing import Any
 
@@ -45,13 +47,15 @@ def chain() -> EvmShop:
 
 
 def name_of(address: str) -> str:
-    """The account behind a logged address, among those the tests use."""
+    """Return the test account's name for an address, or the address if it
+    is unknown.
+    """
     known = {address_of(name): name for name in ("owner", "alice", "bob", "courier")}
     return known.get(bytes.fromhex(address[2:]), address)
 
 
 def events(chain: EvmShop, account: str, call: bytes, value: int = 0) -> list[Any]:
-    """What a transaction logs, accounts by name."""
+    """Send a transaction and return its events, with names in place of addresses."""
     result = chain.transact(account, call, value)
     assert result.success, revert_reason(result.output)
     found = []
@@ -293,7 +297,7 @@ def test_the_last_address_of_an_order_is_the_one_that_counts(chain: EvmShop) -> 
                 )
             ]
             assert digest(number) == keccak(envelope)
-    # The profile is for orders without an address of their own.
+    # The profile's address applies only to orders that have none of their own.
     chain.transact("alice", encode_call("set_profile", b"moved"))
     assert digest(1) == digest(2) == keccak(b"home again")
 
@@ -380,7 +384,7 @@ def test_money_cannot_come_in_but_with_an_order(chain: EvmShop) -> None:
 
 @pytest.mark.parametrize("name", plain_calls("nonpayable", "view", "pure"))
 def test_only_placing_takes_money(chain: EvmShop, name: str) -> None:
-    """Refused without a word: by the door, before any check that has one."""
+    """The payable check reverts without a reason, before any other check runs."""
     result = chain.transact("owner", plain_calls("nonpayable", "view", "pure")[name], 1)
     assert (result.success, result.output) == (False, b"")
 

@@ -1,4 +1,6 @@
-"""`chandlery shop demo`: everything up, addresses printed, Ctrl-C stops all."""
+"""Tests that `chandlery shop demo` starts everything, prints its addresses and stops on
+Ctrl-C.
+"""
 
 import argparse
 import re

@@ -1,4 +1,4 @@
-"""`chandlery shop deploy` over a socket: what it leaves behind, what it refuses."""
+"""Tests of the results and errors of `chandlery shop deploy` over a real socket."""
 
 import argparse
 import json
@@ -77,7 +77,7 @@ def test_a_deployed_shop_sells_the_whole_catalogue(
 def test_an_older_chain_gets_what_it_understands(
     key: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without base fees, and without the opcodes of Shanghai and Cancun."""
+    """The chain has no base fee and none of the Shanghai and Cancun opcodes."""
     buyer = b"\x0b" * 20
     with RpcNode(is_old=True) as node:
         assert deploy("--rpc", node.url, "--key", key, "--stock", "2", "--json") == 0

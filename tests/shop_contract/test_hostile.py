@@ -1,4 +1,4 @@
-"""Receivers that misbehave harm nobody but themselves."""
+"""Tests that misbehaving payment receivers can harm only themselves."""
 
 import pytest
 
@@ -20,7 +20,9 @@ def request(number: int) -> OrderRequest:
 
 @pytest.fixture
 def chain() -> HostileShop:
-    """A shop that owes the hostile account 1000, with 1000 of alice's in escrow."""
+    """Return a shop that owes the hostile account 1000 and holds 1000 of alice's in
+    escrow.
+    """
     chain = HostileShop()
     shop = ContractAdapter(chain)
     take_opening(shop)
@@ -80,7 +82,7 @@ REENTRIES = {
     "place": (encode_call("place", *request_tuple(request(4))), 0),
     "place and pay": (encode_call("place", *request_tuple(request(4))), 1000),
     "batch": (encode_call("place_batch", [request_tuple(request(4))]), 1000),
-    # Even a view: what it would show in the middle of a payment is not the truth.
+    # Views are locked too, because the state is inconsistent during a payment.
     "a view": (encode_call("liabilities"), 0),
 }
 
@@ -110,7 +112,7 @@ LOCKED = plain_calls("payable", "nonpayable", "view")
 def test_every_function_is_locked_while_the_shop_pays(
     chain: HostileShop, name: str
 ) -> None:
-    """The lock refuses without a word, before any check that has one."""
+    """The re-entrancy lock reverts without a reason, before any other check runs."""
     chain.hostile.arm(Mode.REENTER, chain.shop, LOCKED[name])
     assert chain.transact("hostile", encode_call("withdraw")).success
     assert chain.hostile.reentered() == (1, 0)
@@ -118,7 +120,7 @@ def test_every_function_is_locked_while_the_shop_pays(
 
 
 def test_an_owner_that_re_enters_cannot_claim_what_it_is_being_paid() -> None:
-    """Everything it calls would be allowed at any other time."""
+    """Each of these calls would be allowed outside a payment."""
     chain = HostileShop()
     take_opening(ContractAdapter(chain))
     call = encode_call("transfer_ownership", chain.hostile.address)
@@ -126,7 +128,7 @@ def test_an_owner_that_re_enters_cannot_claim_what_it_is_being_paid() -> None:
     assert chain.send("hostile", encode_call("accept_ownership"), 0).success
     assert ContractAdapter(chain).place("hostile", request(1), 1000) == 1
     assert chain.send("hostile", encode_call("cancel", 1), 0).success
-    code = b"\x73" + chain.shop + b"\xff"  # money forced in: a surplus to claim
+    code = b"\x73" + chain.shop + b"\xff"  # This forces in a surplus to claim.
     chain.evm.transact(chain.address("bob"), b"", code, 77)
     for again in ("claim_surplus", "withdraw"):
         chain.hostile.arm(Mode.REENTER, chain.shop, encode_call(again))
@@ -138,7 +140,7 @@ def test_an_owner_that_re_enters_cannot_claim_what_it_is_being_paid() -> None:
 
 
 def test_a_hostile_buyer_does_not_hold_up_the_shop(chain: HostileShop) -> None:
-    """Crediting instead of paying: refunds and deliveries never call the buyer."""
+    """Refunds are credited rather than sent, so the shop never calls the buyer."""
     chain.hostile.arm(Mode.REFUSE)
     for account, call in (
         ("moulder", encode_call("mould", 3)),

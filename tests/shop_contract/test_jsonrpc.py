@@ -1,4 +1,4 @@
-"""One endpoint: its address, and answers that are none."""
+"""Tests of the JSON-RPC client with invalid addresses and malformed responses."""
 
 import threading
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ def test_a_secret_in_an_address_is_not_repeated() -> None:
 
 @pytest.fixture
 def answering() -> Iterator[tuple[str, list[bytes]]]:
-    """A server's URL, and the one body with which it answers everything."""
+    """Yield a server's URL and a list that holds the body of all its responses."""
     body = [b""]
 
     class Handler(BaseHTTPRequestHandler):
@@ -32,7 +32,7 @@ def answering() -> Iterator[tuple[str, list[bytes]]]:
             self.wfile.write(body[0])
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Tests read answers, not logs."""
+            """Suppress the request log."""
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))

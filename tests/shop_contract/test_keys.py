@@ -1,4 +1,6 @@
-"""Sealed delivery addresses: who can read them, and what can be told from outside."""
+"""Tests of who can decrypt sealed delivery addresses, and of what the ciphertext
+reveals.
+"""
 
 import hashlib
 
@@ -21,7 +23,7 @@ SHOP_KEY = public_bytes(KEY.public_key())
 CONTEXT = b"shop" * 5 + b"alice" * 4
 ADDRESS = "Zoë Wickham, 12 Tallow Lane, Beeswax-on-Sea"
 
-# Sealed once by this format, version 1: must open for ever.
+# This envelope uses version 1 of the format and must always remain readable.
 GOLDEN = bytes.fromhex(
     "01042f05d123ef93a99c2fdbac7a2f93db6f83fd10977b88eb4535cf39548cc221e67180"
     "a2134bc9c399a60a0e5fc41289c3edbc8daa36d23788bb196d802d088c2d2e3db83a5ffa"

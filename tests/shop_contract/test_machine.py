@@ -1,15 +1,15 @@
-"""Random sequences on the deployed bytecode, against the rules.
+r"""Stateful tests that compare the deployed bytecode with the rules.
 
-Every operation is put to both; they must give the same answer, and after every step the
-money must add up to the wei. At the end of each sequence everybody takes out what they
-are owed, and nothing is left. What the answers should be is told by the vectors.
+Each random operation must give the same result on both, and money must be conserved to
+the wei after every step. At the end of a sequence, everyone withdraws what they are
+owed, and the shop must be empty. The vectors define what the correct results are.
 
-Many more steps, with 40 in each sequence, and their number printed:
+For a much longer run, with 40 steps per sequence and the total printed:
 
-    SHOP_EXAMPLES=1400 pytest -s --timeout=0 --hypothesis-profile=fresh \\
+    SHOP_EXAMPLES=1400 pytest -s --timeout=0 --hypothesis-profile=fresh \
         tests/shop_contract/test_machine.py
 
-SHOP_SHRINK=0 stops at the first failure, without looking for a shorter one.
+SHOP_SHRINK=0 stops at the first failure, without shrinking it.
 """
 
 import os
@@ -95,7 +95,7 @@ offsets = st.sampled_from((0, 0, 0, 0, 0, 1, -1))
 
 @dataclass
 class Known:
-    """What the contract was last seen to say."""
+    """The contract's last observed state."""
 
     owed: dict[str, int] = field(default_factory=dict)
     shelf: dict[Design, Sku | None] = field(default_factory=dict)
@@ -103,7 +103,7 @@ class Known:
 
 
 class Taken:
-    """How many steps have been taken by all sequences."""
+    """A counter of the steps taken in all sequences."""
 
     steps = 0
 
@@ -123,7 +123,7 @@ class ShopMachine(RuleBasedStateMachine):
             self.chain.address(name)
 
     def both(self, operation: str, *arguments: Any) -> str | None:
-        """The answer of the contract and of the rules, which must be the same."""
+        """Run an operation on the contract and the rules, asserting equal results."""
         answers = [
             getattr(shop, operation)(*arguments) for shop in (self.contract, self.model)
         ]
@@ -166,7 +166,7 @@ class ShopMachine(RuleBasedStateMachine):
         steps=st.integers(0, 3),
     )
     def buy(self, who: str, kind: tuple[int, ...], pick: int, steps: int) -> None:
-        """An ordinary order and its first ordinary steps."""
+        """Place a normal order and take it through its first steps."""
         wish = wish_of(kind, 1 + pick % 3, 0, 1000 + pick, 64)
         before = len(self.rules.orders)
         self.place(who, [wish], 0)
@@ -180,7 +180,7 @@ class ShopMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.waiting())
     @rule(pick=picks, choice=st.integers(0, 5))
     def move_on(self, pick: int, choice: int) -> None:
-        """A step that an order which is not final may well take next."""
+        """Take a plausible next step for an order that is not final."""
         waiting = self.waiting()
         number = waiting[pick % len(waiting)]
         order = self.rules.orders[number - 1]
@@ -280,14 +280,16 @@ class ShopMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.rules.paused)
     @rule()
     def reopen(self) -> None:
-        """Or hardly anything would ever be sold."""
+        """Unpause the shop, since otherwise almost nothing would be sold."""
         self.both("set_paused", self.rules.owner, False)
 
-    # The world
+    # The environment
 
     @rule(pick=picks, extra=st.sampled_from((0, 1, 30 * DAY, 30 * DAY + 1)))
     def wait(self, pick: int, extra: int) -> None:
-        """Until some order's deadline, or just past it, or past the claim window."""
+        """Advance time to an order's deadline, just past it, or past the
+        claim window.
+        """
         now_s = self.rules.now_s
         dues = [o.deadline_s for o in self.rules.orders if o.deadline_s >= now_s]
         if dues:
@@ -299,17 +301,18 @@ class ShopMachine(RuleBasedStateMachine):
 
     @rule(amount=st.integers(1, 1000))
     def force_money_in(self, amount: int) -> None:
-        """Self-destruct onto the shop: the only way to pay it without asking."""
+        """Self-destruct to the shop, which is the only way to force money on it."""
         code = b"\x73" + self.chain.shop + b"\xff"
         self.chain.evm.transact(self.chain.address("bob"), b"", code, amount)
         self.forced += amount
 
-    # What always holds
+    # Invariants
 
     @invariant()
     def everything_is_as_told(self) -> None:
-        """Sums after every step; of the rest, what should have changed, and at every
-        eighth step (and in the end) all of it."""
+        """Check the totals and the changed state after every step, and all state at
+        every eighth step.
+        """
         Taken.steps += self.steps > 0
         self.look(everything=self.steps % LOOK_ROUND_EVERY == 0)
         self.steps += 1
@@ -353,7 +356,7 @@ class ShopMachine(RuleBasedStateMachine):
             self.known.orders[number] = ruled
 
     def teardown(self) -> None:
-        """However it stands: in the end nothing strands."""
+        """Check that all funds can be withdrawn, whatever the final state."""
         if not hasattr(self, "rules"):
             return
         self.look(everything=True)
@@ -368,7 +371,7 @@ class ShopMachine(RuleBasedStateMachine):
         self.chain.hostile.arm(Mode.REFUSE)
         for name in PEOPLE:
             if self.contract.owed(name):
-                # Even an account that cannot be paid has someone who can.
+                # An account that cannot receive funds can withdraw to another one.
                 friend = encode_call("withdraw", self.chain.address("alice"))
                 assert self.chain.transact(name, friend).success
         assert self.chain.evm.balance(self.chain.shop) == 0

@@ -1,4 +1,6 @@
-"""The web server around its routes: duties, access log, last resort, slow bodies."""
+"""Tests of the web server's background tasks, access log, error handler and slow
+request bodies.
+"""
 
 import asyncio
 import io
@@ -44,7 +46,7 @@ async def test_it_drains_when_it_alone_is_told_to_end(
 ) -> None:
     duties: asyncio.Future[object] = asyncio.Future()
     told = asyncio.ensure_future(_until_told(2.0, duties))
-    await asyncio.sleep(0)  # it listens from its first step on
+    await asyncio.sleep(0)  # Let it install its signal handlers.
     signal.raise_signal(number)
     assert await told == drain_s
 
@@ -60,7 +62,7 @@ async def test_a_duty_that_fails_ends_it_and_one_that_is_done_does_not() -> None
     lasting.cancel()
 
 
-# Lines are written together, soon, and none is kept back.
+# Access log lines are batched, written promptly and never lost.
 
 
 def lines(file: io.BytesIO) -> list[int]:
@@ -89,7 +91,7 @@ async def test_many_lines_do_not_wait_and_the_rest_is_flushed() -> None:
     await asyncio.sleep(0)
 
 
-# The last resort of a web server: an answer, and a trace without anybody's secrets.
+# An unhandled error gives a response and a traceback that contains no secrets.
 
 SECRET = "correct horse, battery"
 
@@ -118,7 +120,7 @@ async def test_an_unexpected_error_is_logged_without_what_a_client_sent(
     assert SECRET not in told
 
 
-# Bodies that are long in coming keep nobody else out.
+# Slow request bodies do not block other clients.
 
 
 async def test_a_body_that_does_not_come_is_not_waited_for(
@@ -138,7 +140,7 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
     services.passwords.close()
 
 
-# Which refusals say for certain that nothing was placed.
+# These tests check which errors guarantee that no order was placed.
 
 PURCHASES = {"place", "place_unpaid", "place_batch"}
 

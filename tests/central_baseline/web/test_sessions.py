@@ -1,4 +1,4 @@
-"""What one app server remembers of sessions, when another one ends them."""
+"""Tests of an app server's session cache when another server ends a session."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ REQUEST = make_mocked_request("GET", "/", {"Authorization": "Bearer word"})
 
 
 class OneSession:
-    """Database and its only reader: accounts, and the number of their changes."""
+    """A fake database and read router, with accounts and a counter of their changes."""
 
     has_replicas = False
 
@@ -35,17 +35,21 @@ class OneSession:
 async def test_a_session_that_ended_elsewhere_is_forgotten_at_the_next_look(
     times: int, latest: list[int]
 ) -> None:
-    """Also after more changes than are listed, and in a database that was restored."""
+    """This also holds after more changes than are listed, and after a
+    database restore.
+    """
     shop: Any = OneSession()
     sessions = Sessions(shop, shop)
     await sessions.look()
     assert (await sessions.account_of(REQUEST)).name == "anna"
     shop.sessions.clear()
     await sessions.look()
-    assert (await sessions.account_of(REQUEST)).name == "anna"  # nobody said so
+    # No change was announced.
+    assert (await sessions.account_of(REQUEST)).name == "anna"
     shop.changes, shop.changed = shop.changes + 1, [5, 2]
     await sessions.look()
-    assert (await sessions.account_of(REQUEST)).name == "anna"  # another one's
+    # Another account changed.
+    assert (await sessions.account_of(REQUEST)).name == "anna"
     shop.changes, shop.changed = shop.changes + times, latest
     await sessions.look()
     with pytest.raises(Refusal, match="ended"):

@@ -1,4 +1,4 @@
-"""Settings of a web server as it wrote them, and as people change them."""
+"""Tests of reading a web server's settings file, as generated and as edited."""
 
 import json
 from dataclasses import asdict

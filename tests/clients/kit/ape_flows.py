@@ -1,6 +1,6 @@
-"""ape's usual flows through ape-foundry, which `test_ape.py` lays into an ape project.
+"""Typical ape workflows through ape-foundry, copied into an ape project by the tests.
 
-For an interpreter that has ape; the fixtures are ape's own.
+This file runs in an interpreter that has ape, and uses ape's own fixtures.
 """
 
 import ape
@@ -9,7 +9,7 @@ from ape.contracts import ContractContainer
 from ape.types import ContractType
 
 COUNTS = "5f546001018060005560005260206000a060206000f3"
-"""Slot 0 grows by one; the new count is logged and returned, whatever is called."""
+"""Code that increments slot 0 on any call, then logs and returns the new value."""
 HOUR_S = 3_600
 
 

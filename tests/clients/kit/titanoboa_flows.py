@@ -1,7 +1,8 @@
-"""titanoboa's NetworkEnv on a running chain: `python titanoboa_flows.py URL KIND`.
+"""Run titanoboa's NetworkEnv against a chain: `python titanoboa_flows.py URL KIND`.
 
-For an interpreter that has titanoboa and not chandlery: the two want different versions
-of py-evm. KIND is "dev" or "network"; the first goes back in time, too.
+This needs an interpreter with titanoboa but not chandlery, because they require
+different versions of py-evm. KIND is "dev" or "network", and "dev" also tests
+snapshots.
 """
 
 import sys

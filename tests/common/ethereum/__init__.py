@@ -1,1 +1,1 @@
-"""Tests of what the chain and its clients both compute."""
+"""Tests of the Ethereum primitives that the node and its clients share."""

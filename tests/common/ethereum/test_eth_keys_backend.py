@@ -1,4 +1,6 @@
-"""eth_keys gives the same with libsecp256k1 as with its own Python, and uses it."""
+"""Tests that eth_keys uses the libsecp256k1 backend, with the same results as its pure
+Python one.
+"""
 
 import pytest
 from eth_keys import KeyAPI, keys

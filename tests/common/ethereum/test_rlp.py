@@ -1,4 +1,6 @@
-"""RLP: the public vectors, and that one value has one spelling."""
+"""Tests of RLP against the public vectors, and that only canonical encodings are
+accepted.
+"""
 
 import json
 from typing import Any
@@ -23,7 +25,9 @@ def load(name: str) -> dict[str, dict[str, Any]]:
 
 
 def item_of(value: Any) -> rlp.Item:
-    """A vector's JSON value as an item: texts, numbers, #big numbers, lists."""
+    """Convert a vector's JSON value (string, number, #bignum or list) to an
+    RLP item.
+    """
     if isinstance(value, list):
         return [item_of(part) for part in value]
     if isinstance(value, int):

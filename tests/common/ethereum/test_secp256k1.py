@@ -1,4 +1,6 @@
-"""Signatures and keys have the bytes that chains and key files already hold."""
+"""Tests that signatures and keys stay byte-compatible with existing chains and key
+files.
+"""
 
 import pytest
 

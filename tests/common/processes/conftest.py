@@ -1,4 +1,4 @@
-"""A supervisor's surroundings inside the test process."""
+"""Fixtures for running a supervisor inside the test process."""
 
 from collections.abc import AsyncIterator
 

@@ -1,4 +1,4 @@
-"""A real but tiny server: a Python process that does as its script says."""
+"""A minimal real server: a Python process that runs a given script."""
 
 import sys
 from pathlib import Path
@@ -7,7 +7,7 @@ from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import Program
 
 SLEEP = "import time\nwhile True: time.sleep(60)"
-# A parent with a child in a session of its own, as PostgreSQL's backends are.
+# This script forks a child into its own session, as PostgreSQL does with backends.
 WITH_CHILD = """
 import os, sys, time
 if os.fork() == 0:
@@ -15,8 +15,8 @@ if os.fork() == 0:
     while True: time.sleep(60)
 while True: time.sleep(60)
 """
-# Its first thread ends and another goes on, as for a moment in every process of several
-# threads that is killed. It holds a lock on the file `lock` to the last.
+# This script's main thread exits while another continues, as happens briefly when a
+# multithreaded process is killed. It holds a lock on the file `lock` until the end.
 HEADLESS = """
 import ctypes, fcntl, threading, time
 held = open("lock", "w")
@@ -25,8 +25,8 @@ threading.Thread(target=time.sleep, args=(60,)).start()
 ctypes.CDLL(None).pthread_exit(None)
 """
 BURN = "while True: pass"
-# Eight kilobytes here and there in a file of eight megabytes, as a database's log is
-# written; a file named `written` beside it says that all is done.
+# This script makes scattered 8 KB writes to an 8 MB file, like a database log. It
+# creates the file `written` when it is done.
 REWRITE = """
 import os, sys, time
 log = os.open("segment", os.O_RDWR | os.O_CREAT)
@@ -38,7 +38,7 @@ for number in range(40):
 open("written", "w").close()
 while True: time.sleep(60)
 """
-# Writes the name of the signal that ends it.
+# This script prints the name of the signal that stops it.
 TOLD = """
 import signal, sys, time
 def end(number, frame):
@@ -53,7 +53,7 @@ DIE = "import sys; print('no disk today'); sys.exit(3)"
 
 
 class PlainServer(Program):
-    """Ready once its process runs (or never, for `ready=False`)."""
+    """A server that is ready once its process runs, or never if `ready=False`."""
 
     def __init__(self, script: str, log: Path, name: str = "plain", ready: bool = True):
         argv = (sys.executable, "-c", script)

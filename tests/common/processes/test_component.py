@@ -1,4 +1,4 @@
-"""A component's servers live and die together."""
+"""Tests that a component's servers start and stop together."""
 
 import fcntl
 import os
@@ -52,7 +52,9 @@ async def test_kill_takes_the_whole_tree_sessions_or_not(
 async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
     processes: Processes, meter: Meter, tmp_path: Path
 ) -> None:
-    """Linux calls it a zombie after its first, while it still holds ports and locks."""
+    """Linux shows a zombie once the main thread exits, while ports and locks are still
+    held.
+    """
     unit = component(processes, meter, PlainServer(HEADLESS, tmp_path / "log"))
     await unit.start()
     process = psutil.Process(unit.pid)
@@ -106,7 +108,7 @@ async def test_a_paused_component_uses_no_cpu_until_it_is_resumed(
 
 
 class Draining(PlainServer):
-    """It hands over on SIGTERM, and need not on SIGINT."""
+    """A server that drains on SIGTERM and quits immediately on SIGINT."""
 
     quit_signal = signal.SIGINT
 
@@ -142,7 +144,7 @@ async def test_disk_bytes_are_no_more_than_were_written(
     await unit.start()
     await until((tmp_path / "written").exists)
     meter.sample()
-    few = 4096  # of whatever a process writes beside its files, to pipes for one
+    few = 4096  # Allow for other writes, such as those to pipes.
     assert meter.usage("unit").write_bytes <= (8 << 20) + 40 * 8192 + few
     await unit.stop()
 
@@ -150,7 +152,7 @@ async def test_disk_bytes_are_no_more_than_were_written(
 async def test_disk_bytes_stay_when_a_dying_process_can_no_longer_be_read(
     processes: Processes, meter: Meter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once it has let go of its memory, only root may read /proc/PID/io."""
+    """Once a process has released its memory, only root can read /proc/PID/io."""
     unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
     await unit.start()
     await until((tmp_path / "written").exists)

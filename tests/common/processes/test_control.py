@@ -1,4 +1,4 @@
-"""The control socket: what is no request, who may listen, and a client's bad luck."""
+"""Tests of the control socket: malformed requests, permissions and client errors."""
 
 import asyncio
 import socket
@@ -49,7 +49,7 @@ async def test_a_line_that_is_no_request_is_refused(line: bytes, told: str) -> N
 
 
 async def test_files_made_while_a_socket_opens_are_as_others(tmp_path: Path) -> None:
-    """The umask is the whole process's."""
+    """The umask is process-wide, so changing it would affect unrelated files."""
     before, meanwhile = tmp_path / "before", tmp_path / "meanwhile"
     before.mkdir()
     server = ControlServer(tmp_path / CONTROL_SOCKET, echo)

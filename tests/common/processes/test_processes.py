@@ -1,4 +1,4 @@
-"""Starting, reaping, and leaving nobody behind."""
+"""Tests of starting and reaping processes without leaving any behind."""
 
 import os
 import signal
@@ -47,7 +47,7 @@ async def test_an_exit_is_described_as_the_control_socket_does(
 
 
 async def test_orphans_are_adopted_and_reaped(processes: Processes) -> None:
-    # The middle process dies at once; its child follows and must not stay a zombie.
+    # The middle process exits immediately. Its child exits later and must be reaped.
     orphan = int(
         await processes.run(
             script(

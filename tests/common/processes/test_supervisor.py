@@ -1,4 +1,4 @@
-"""A supervisor from its start to its end, with tiny real processes."""
+"""Tests of a supervisor's life cycle, with small real processes."""
 
 import asyncio
 import os
@@ -66,7 +66,7 @@ async def test_a_shutdown_ends_a_start_that_is_under_way(tmp_path: Path) -> None
 
 
 def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Component:
-    """A component that ended with this code; None: it did not start."""
+    """Return a component that exited with this code, or never started if it is None."""
     component = Component("node1", "validator", [])
     component.exit_code = code
     component.lived_s = lived_s
@@ -78,7 +78,9 @@ def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Comp
 def test_what_is_swept_has_ended_although_it_lost_its_mark_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The mark goes with the memory; ports and locks are held until all is freed."""
+    """A dying process loses its environment marker before it frees its ports
+    and locks.
+    """
     monkeypatch.setattr("chandlery.common.processes.supervisor.GONE_POLL_S", 0)
     large = f"held = b'x' * (512 << 20)\nprint(flush=True)\n{SLEEP}"
     env = {**os.environ, MARK: Meter(str(tmp_path)).mark("db1")}

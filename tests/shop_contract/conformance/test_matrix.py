@@ -1,5 +1,7 @@
-"""Every action on an order in every status, by everybody, early and late: the contract
-says what the rules say, and what it does leaves the same money and the same shelf."""
+"""Tests every combination of action, order status, caller and timing.
+
+The contract and the rules must give the same result, balances and stock.
+"""
 
 import pytest
 
@@ -26,7 +28,9 @@ WAITS = (0, LATE, LATE + CLAIM_WINDOW_S)
 
 
 def brought_to(status: str, wait_s: int) -> tuple[EvmShop, ModelAdapter]:
-    """Two shops with alice's order in the status, after a wait; another is bob's."""
+    """Return both shops after a wait, with alice's order in this status and one of
+    bob's.
+    """
     chain, model = EvmShop(), ModelAdapter()
     for shop in (ContractAdapter(chain), model):
         take_opening(shop)
@@ -44,7 +48,7 @@ def brought_to(status: str, wait_s: int) -> tuple[EvmShop, ModelAdapter]:
 
 
 def standing(shop: ContractAdapter | ModelAdapter) -> dict[str, object]:
-    """What there is to see of two orders, the shelf and the money."""
+    """Return the observable state: both orders, the stock and the money."""
     orders = [shop.order(number) for number in (1, 2)]
     return {
         "orders": [(o.status, o.total, o.deadline_s - shop.now_s()) for o in orders],

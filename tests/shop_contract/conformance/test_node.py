@@ -1,4 +1,4 @@
-"""Vectors through JSON-RPC: the backend gives the same answers as the bare EVM."""
+"""Tests that vectors give the same results over JSON-RPC as on the bare EVM."""
 
 import pytest
 from eth_account import Account
@@ -14,7 +14,7 @@ from chandlery.shop_contract.jsonrpc import ShopError
 from tests.shop_contract.rpc_node import RpcNode
 
 ACCOUNTS = [Account.from_key(bytes([number]) * 32) for number in range(1, 8)]
-# One of each file; every further one costs a second and says no more of the backend.
+# One vector per file suffices. Each extra one takes a second and tests nothing new.
 CHOSEN = {
     "placing: the payment must be exact: one less, one more, none, double",
     "lifecycle: from placing to delivery",

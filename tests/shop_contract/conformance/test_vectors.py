@@ -1,4 +1,4 @@
-"""Every vector, written or random, asked of the rules and of the deployed contract."""
+"""Runs every fixed and random vector against the rules and the deployed contract."""
 
 from typing import Any
 
@@ -17,8 +17,8 @@ from chandlery.shop_contract.rules import Action, Reason
 from tests.shop_contract.chain_shop import EvmShop
 
 VECTORS = load_vectors()
-# Reasons that no sequence of a vector's operations can provoke; each is tested where
-# it can be: hostile receivers in test_hostile.py, the zero address in test_contract.py.
+# No vector can trigger these reasons. Hostile receivers are tested in test_hostile.py,
+# and the zero address in test_contract.py.
 OUT_OF_REACH = {Reason.PAYMENT_FAILED, Reason.INVALID_ACCOUNT}
 
 
@@ -49,7 +49,7 @@ def test_the_contract_runs_all_vectors_but_those_of_two_steps() -> None:
     assert {v.name.split(":")[0] for v in left_out} == {"two_steps"}
 
 
-# Random vectors: drawn from a seed, answered by the rules, asked of the contract.
+# Random vectors come from a seed, with the rules supplying the expected results.
 
 LENGTH = 50
 SEEDS = range(8)
@@ -81,7 +81,7 @@ def test_the_answers_are_the_rules_own() -> None:
     assert run_vector(made_vector(1, LENGTH, True), ModelAdapter()) == []
 
 
-# Vectors that somebody else writes: a misspelt field would ask nothing.
+# In user-written vectors, a misspelt field must not silently disable a check.
 
 PLACE = {"op": "place", "by": "ada", "reference": "a", "payment": "1000"}
 

@@ -1,4 +1,6 @@
-"""The catalogue both worlds open with, and documents that are none."""
+"""Tests of the default catalogue of both backends, and of invalid
+catalogue documents.
+"""
 
 import json
 from importlib.resources import files
@@ -87,7 +89,7 @@ def test_a_document_that_is_no_catalogue_is_refused_by_name() -> None:
 
 
 def put(path: str, value: object) -> dict[str, Any]:
-    """The default document with another value at `path`."""
+    """Return the default document with the value at `path` replaced."""
     made = document()
     *outer, last = path.split("/")
     table = made

@@ -1,4 +1,6 @@
-"""The rules: the order's state machine, batches, ownership, and money that adds up."""
+"""Tests of the rules: the order state machine, batches, ownership and conservation of
+money.
+"""
 
 from copy import deepcopy
 from dataclasses import replace
@@ -86,7 +88,7 @@ def test_a_stranger_can_do_nothing(status: Status, now_s: int) -> None:
 
 @pytest.mark.parametrize("status", OPEN)
 def test_nothing_strands(status: Status) -> None:
-    """When all windows have passed, buyer and owner each can end the order alone."""
+    """After all deadlines, either the buyer or the owner can end the order alone."""
     late = DEADLINE_S + CLAIM_WINDOW_S + 1
     for actor in (BUYER, OWNER):
         ends = {RULES[action].target for action in accepted(status, late, actor)}
@@ -119,7 +121,7 @@ def test_money_and_candles_go_where_the_order_ends(action: Action) -> None:
 
 
 def test_reasons_come_in_one_sequence() -> None:
-    """Order, then caller, then status, then time."""
+    """The checks run in this sequence: order, caller, status, time."""
     late = DEADLINE_S + 1
 
     def reason(status: Status | None, action: Action, actor: Actor) -> Reason:
@@ -156,7 +158,7 @@ def test_an_account_that_is_buyer_and_courier_has_the_rights_of_both() -> None:
     )
 
 
-# A batch is judged as a whole: one shelf, one payment, one answer.
+# A batch is decided as a whole, with one stock check, one payment and one result.
 
 CHEAP, DEAR = Design(0, 0, 0), Design(0, 1, 1)
 SEEN = Premises(7, False, False, {CHEAP: Sku(CHEAP, 10, 5), DEAR: Sku(DEAR, 25, 9)})
@@ -186,7 +188,7 @@ def test_every_order_is_paid_and_dated() -> None:
         ([want(1), want(1)], 20, Reason.ALREADY_PLACED),
         ([want(1), want(2)], 19, Reason.WRONG_PAYMENT),
         ([want(1), want(2)], 21, Reason.WRONG_PAYMENT),
-        # The first order that is wrong gives the reason, before any payment.
+        # The first invalid order determines the reason, before the payment is checked.
         ([want(1, 0), want(1)], 0, Reason.ZERO_QUANTITY),
     ],
 )
@@ -218,7 +220,7 @@ def test_the_shelf_of_the_caller_is_left_alone() -> None:
     assert SEEN.shelf == before
 
 
-# Offered, then accepted; by nobody else.
+# Ownership is offered, and only the named account can accept it.
 
 REFUSED = Rejected(Reason.NOT_AUTHORIZED)
 
@@ -244,7 +246,7 @@ def test_an_offer_is_made_to_one_and_can_be_withdrawn() -> None:
     assert offer(held, "olga", None) == Ownership("olga")
 
 
-# The model shop changes all or nothing, and its money adds up.
+# The model shop's operations are atomic and conserve money.
 
 PRICE = 4_000_000_000_000_000
 

@@ -1,4 +1,4 @@
-"""Accounts, sessions, the owner's rights, and routes that need a session."""
+"""Tests of accounts, sessions, owner permissions and authenticated routes."""
 
 import os
 from typing import Any
@@ -120,7 +120,7 @@ async def test_weak_credentials_are_refused(shop: Client) -> None:
         assert (await shop.ask("POST", "/api/accounts", credentials)).status == 400
 
 
-# The shop changes hands over HTTP, in two steps.
+# Ownership of the shop is transferred over HTTP in two steps.
 
 
 async def name_of(shop: Client, token: str) -> str:
@@ -188,8 +188,8 @@ async def test_an_offer_ends_with_the_ownership_of_who_made_it(shop: Client) -> 
     assert refused.reason == "not_authorized"
 
 
-# Every route of the document that needs a session asks for it, for the token that
-# other sites do not have, and for whose order and whose shop it is.
+# Every authenticated route in the OpenAPI document must check the session, the CSRF
+# token, and who owns the order or the shop.
 
 GUARDED = [
     (method.upper(), path)
@@ -199,7 +199,7 @@ GUARDED = [
 ]
 CHANGING = [(method, path) for method, path in GUARDED if method != "GET"]
 OF_AN_ORDER = [(method, path) for method, path in GUARDED if "{id}" in path]
-# What only the owner may do, each with a body that he could send.
+# These are the owner-only routes, each with a valid body.
 OWNERS: list[tuple[str, str, dict[str, Any]]] = [
     ("POST", "/api/stock", {"changes": [{"design": DESIGN, "change": 1}]}),
     ("PUT", "/api/prices", {"prices": [{"design": DESIGN, "price": "7"}]}),
@@ -208,7 +208,7 @@ OWNERS: list[tuple[str, str, dict[str, Any]]] = [
     ("PUT", "/api/ownership", {"name": "till"}),
     ("PUT", "/api/paused", {"paused": True}),
 ]
-# By route, what a stranger sends: a body that the buyer could send.
+# These bodies are valid for the buyer, but the tests send them as another customer.
 STRANGERS: dict[str, dict[str, Any]] = {
     "/api/orders/{id}/pay": {"amount": "1"},
     "/api/orders/{id}/redirect": {"delivery": "0x01"},

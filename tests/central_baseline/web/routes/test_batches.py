@@ -1,4 +1,4 @@
-"""Several orders over HTTP, and what a reference stands for."""
+"""Tests of batch orders over HTTP, and of references as idempotency keys."""
 
 import asyncio
 from typing import Any
@@ -12,7 +12,7 @@ OTHER = {"shape": 1, "size": 1, "scent": 1}
 
 
 async def wanted(shop: Client, *designs: dict[str, int]) -> list[dict[str, Any]]:
-    """One candle of each design, each under a fresh reference."""
+    """Return requests for one candle of each design, each with a new reference."""
     return [
         {
             "reference": fresh_reference(),
@@ -91,7 +91,7 @@ async def test_a_reference_of_another_purchase_is_no_retry(shop: Client) -> None
 async def test_batches_of_the_same_candles_in_any_sequence_all_get_through(
     shop: Client,
 ) -> None:
-    """Each locks the rows of its candles in the order of their key: no deadlock."""
+    """Each batch locks its rows in key order, so batches cannot deadlock."""
     tokens = await shop.provision(8)
     there = await wanted(shop, DESIGN, OTHER)
     batches = [
@@ -132,14 +132,14 @@ async def test_a_malformed_order_is_told_by_its_field(shop: Client) -> None:
         assert f"'{told}'" in refused.body["error"]["message"]
 
 
-# What a reference stands for: one order, one change, or nothing for ever.
+# A reference permanently identifies one order, one change, or nothing.
 
 RARE = {"shape": 4, "size": 1, "scent": 4}  # used by one test only
 CLOSED = (409, "reference_closed", False)
 
 
 async def close(shop: Client, token: str, reference: str) -> list[str]:
-    """The numbers of the orders that it stands for."""
+    """Close the reference and return the ids of its orders."""
     body = {"reference": reference}
     answer = await shop.ask("POST", "/api/references/close", body, token)
     assert answer.status == 200, answer
@@ -200,7 +200,8 @@ async def test_a_change_with_a_reference_is_made_once(shop: Client) -> None:
         return answer.status, answer.status == 200 and answer.body["skus"][0]["stock"]
 
     reference = fresh_reference()
-    assert (await change(-(2**32), reference))[0] == 409  # and that is not the change
+    # A rejection does not use it up.
+    assert (await change(-(2**32), reference))[0] == 409
     _, stock = await change(5, reference)
     assert await change(5, reference) == (200, stock)
     assert await change(5, fresh_reference()) == (200, stock + 5)

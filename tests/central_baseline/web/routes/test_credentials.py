@@ -1,4 +1,4 @@
-"""Names and passwords as people type them; forgotten ones; accounts that are closed."""
+"""Tests of name and password normalization, password resets and account closure."""
 
 import unicodedata
 
@@ -40,7 +40,7 @@ async def test_a_password_is_the_same_on_every_keyboard(
 async def test_a_password_that_was_hashed_as_it_was_typed_still_opens(
     shop: Client, form: str
 ) -> None:
-    """As the first releases did."""
+    """The first releases hashed passwords without normalizing them."""
     name = fresh_name()
     await register(shop, name)
     encoded = PasswordHasher().hash(unicodedata.normalize(form, ACCENTS))
@@ -106,7 +106,7 @@ async def test_a_new_password_ends_all_other_sessions(shop: Client) -> None:
     name = fresh_name()
     old = [(await register(shop, name)).body["token"]]
     old.append((await sign_in(shop, name)).body["token"])
-    for token in old:  # the server remembers them now
+    for token in old:  # This caches the sessions in the server.
         assert (await shop.ask("GET", "/api/profile", token=token)).status == 200
     body = {"name": name, "password": PASSWORD, "new_password": ACCENTS}
     wrong = await shop.ask("PUT", "/api/password", {**body, "password": "wrong horse"})
@@ -197,7 +197,7 @@ async def test_a_closed_account_leaves_its_orders_to_the_books_alone(
 async def test_nothing_can_be_bought_where_a_closing_is_not_known_yet(
     shop: Client,
 ) -> None:
-    """Another app server may remember the session for some seconds."""
+    """Another app server may keep the session cached for a few seconds."""
     name = fresh_name()
     made = (await register(shop, name)).body
     sql = await asyncpg.connect(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))

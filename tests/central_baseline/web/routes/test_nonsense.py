@@ -1,4 +1,4 @@
-"""Whatever stands in a field, it is the client's mistake and not the server's."""
+"""Tests that any invalid field value gives a client error, never a server error."""
 
 import json
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from tests.central_baseline.client import Client, fresh_reference
 
 Place = tuple[str | int, ...]
 DEEP = json.loads("[" * 900 + "]" * 900)
-# Right for no field: text that no database keeps, a number beyond every column.
+# No field accepts these: text with a NUL, an oversized number and deep nesting.
 NONSENSE = ("a\0b", 2**64 - 1, DEEP)
 CHANGING = [
     (method, path)
@@ -22,7 +22,7 @@ CHANGING = [
 
 
 def example(schema: dict[str, Any]) -> Any:
-    """A value that the schema allows."""
+    """Return a value that is valid for the schema."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return example(document()["components"]["schemas"][name])
@@ -52,7 +52,7 @@ def leaves(value: Any, at: Place = ()) -> Iterator[Place]:
 
 
 def replaced(value: Any, at: Place, by: object) -> Any:
-    """A copy with something else at one place."""
+    """Return a copy of the value with the item at path `at` replaced."""
     if not at:
         return by
     copy = value.copy()

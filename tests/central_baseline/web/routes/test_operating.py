@@ -1,4 +1,6 @@
-"""Health, limits, metrics, the OpenAPI document, the private address."""
+"""Tests of health checks, limits, metrics, the OpenAPI document and the
+admin address.
+"""
 
 import json
 import re
@@ -14,8 +16,9 @@ from tests.central_baseline.waiting import until
 
 
 def test_the_document_is_whole() -> None:
-    """Its schemas are schemas, its references lead somewhere, its paths' variables are
-    described, and every operation says what it answers."""
+    """Schemas are valid, references resolve, and path parameters and responses are
+    documented.
+    """
     whole = document()
     schemas = whole["components"]["schemas"]
     for schema in schemas.values():
@@ -38,7 +41,7 @@ def test_the_document_is_whole() -> None:
 
 
 def fields_of(schema: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """The names of a body's fields, with a ? where they may be left out."""
+    """Yield each field name of a body, with "?" if the field is optional."""
     for name, inner in schema.get("properties", {}).items():
         yield name, "" if name in schema["required"] else "?"
         yield from fields_of(inner.get("items", {}))
@@ -84,7 +87,7 @@ async def test_answers_are_as_the_document_says(shop: Client) -> None:
 
 
 async def test_who_knows_only_the_document_buys_with_a_cookie(shop: Client) -> None:
-    """As a generated client does: the names of headers and cookies are read from it."""
+    """Like a generated client, this takes header and cookie names from the document."""
     whole = (await shop.ask("GET", "/openapi.json")).body
     schemes = whole["components"]["securitySchemes"]
     price = await shop.price()
@@ -110,7 +113,7 @@ async def test_who_knows_only_the_document_buys_with_a_cookie(shop: Client) -> N
 
 
 async def test_refusals_carry_the_headers_that_http_wants(shop: Client) -> None:
-    """RFC 9110, 15.5.2 and 15.5.6."""
+    """See RFC 9110, sections 15.5.2 and 15.5.6."""
     wrong = {"name": "nobody", "password": "a long password"}
     nobody = await shop.ask("GET", f"{shop.rung.admin['urls'][0]}/admin/ledger")
     for reply in (

@@ -1,7 +1,7 @@
-"""What shoppers are told while commits wait for a standby, and what is true later.
+"""Tests that responses given while commits wait for a standby remain true afterwards.
 
-The web server runs in this process, on the database of the rung that tests share. It
-has little patience with commits only during an outage: others may be slow, and succeed.
+The web server runs in this process, on the shared topology's database. Its commit
+timeout is short only during an outage, so other commits may be slow and still succeed.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
 class Outage:
-    """A standby that can go away."""
+    """A simulated outage of the synchronous standby."""
 
     def __init__(self, sql: asyncpg.Connection, probe: asyncpg.Connection) -> None:
         self._sql = sql
@@ -39,7 +39,7 @@ class Outage:
         self._patched = pytest.MonkeyPatch()
 
     async def begin(self, patience_s: float = DEADLINE_S) -> None:
-        """Return once commits wait; this process gives them up after `patience_s`."""
+        """Make commits block. This process then times them out after `patience_s`."""
         self._patched.setattr(database, "STATEMENT_TIMEOUT_S", patience_s)
         await self._set("SET synchronous_standby_names = 'away'")
         async with asyncio.timeout(DEADLINE_S):
@@ -49,7 +49,7 @@ class Outage:
                 await asyncio.sleep(POLL_S)
 
     async def end(self) -> None:
-        """Return once no commit waits any more."""
+        """End the outage and wait until no commit is blocked."""
         self._patched.undo()
         await self._set("RESET synchronous_standby_names")
         async with asyncio.timeout(DEADLINE_S):
@@ -67,7 +67,7 @@ class Outage:
 
 @pytest.fixture
 async def sql(shop: Client) -> AsyncIterator[Connect]:
-    """Opens connections of a superuser."""
+    """Yield a function that opens superuser connections."""
     rung, opened = shop.rung, []
     dsn = superuser_dsn(rung.layout, rung.admin["dsn"])
 
@@ -82,7 +82,7 @@ async def sql(shop: Client) -> AsyncIterator[Connect]:
 
 @pytest.fixture
 async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
-    """A client of a web server that has just started and soon gives up on a lock."""
+    """Yield a client of a newly started web server with a short lock timeout."""
     monkeypatch.setattr(database, "LOCK_TIMEOUT_MS", LOCK_TIMEOUT_MS)
     place = shop.rung.admin["dsn"].rpartition("@")[2]
     dsn = f"postgresql://shop:{shop.rung.layout.secrets().shop}@{place}"
@@ -100,7 +100,7 @@ async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 @pytest.fixture
 async def outage(sql: Connect) -> AsyncIterator[Outage]:
-    """A standby that is back at the end of the test at the latest."""
+    """Yield an Outage, and end it after the test."""
     found = Outage(await sql(), await sql())
     yield found
     await found.end()
@@ -125,9 +125,9 @@ async def test_a_purchase_that_waits_for_a_standby_is_made_once(
 ) -> None:
     token = (await hasty.provision())[0]
     reference, price = fresh_reference(), await hasty.price()
-    assert (await hasty.buy(token, price=price)).status == 201  # knows the price now
+    assert (await hasty.buy(token, price=price)).status == 201  # This caches the price.
     await outage.begin(PATIENCE_S)
-    for _ in range(3):  # the first waits for the standby, the others for the first
+    for _ in range(3):  # The first waits for the standby, and retries wait for it.
         assert told(await hasty.buy(token, reference, price=price)) == UNKNOWN
     await outage.end()
     answer = await hasty.buy(token, reference, price=price)
@@ -139,7 +139,7 @@ async def test_a_purchase_that_waits_for_a_standby_is_made_once(
 async def test_nobody_is_refused_whose_purchase_may_still_succeed(
     hasty: Client, outage: Outage
 ) -> None:
-    """To who asks for its price, the order that waits is not there yet."""
+    """The blocked order is not yet visible to the query that checks the price."""
     token = (await hasty.provision())[0]
     reference, price = fresh_reference(), await hasty.price()
     query = f"/api/orders?reference={reference}"
@@ -212,7 +212,7 @@ async def test_who_waits_for_others_has_certainly_not_bought(
 async def test_a_step_is_not_refused_while_one_is_under_way(
     hasty: Client, sql: Connect
 ) -> None:
-    """It may be the same one, which came before the deadline."""
+    """The step in flight may be the same one, submitted before the deadline."""
     token = (await hasty.provision())[0]
     order = (await hasty.buy(token, payment=None)).body
     path, body = f"/api/orders/{order['id']}/pay", {"amount": order["total"]}
@@ -235,7 +235,7 @@ async def test_a_step_is_not_refused_while_one_is_under_way(
 async def test_a_cancelled_wait_is_no_success_in_any_language(
     outage: Outage, sql: Connect, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server answers the commit with a warning, here as a German one words it."""
+    """PostgreSQL reports the cancellation as a warning, which is in German here."""
     hear = database.Database._on_notice
 
     def translated(self: Any, connection: Any, notice: Any) -> None:
