@@ -1,4 +1,4 @@
-"""`python -m chandlery.bench`: the bench without the other packages' commands."""
+"""`python -m chandlery.bench` runs the benchmark commands on their own."""
 
 import sys
 

@@ -6,9 +6,8 @@ trial is repeated as often as the scenario and the time allow; rejected trials a
 A target that cannot be started is recorded as missing, with its output, and the run
 continues. Targets run one at a time, so that they do not compete for the machine.
 
-A run that was interrupted (Ctrl-C, a reboot, a full disk) leaves complete trials and
-perhaps a torn one. Complete trials count; a torn one is run again under the next
-number, and its samples stay.
+An interrupted run (Ctrl-C, a reboot, a full disk) may leave one partial trial. When the
+run is resumed, that trial is repeated under the next number and its samples are kept.
 """
 
 import asyncio
@@ -77,18 +76,19 @@ from chandlery.common.showing import shown_text
 if TYPE_CHECKING:
     from chandlery.bench.load.workers import WorkerPool
 
-FAILURES_MAX = 2  # starts or trials that broke, before a target is left alone
+FAILURES_MAX = 2  # failed starts or trials before a target is abandoned
 SEEDS_A_LOAD = 10_000
 KNEE_SEED = 1_000_000
-OVERHEAD_S = 16.0  # to start, provision, audit and stop a target, before any is known
+# The initial estimate of the time to start, provision, audit and stop a target.
+OVERHEAD_S = 16.0
 DRAIN_S = 2.0  # to provision a probe and to await its last responses
-PROBES_EXPECTED = 5  # rates in a sweep
+PROBES_EXPECTED = 5  # the typical number of rates in a sweep
 INSTALL_POLL_S = 0.5
 INSTALL_WAIT_S = 150.0
 Key = tuple[str, int]  # load and repetition
 
 
-# The order
+# The order of trials
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class Cell:
 
     @property
     def key(self) -> Key:
-        """Its identity on its target."""
+        """The load name and repetition, which identify the trial on its target."""
         return self.load.name, self.repetition
 
     def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
@@ -112,12 +112,11 @@ class Cell:
 
 
 def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell]:
-    """All planned trials, in the order in which they run.
+    """Return all planned trials in the order in which they run.
 
     Trials of different targets are interleaved, so that slow changes of the machine
-    affect all of them alike; the first target changes from round to round. Each
-    repetition of a load has its own seed, shared by all targets: six repetitions are
-    six different schedules, and every target gets the same six.
+    affect all of them alike, and the first target rotates. Each repetition of a load
+    has its own seed, which all targets share.
     """
     cells, loads, trials = [], loads_of(scenario), scenario.trials
     counts = [load.trials or trials.count for load in loads]
@@ -156,8 +155,9 @@ def _spec_for(spec: TargetSpec, faults: Sequence[Fault]) -> TargetSpec | None:
 
 
 def both_worlds_first(cells: list[Cell], is_chain: Mapping[str, bool]) -> list[Cell]:
-    """With one trial a target, let the second be of the other world, so that there is
-    something to compare."""
+    """Move a trial of the other backend to second place, so that a comparison is
+    available early.
+    """
     for cell in cells:
         if is_chain[cell.target] != is_chain[cells[0].target]:
             rest = [other for other in cells[1:] if other is not cell]
@@ -166,13 +166,12 @@ def both_worlds_first(cells: list[Cell], is_chain: Mapping[str, bool]) -> list[C
 
 
 def probe_seed(seed: int, number: int) -> int:
-    """The seed of a knee probe, different for each so that order references do not
-    repeat."""
+    """Return a probe's seed, which is unique so that order references do not repeat."""
     return seed + KNEE_SEED + number
 
 
 def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
-    """The rate of the next probe; None when the knee is found."""
+    """Return the rate of the next probe, or None when the sweep is finished."""
     assert scenario.knee is not None, "the scenario was checked when it was read"
     # One short stall near the end of a probe also grows the backlog, so confirm it.
     rates = [probe.sessions_per_s for probe in probes]
@@ -182,7 +181,7 @@ def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | Non
 
 
 async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
-    """Run and judge a probe of the knee; `whole` has the scenario and seed of a run."""
+    """Run and judge one probe of the sweep. `whole` has the run's scenario and seed."""
     probe = replace(
         whole,
         scenario=probe_scenario(whole.scenario, rate),
@@ -196,7 +195,7 @@ async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
 
 @dataclass
 class TimeEstimate:
-    """The time each target needs beyond the duration of its load."""
+    """An estimator of run time that learns each target's overhead per trial."""
 
     overheads_s: dict[str, list[float]] = field(default_factory=dict)
 
@@ -205,12 +204,12 @@ class TimeEstimate:
         self.overheads_s.setdefault(target, []).append(max(0.0, seconds - load_s))
 
     def trial_s(self, target: str, load_s: float) -> float:
-        """The expected duration of a trial."""
+        """Return the expected duration of a trial in seconds."""
         known = self.overheads_s.get(target)
         return load_s + (mean(known) if known else OVERHEAD_S)
 
     def sweep_s(self, scenario: Scenario) -> float:
-        """The expected duration of one target's load sweep; 0 if there is none."""
+        """Return the expected seconds of one target's load sweep, or 0 without one."""
         if (knee := scenario.knee) is None:
             return 0.0
         rates = {
@@ -223,7 +222,7 @@ class TimeEstimate:
 
 
 def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
-    """The expected duration of a new run, at least one minute."""
+    """Return the expected duration of a new run in minutes, at least 1."""
     pace, specs = TimeEstimate(), [parse_target(text) for text in targets]
     cells = cells_of(scenario, targets, 0) + fault_cells(scenario, specs, 0)
     seconds = len(targets) * pace.sweep_s(scenario) + sum(
@@ -234,13 +233,13 @@ def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
 
 
 class BackgroundInstall:
-    """An installation in the background, by its process group; 0: there is none.
+    """A background installation, identified by its process group (0 for none).
 
     `make compare` begins with the centralized targets while the native executor is
-    still being built. On a few cores the build would distort the figures, so it is
-    stopped during trials, continues between them, and is awaited before a chain starts.
-    If it takes longer than INSTALL_WAIT_S, the chain starts without the native
-    executor, and the report names the executor that was used.
+    still being built. On a few cores the build would distort the results, so it is
+    paused during trials and awaited before a chain starts. If it takes longer than
+    INSTALL_WAIT_S, the chain starts without the native executor, and the report names
+    the executor that was used.
     """
 
     def __init__(self, group: int = 0) -> None:
@@ -250,7 +249,7 @@ class BackgroundInstall:
 
     @property
     def runs(self) -> bool:
-        """True until all its processes have ended, reaped or not."""
+        """Whether any process of the installation is still alive."""
         if not self._group:
             return False
         for pid in psutil.pids():
@@ -261,7 +260,7 @@ class BackgroundInstall:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Stop its processes (SIGSTOP) for the duration of the block."""
+        """Pause the installation with SIGSTOP for the duration of the block."""
         self._tell(signal.SIGSTOP)
         try:
             yield
@@ -269,7 +268,7 @@ class BackgroundInstall:
             self._tell(signal.SIGCONT)
 
     async def ended(self, within_s: float = INSTALL_WAIT_S) -> bool:
-        """Wait until all its processes have ended; False on timeout."""
+        """Wait for the installation to end, and return False on timeout."""
         end_s = time.monotonic() + within_s
         while self.runs:
             if time.monotonic() >= end_s:
@@ -283,7 +282,7 @@ class BackgroundInstall:
                 os.killpg(self._group, number)
 
 
-# A target of the run
+# The state of each target
 
 
 @dataclass
@@ -313,7 +312,7 @@ class TargetState:
 
 
 def read_target(folder: RunFolder, spec: TargetSpec, scenario: Scenario) -> TargetState:
-    """Read the state of a target; torn trials stay where they are, without counting."""
+    """Read a target's state from the run's folder. Partial trials do not count."""
     path = folder.target(spec.name) / "target.json"
     facts = read_json(path) if path.exists() else {}
     facts = {"name": spec.name, "text": spec.shown, "descriptor": None, **facts}
@@ -333,7 +332,7 @@ def read_target(folder: RunFolder, spec: TargetSpec, scenario: Scenario) -> Targ
 
 
 def _put_aside(folder: RunFolder, target: str) -> None:
-    """Rename what was interrupted before its load: nothing can be read from it."""
+    """Rename the folders of interrupted trials and probes that have no usable data."""
     readable = {path for _, path in folder.torn(target)}
     for kind in (TRIAL, PROBE):
         readable.update(path for _, path in folder.finished(target, kind))
@@ -353,7 +352,7 @@ def save_target(folder: RunFolder, state: TargetState) -> None:
 
 
 def how_to_go_on(run: Path) -> str:
-    """The command that completes a run."""
+    """Return a hint with the command that resumes a run."""
     return f"Resume with: chandlery compare --resume {quote(str(run))}"
 
 
@@ -383,12 +382,14 @@ class Campaign:
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
         self._cells += fault_cells(scenario, specs, int(manifest["seed"]))
         if all(self._targets[cell.target].tries.get(cell.key) for cell in self._cells):
-            self._spent_before_s = 0.0  # it goes on for its invalid trials alone
+            # Only invalid trials remain, so the resumed run gets a fresh time budget.
+            self._spent_before_s = 0.0
 
     async def run(self) -> None:
         """Run everything that is still missing."""
         is_short = len(self._cells) == len(self._targets)
-        if is_short and not self.beside.runs:  # else a chain would wait for that
+        # during an installation, a chain would have to wait
+        if is_short and not self.beside.runs:
             kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
             self._cells = both_worlds_first(self._cells, kinds)
         try:
@@ -405,7 +406,7 @@ class Campaign:
             raise
         finally:
             self._terminal.prefix = ""
-            with suppress(StorageError):  # the state of the last whole trial is kept
+            with suppress(StorageError):  # the state saved after the last trial remains
                 self.save()
 
     def save(self) -> None:
@@ -426,14 +427,14 @@ class Campaign:
                 self._swept.add(state.spec.name)
 
     async def _search_knee(self, state: TargetState) -> None:
-        """Probe one target, without restarting it, until its knee is found."""
+        """Start a target and run its load sweep, without restarts between probes."""
         shares = {load.name for load in self._scenario.loads if load.of_knee}
         if any(name in shares for name, _ in state.tries):
-            return  # a resumed run keeps the knee from which its loads were derived
+            return  # a resumed run keeps the maximum from which its loads were derived
         if rate_after(self._scenario, state.probes) is None:
             state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
             return
-        await self._let_install()  # a sweep does not pause it
+        await self._let_install()  # a sweep does not pause the installation
         self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
             async with self._up(state) as running:
@@ -451,8 +452,9 @@ class Campaign:
             await self._probe(state, running, rate)
 
     def _sweeps_after(self, cell: Cell, result: TrialResult) -> bool:
-        """Whether the target's sweep reuses the instance of this trial. Its audit has
-        shown that every component is back and has caught up."""
+        """Return whether the target's sweep reuses this trial's processes, which
+        requires an audit showing that every component has recovered and caught up.
+        """
         knee = self._scenario.knee
         if knee is None or not knee.after_trial or cell.target in self._swept:
             return False
@@ -489,7 +491,8 @@ class Campaign:
             try:
                 await self._trial(cell, state)
             except StorageError:
-                raise  # of the run's own folder: the next trial would be lost, too
+                # the run's folder is unwritable, so later trials would be lost too
+                raise
             except (BenchError, OSError) as error:
                 self._note_failure(state, str(error))
                 if state.facts["missing"] is None:
@@ -555,11 +558,10 @@ class Campaign:
     async def _up(
         self, state: TargetState, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[Running]:
-        """A freshly started target, prepared for these faults; always stopped
-        afterwards."""
+        """Start a target that is prepared for these faults, and stop it afterwards."""
         log_folder: Path = self._folder.target(state.spec.name)
         kinds = {fault.kind for fault in faults}
-        # All trials alike, also those without a fault.
+        # Use the same cgroup setup in all trials, even those without a fault.
         cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec
@@ -586,8 +588,9 @@ class Campaign:
             await launcher.stop()
 
     def _note_failure(self, state: TargetState, error: str) -> None:
-        """Record a failure. A target that never worked is missing at once, one that did
-        after the second failure; its trials so far are kept."""
+        """Record a failure. A target that never worked is abandoned immediately, and
+        any other after its second failure. Its completed trials are kept.
+        """
         error = shown_text(error)
         state.facts["failures"].append(error)
         worked = state.tries or state.probes
@@ -596,12 +599,13 @@ class Campaign:
         save_target(self._folder, state)
         self._terminal.say(f"could not be measured: {error}")
 
-    # Time
+    # The time budget
 
     def _has_time_for(self, cell: Cell, tries: int) -> bool:
-        """Whether the budget allows a trial. The first trial of every load always runs:
-        a target may be measured briefly, but not be skipped for its place in the order.
-        A load given as a share of an unknown knee cannot run."""
+        """Return whether a trial may run. The first trial of every load ignores the
+        time budget, so that no target is skipped for coming last. A load relative to
+        the maximum throughput cannot run if the sweep found none.
+        """
         state = self._targets[cell.target]
         if cell.load.of_knee and not state.facts.get("knee_sessions_per_s"):
             self._leave_out(cell, "the sweep found no sustained rate")
@@ -628,7 +632,7 @@ class Campaign:
         self._manifest["left_out"].append(left_out)
 
     def _left_s(self) -> float:
-        """Estimated seconds for all trials not yet run."""
+        """Estimate the seconds needed for the remaining trials and sweeps."""
         left_s = sum(
             self._cell_s(cell)
             for cell in self._cells

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 DEFAULT_SCENARIO = "quick"
-EXTRAS = "bench,central"  # it starts what it measures
+EXTRAS = "bench,central"  # the targets that the benchmark starts need `central`
 ARENA_TARGETS = ("replicated", "validators-4")
 HOLD_S_MAX = 30.0
 
@@ -33,7 +33,7 @@ def _by(module: str, function: str = "run") -> Callable[[argparse.Namespace], in
 
 
 def configure_compare(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery compare`."""
+    """Define the arguments of `chandlery compare`."""
     parser.description = (
         "Benchmark the shop on PostgreSQL and on a chain, and write a report."
     )
@@ -62,7 +62,7 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_arena(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery arena`."""
+    """Define the arguments of `chandlery arena`."""
     parser.description = "Watch and break both backends side by side on a live page."
     parser.add_argument(
         "--target",
@@ -95,7 +95,7 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_lab(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery lab`."""
+    """Define the arguments of `chandlery lab`."""
     parser.description = (
         "Run a short lesson that breaks a shop and explains what happens."
     )
@@ -118,7 +118,7 @@ def configure_lab(parser: argparse.ArgumentParser) -> None:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery bench`."""
+    """Define the subcommands of `chandlery bench`."""
     parser.description = "Run benchmarks, and report, compare or publish their results."
     parser.set_defaults(extras=EXTRAS)
     commands = parser.add_subparsers(metavar="COMMAND")
@@ -157,7 +157,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
-    """Arguments of the subcommands that work on existing runs."""
+    """Define the subcommands that work on existing runs."""
     diff = commands.add_parser("diff", help="compare two runs")
     diff.add_argument("a", type=Path, help="the earlier run's directory")
     diff.add_argument("b", type=Path, help="the later run's directory")
@@ -267,7 +267,7 @@ def _sites_argument(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_spof(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery bench spof`."""
+    """Define the arguments of `chandlery bench spof`."""
     parser.description = (
         "Find single points of failure: break each component in turn, and report "
         "which operations still work."
@@ -333,7 +333,7 @@ def _place_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
 
 
 def configure_cost(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery bench cost`."""
+    """Define the arguments of `chandlery bench cost`."""
     parser.description = (
         "Measure the CPU time, network traffic, fsyncs and disk space per order for "
         "each component, and price them."
@@ -364,7 +364,7 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_sustained(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery bench sustained`."""
+    """Define the arguments of `chandlery bench sustained`."""
     parser.description = (
         "Send signed orders to a running network at a constant rate, and print the "
         "measurements as JSON."
@@ -409,7 +409,7 @@ def configure_sustained(parser: argparse.ArgumentParser) -> None:
 
 
 def configure_faults(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery bench faults`."""
+    """Define the arguments of `chandlery bench faults`."""
     parser.description = (
         "List the faults that this machine can inject, with the method or the reason "
         "why it cannot."
@@ -438,7 +438,7 @@ class Terminal:
         self._last_plain_s = float("-inf")
         self.prefix = ""
         self.done_s: float | None = None
-        """When all is expected to be done, by `time.monotonic`."""
+        """The expected finishing time, on the `time.monotonic` clock."""
 
     def __call__(self, text: str) -> None:
         """Replace the updating line; other streams get one line every
@@ -460,7 +460,7 @@ class Terminal:
         print(f"{self._head()}{text}", file=self._stream, flush=True)
 
     def _head(self) -> str:
-        """How long it has taken, how long it will, and what is going on."""
+        """Return a line's prefix: elapsed time, remaining time and current activity."""
         now_s = time.monotonic()
         elapsed_s = int(now_s - self._began_s)
         head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] "

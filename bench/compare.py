@@ -1,8 +1,8 @@
 """Measures targets under a scenario: `chandlery compare`, `bench run` and `reproduce`.
 
-A run is new, goes on after it was stopped (`--resume`), or repeats another from its
-manifest. The run's folder is all that `--resume` needs. Scenario, seeds and versions
-must be unchanged, or it is refused.
+A run is either new, resumed after an interruption (`--resume`), or repeated from
+another run's manifest. Resuming needs only the run's folder, and is refused if the
+scenario, seed or library versions have changed.
 """
 
 import argparse
@@ -87,11 +87,11 @@ from chandlery.common.showing import HIDDEN
 
 SCENARIO = "scenario.toml"
 SECRETS = "secrets.json"
-STOPPED = 128  # exit codes from here on name a signal
+STOPPED = 128  # higher exit codes mean termination by a signal
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure targets under a scenario, or go on with a run, and report."""
+    """Start or resume a run, and print its report."""
     terminal = Terminal()
     crew = worker_settings(arguments.generators, arguments.workers)
     if getattr(arguments, "resume", None) is not None:
@@ -133,7 +133,7 @@ def run(arguments: argparse.Namespace) -> int:
         str(arguments.accounts),
         crew,
         getattr(arguments, "beside", 0),
-        is_live=hasattr(arguments, "resume"),  # it is `chandlery compare`
+        is_live=hasattr(arguments, "resume"),  # only `chandlery compare` has --resume
     )
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
@@ -141,8 +141,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_generators(crew: WorkerSettings | None, places: int) -> None:
-    """Each stands in one place, all places have equally many, and the way there is on
-    this machine."""
+    """Check that the generators are local and divide evenly among the sites, because
+    each serves one site through relays on this machine.
+    """
     if crew is None:
         return
     if crew.address:
@@ -155,8 +156,9 @@ def _check_generators(crew: WorkerSettings | None, places: int) -> None:
 
 
 def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool) -> int:
-    """Do a run and report what there is of it, also if it was stopped or its disk is
-    full; then say how to go on."""
+    """Execute a run and report its results. If it is interrupted or the disk is full,
+    report the partial results and print how to resume.
+    """
     why, stopped = "", 0
     try:
         run_loop(run)
@@ -176,8 +178,7 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
 
 
 def _check_is_same(arguments: argparse.Namespace) -> None:
-    """A resumed run keeps its scenario, targets and seed: refuse others, which would be
-    ignored."""
+    """Refuse options that differ from the resumed run's, as they would be ignored."""
     run: Path = RunFolder.open(arguments.resume).path
     manifest = read_json(run / MANIFEST)
     kept_targets = None
@@ -259,12 +260,12 @@ class Request:
     crew: WorkerSettings | None = None
     beside: int = 0
     is_live: bool = False
-    """Whether a page shows the run while it happens."""
+    """Whether to serve a live page during the run."""
 
 
 def new_folder(request: Request) -> RunFolder:
-    """The folder of a run that is about to begin."""
-    # Unknown names are refused before anything is made.
+    """Create the folder of a new run and store its scenario."""
+    # Unknown target names are refused before anything is created.
     specs = parse_targets(tuple(request.targets))
     folder = RunFolder.create(request.out, request.scenario.name)
     keep_targets(folder, specs)
@@ -276,8 +277,9 @@ def new_folder(request: Request) -> RunFolder:
 async def run_all(
     request: Request, terminal: Terminal, folder: RunFolder | None = None
 ) -> RunFolder:
-    """Measure every target and return the run's folder, without a report yet. Who is to
-    know the folder even if the run is stopped makes it with `new_folder`."""
+    """Measure every target and return the run's folder, without writing a report. A
+    caller that needs the folder after an interruption creates it with `new_folder`.
+    """
     folder = folder or new_folder(request)
     specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
@@ -295,8 +297,7 @@ async def run_all(
 async def resume(
     path: Path, terminal: Terminal, crew: WorkerSettings | None = None
 ) -> RunFolder:
-    """Resume a stopped run; `crew` says where its generators are now, if they ran on
-    other machines."""
+    """Resume a stopped run. `crew` gives the current address of remote generators."""
     folder, scenario, manifest = open_again(path)
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
@@ -311,8 +312,7 @@ async def resume(
 async def _complete(
     campaign: Campaign, settings: WorkerSettings | None, manifest: dict[str, Any]
 ) -> None:
-    """Run what is missing, with a pool of load generators if there are settings for
-    one."""
+    """Run the remaining trials, with a pool of load generators if one is configured."""
     async with AsyncExitStack() as stack:
         if settings is not None:
             pool = await stack.enter_async_context(open_pool(settings))
@@ -328,8 +328,9 @@ async def _complete(
 def new_manifest(
     scenario: Scenario, specs: list[TargetSpec], seed: int, folder: RunFolder
 ) -> dict[str, Any]:
-    """The manifest of a new run; it includes the scenario's text, so that the manifest
-    alone is enough to repeat the run."""
+    """Return the manifest of a new run. It includes the scenario's text, so that the
+    manifest alone is enough to repeat the run.
+    """
     scenario = without_secrets(scenario, specs)
     data = dataclasses.asdict(scenario)
     source = data.pop("source")
@@ -351,7 +352,7 @@ def new_manifest(
 
 
 def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
-    """The scenario as it may be stored: its own targets may be URLs with secrets."""
+    """Return the scenario with the secrets in its targets' URLs hidden, for storage."""
     source = scenario.source
     for spec in specs:
         source = source.replace(spec.text, spec.shown)
@@ -369,7 +370,7 @@ def keep_targets(folder: RunFolder, specs: list[TargetSpec]) -> None:
 
 
 def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
-    """The targets of a run as given by the user. `path` is the run's folder."""
+    """Return the targets of the run in `path` as the user typed them, with secrets."""
     kept = path / SECRETS
     if kept.is_file():
         manifest = Fields(read_json(kept), str(kept))
@@ -384,15 +385,17 @@ def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
 
 
 def specs_of(path: Path, manifest: Fields) -> list[TargetSpec]:
-    """The targets of a resumed run, named as their folders are: a URL might get another
-    name today."""
+    """Return a resumed run's targets under their stored names, because this release
+    might derive a different name from a URL.
+    """
     named = zip(targets_of(path, manifest), manifest.texts("targets"), strict=True)
     return [dataclasses.replace(parse_target(text), name=name) for text, name in named]
 
 
 def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
-    """Open a stopped run; BenchError if it cannot be resumed with these libraries.
-    Another release of chandlery goes on with it, and the report says so."""
+    """Open a stopped run, or raise BenchError if library versions have changed. A
+    different release of chandlery may resume it, and the report then says so.
+    """
     folder = RunFolder.open(path)
     manifest = read_json(path / MANIFEST)
     if "target_texts" not in manifest:
@@ -414,13 +417,13 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     with reading(Exit.STORAGE):
         text = read_text(path / SCENARIO)
     manifest["resumed"].append(time.time())
-    if manifest["left_out"]:  # its time was over, and whoever goes on gives it more
+    if manifest["left_out"]:  # the budget ran out, so resuming grants a new one
         manifest["spent_s"] = 0.0
         manifest["left_out"] = []
     return folder, parse_scenario(text, SCENARIO), manifest
 
 
-# Targets that do not exist, and faults that would break nothing
+# Checks for unknown targets and for faults that would hit nothing
 
 
 def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
@@ -442,7 +445,9 @@ def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) ->
 def _fault_problems(
     scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
 ) -> Problems:
-    """Unless `specs` is the whole list of targets, only names can be checked."""
+    """Collect the errors in a scenario's faults. Unless `specs` lists all targets
+    (`is_whole`), only names are checked.
+    """
     problems = Problems()
     if not scenario.faults:
         return problems
@@ -493,7 +498,7 @@ def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) 
 def _check_reach(
     scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], place: str
 ) -> None:
-    """At least one of the fault's targets must have a component with its role."""
+    """Raise BenchError unless one of a fault's targets has a component to hit."""
     meant = {name: parts[name] for name in parts if fault in faults_for(scenario, name)}
     there = roles_of(meant.values())
     if meant and fault.kind in FAULTS_OF_VALIDATORS and "validator" not in there:

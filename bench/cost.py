@@ -1,8 +1,8 @@
-"""`chandlery bench cost`: resource use of an order on a target, under load and at rest.
+"""`chandlery bench cost` measures a target's resource use per order and when idle.
 
-All counters are read at the same moments: CPU and disk from the supervisor, bytes sent
-and fsyncs from the kernel where possible (root, cgroup2). A counter that is not
-available here is None, with the reason, and never zero.
+All counters are read at the same moments: CPU and disk from the supervisor, and bytes
+sent and fsyncs from the kernel, which needs root and cgroup2. An unavailable counter is
+reported as None with the reason, never as zero.
 """
 
 import argparse
@@ -43,11 +43,11 @@ from chandlery.bench.targets.spec import parse_local_targets
 SECONDS_MAX, RATE_MAX = 3600.0, 100_000.0
 WARM_S = 3.0
 SETTLE_S = 2.0
-REST_SHARE = 0.5  # of the measured time, at rest
+REST_SHARE = 0.5  # the idle measurement's length relative to the loaded one
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Exit code 0 when every target was measured, 5 otherwise."""
+    """Run the command. Return 0 if every target was measured, and 5 otherwise."""
     within("--seconds", arguments.seconds, 0.1, SECONDS_MAX)
     within("--rate", arguments.rate, 0.001, RATE_MAX)
     prices = load_prices(arguments.prices)
@@ -74,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
 async def run_cost(
     target: str, folder: Path, terminal: Terminal, seconds: float, sessions_per_s: float
 ) -> CostResult:
-    """Start the target, measure it for so long, stop it."""
+    """Start a target, measure it under load and then idle, and stop it."""
     load_s = WARM_S + seconds + 2 * AGAIN_S
     load = SteadyLoad(target, folder, load_s, sessions_per_s, has_cgroups=True)
     try:
@@ -123,7 +123,7 @@ async def _measure(
 def _kernel_counters(
     session: SteadySession, stack: ExitStack
 ) -> tuple[dict[str, Callable[[], dict[str, int]]], dict[str, str]]:
-    """What the kernel counts by component here, and why it does not count the rest."""
+    """Return the available kernel counters, and the reason for each missing one."""
     cgroups = session.running.equipment.cgroups
     if cgroups is None:
         why = "components lack cgroups"

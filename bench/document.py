@@ -1,4 +1,4 @@
-"""A report as plain data, and how it is written: for a browser, as Markdown, as lines.
+"""A report as plain data, with renderers for HTML, Markdown and the terminal.
 
     section = Section("What was found", [Text("Two shops."), Table(("shop",), [["a"]])])
     as_html(section.blocks)
@@ -6,8 +6,8 @@
     as_lines(section.blocks)
     milliseconds(1234.0)  # figures keep three digits: 1.23 s
 
-Whoever reports something lists its blocks once. Values that come from a run are escaped
-here and nowhere else.
+Each part of a report builds its blocks once for all three formats. The renderers escape
+the values that come from a run.
 """
 
 import re
@@ -43,14 +43,14 @@ class Group(tuple[str]):
 
 @dataclass(frozen=True, slots=True)
 class Heading:
-    """What the following blocks are about."""
+    """A heading for the blocks that follow."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """One paragraph; `soft` ones explain."""
+    """One paragraph. The tone `soft` marks explanatory text."""
 
     text: str
     tone: str = ""
@@ -58,15 +58,16 @@ class Text:
 
 @dataclass(frozen=True, slots=True)
 class Bullets:
-    """A list; nothing for no lines."""
+    """A bulleted list, which is omitted if it is empty."""
 
     lines: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table; nothing without rows. In a numeric one, every column but the first is
-    right-aligned. `labelled` is accepted for earlier releases and has no effect."""
+    """A table, which is omitted if it has no rows. In a numeric one, every column but
+    the first is right-aligned. `labelled` is accepted for compatibility and ignored.
+    """
 
     header: Sequence[str]
     rows: Sequence[Row]
@@ -90,14 +91,14 @@ class Chart:
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """A text as it is."""
+    """Preformatted text."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Folded:
-    """Details, which only a browser shows, once somebody opens them."""
+    """A collapsed group of details that appears only in HTML."""
 
     summary: str
     blocks: "Sequence[Block]"
@@ -108,8 +109,7 @@ Block: TypeAlias = Heading | Text | Bullets | Table | Chart | Code | Folded
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A part of a report. Those that are not `published` are for the page of the run
-    alone."""
+    """A section of a report. Only `published` sections appear in the Markdown page."""
 
     title: str
     blocks: Sequence[Block]
@@ -117,7 +117,7 @@ class Section:
 
 
 def as_html(blocks: Iterable[Block]) -> str:
-    """For a browser."""
+    """Render blocks as HTML."""
     return "".join(map(_html, blocks))
 
 
@@ -147,7 +147,7 @@ def _html(block: Block) -> str:
 
 
 def _html_table(table: Table) -> str:
-    """Columns whose first cell is a number are right-aligned."""
+    """Render a table, right-aligning the columns whose first cell is a number."""
     first = next(row for row in table.rows if not isinstance(row, Group))
     numeric = [isinstance(c, Cell) and c.sort is not None for c in first]
     if table.is_numeric:
@@ -184,7 +184,7 @@ def _class(names: str) -> str:
 
 
 def as_markdown(sections: Iterable[Section]) -> str:
-    """As a page of documentation, without folded details."""
+    """Render sections as Markdown, without collapsed details."""
     parts = []
     for section in sections:
         told = [text for block in section.blocks if (text := _markdown(block))]
@@ -219,7 +219,7 @@ def _markdown(block: Block) -> str:
 
 
 def as_lines(blocks: Iterable[Block]) -> list[str]:
-    """For a terminal: without drawings and details."""
+    """Render blocks as terminal lines, without charts and collapsed details."""
     lines: list[str] = []
     for block in blocks:
         match block:
@@ -261,7 +261,7 @@ FIGURE_NAMES = {
 
 
 def number(value: float | None, digits: int = 3) -> str:
-    """A figure with the given number of significant digits; "n/a" for None."""
+    """Format a number with `digits` significant digits, or None as "n/a"."""
     if value is None:
         return NOT_AVAILABLE
     if value == 0:
@@ -273,24 +273,24 @@ def number(value: float | None, digits: int = 3) -> str:
 
 
 def number_cell(value: float | None) -> Cell:
-    """The same in a table, sorted by its value."""
+    """Return a table cell that shows a number and sorts by its value."""
     return Cell(number(value), -1.0 if value is None else float(value))
 
 
 def milliseconds(value: float | None) -> str:
-    """A time in ms, or in seconds from one second on."""
+    """Format milliseconds, switching to seconds from one second up."""
     if value is None:
         return NOT_AVAILABLE
     return f"{number(value / 1000)} s" if value >= 1000 else f"{number(value)} ms"
 
 
 def seconds(value: float | None) -> str:
-    """A time in seconds."""
+    """Format a time in seconds."""
     return NOT_AVAILABLE if value is None else f"{number(value)} s"
 
 
 def percent(share: float | None) -> str:
-    """A share as percent; never rounded up to 100."""
+    """Format a fraction as a percentage, never rounding up to 100."""
     if share is None:
         return NOT_AVAILABLE
     text = f"{share * 100:.2f}".rstrip("0").rstrip(".")
@@ -298,17 +298,17 @@ def percent(share: float | None) -> str:
 
 
 def quantile_name(quantile: float) -> str:
-    """p50, p99, p99.9."""
+    """Format a quantile as p50, p99 or p99.9."""
     return "p" + f"{quantile * 100:.3f}".rstrip("0").rstrip(".")
 
 
 def plural(count: int, noun: str) -> str:
-    """1 order, 2 orders, 1,000 orders."""
+    """Format a count with its noun, as in "1 order" or "1,000 orders"."""
     return f"{count:,} {noun}" + ("" if count == 1 else "s")
 
 
 def listed(words: list[str]) -> str:
-    """a, b and c."""
+    """Join words in the form "a, b and c"."""
     if len(words) < 2:
         return "".join(words)
     return ", ".join(words[:-1]) + " and " + words[-1]

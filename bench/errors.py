@@ -1,6 +1,4 @@
-"""Errors of the bench, shown to command-line users without a traceback, and reading of
-settings that raises them.
-"""
+"""The benchmark's errors, which are shown without a traceback, and input checks."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,18 +13,18 @@ from chandlery.common.settings import shown as shown
 
 
 class BenchError(CommandError):
-    """What is wrong and what to do next."""
+    """An error whose message says what is wrong and what to do next."""
 
 
 class StorageError(BenchError):
-    """Results cannot be written: what is measured from now on would be lost."""
+    """A failure to write results, after which further measurements would be lost."""
 
     def __init__(self, path: Path, error: OSError) -> None:
         super().__init__(f"{path}: {error.strerror or error}", Exit.STORAGE)
 
 
 class Fields(settings.Fields):
-    """One table being read; errors are BenchErrors."""
+    """A reader for one table of settings that raises BenchError."""
 
     error = BenchError
 
@@ -42,7 +40,7 @@ def reading(exit_code: Exit = Exit.USAGE) -> Iterator[None]:
 
 
 def within(flag: str, value: float, low: float, high: float) -> float:
-    """A command-line number, checked against its bounds; NaN is out of bounds."""
+    """Return an option's value, or raise BenchError if it is out of range or NaN."""
     if not low <= value <= high:
         raise BenchError(f"{flag}: a number from {low:g} to {high:g}, not {value:g}")
     return value

@@ -1,4 +1,4 @@
-"""What programs written for earlier releases import and has no successor."""
+"""Names that have no successor, kept for programs written against earlier releases."""
 
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -14,7 +14,9 @@ SIGNIFICANT_DIGITS = 3
 
 
 def entering(component: str) -> Callable[[], None] | None:
-    """What a new process of a component does first, if it has a cgroup."""
+    """Return a function that moves the calling process into a component's cgroup, or
+    None if the component has none.
+    """
     from chandlery.common.processes.children import component_cgroup
 
     cgroup = component_cgroup(component)
@@ -28,7 +30,9 @@ def entering(component: str) -> Callable[[], None] | None:
 
 
 class ThinnedPlan(Sequence[Any]):
-    """The plan's visits, of which `share` come; it may change at any time."""
+    """A plan that yields a random fraction `share` of its sessions. The fraction may be
+    changed at any time.
+    """
 
     def __init__(self, plan: Sequence[Any], share: float) -> None:
         self._plan = plan

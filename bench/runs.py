@@ -1,15 +1,18 @@
-"""Commands on runs that were made: `chandlery bench report|diff|gate|publish`.
+"""Commands for existing runs: `chandlery bench report|diff|gate|publish`.
 
-Figures of two runs are compared as between two targets of one run: medians of trials,
-their ratio with its interval, and a claim only where the interval excludes 1.
-Differences in the conditions (scenario, seed, versions, machine) may be the cause.
+Two runs are compared like two targets of one run: by the ratio of their medians, which
+is significant only if its confidence interval excludes 1. Differences in scenario,
+seed, versions or machine may be the cause, so they are listed too.
 
-The gate is for CI: named conditions and one exit code. Every target was measured
-validly at every load; every check passed; the scenario's objective was met before any
-fault (not at loads given as a share of the knee, which saturate the target on purpose);
-and, against an earlier run, no figure is shown to be worse, and those that the scenario
-calls primary are shown not to be. A condition may be undecided. That is not "holds":
-the exit code is 5, and the condition says how many trials it takes.
+The gate is for CI. It prints named conditions and returns one exit code:
+
+- Every target has a valid trial at every load, and every check passed.
+- The SLO was met before any fault. Loads relative to the maximum throughput are exempt,
+  because they saturate the target on purpose.
+- Compared with an earlier run, no metric is significantly worse, and the primary
+  metrics are shown to be no worse.
+
+An undecided condition gives exit code 5 and states how many trials would decide it.
 """
 
 import argparse
@@ -50,7 +53,7 @@ from chandlery.bench.results.folder import RunFolder, write_json
 
 
 def report(arguments: argparse.Namespace) -> int:
-    """Make a run's report again."""
+    """Regenerate a run's report."""
     path = Path(arguments.folder)
     if is_published(path):
         raise BenchError(
@@ -61,7 +64,7 @@ def report(arguments: argparse.Namespace) -> int:
 
 
 def write_report(path: Path, as_json: bool) -> int:
-    """Compute a run's report from its folder, and print a summary; the exit code."""
+    """Write a run's report, print its summary, and return the exit code."""
     result = analyse_run(RunFolder.open(path))
     figures = figures_of(result)
     page, code = path / "report.html", _exit_code(result)
@@ -146,12 +149,12 @@ def publish(arguments: argparse.Namespace) -> int:
 
 
 def read_result(path: Path) -> RunResult:
-    """A run's results, from its folder or from what was published of it."""
+    """Return a run's results, from its samples or its published files."""
     return read_run(RunFolder.open(path))
 
 
 def headed(head: str, lines: list[str], none: str) -> str:
-    """A list below its head."""
+    """Format a heading and a bulleted list, which shows `none` if it is empty."""
     return f"{head}:\n" + "".join(f"- {line}\n" for line in lines or [none])
 
 
@@ -162,23 +165,23 @@ PASSING = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One figure of one target at one load in both runs; the ratio is b over a."""
+    """The comparison of one metric, target and load between two runs, as b over a."""
 
     target: str
     load: str
     metric: Metric
     verdict: Verdict
-    trials: int = 0  # of the run that has fewer
+    trials: int = 0  # the smaller of the two runs' trial counts
 
     @property
     def is_worse(self) -> bool:
-        """True if b may be called worse than a."""
+        """Whether run b is significantly worse than run a."""
         worse = Finding.LOWER if self.metric.more_is_better else Finding.HIGHER
         return self.verdict.finding is worse
 
     @property
     def sentence(self) -> str:
-        """The figure in words."""
+        """A one-line description of the comparison."""
         what = f"{self.target}, {self.load} load, {self.metric.name.replace('_', ' ')}"
         ratio, inside = number(self.verdict.point), self.verdict.interval
         if inside is None:
@@ -191,7 +194,7 @@ class Difference:
 
 
 def differences(a: RunResult, b: RunResult) -> list[Difference]:
-    """Every figure that both runs have at the same load, b relative to a."""
+    """Compare every metric that both runs have at the same load, as b over a."""
     found = []
     margin = a.scenario.trials.equivalence_ratio
     ours = {target.name: target for target in b.targets}
@@ -200,7 +203,7 @@ def differences(a: RunResult, b: RunResult) -> list[Difference]:
         if other is None:
             continue
         for load in a.load_names:
-            # A share of the knee is another rate if the runs found different knees.
+            # Skip loads relative to the maximum throughput if the two maxima differ.
             knees = target.knee_sessions_per_s, other.knee_sessions_per_s
             if load not in a.shared_loads and knees[0] != knees[1]:
                 continue
@@ -215,7 +218,7 @@ def differences(a: RunResult, b: RunResult) -> list[Difference]:
 
 
 def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
-    """What differs between two manifests, in words; empty if nothing does."""
+    """Describe each difference between two manifests in one line."""
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
         lines += _fields("scenario", a.get("scenario", {}), b.get("scenario", {}))
@@ -243,13 +246,14 @@ PRIMARY = {
     "goodput_orders_per_s": "goodput_orders_per_s",
     "cpu_ms_per_order": "cpu_ms_per_order",
 }
-"""What a scenario declares as primary, by the name of its figure."""
+"""The metric that corresponds to each name in a scenario's `primary` list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition: whether it holds (None: undecided); `failure` is the exit code if
-    it does not."""
+    """One condition of the gate. `holds` is None if it is undecided, and `failure` is
+    the exit code if it fails.
+    """
 
     name: str
     holds: bool | None
@@ -258,12 +262,12 @@ class Condition:
 
     @property
     def takes_trials(self) -> bool:
-        """True if more trials would decide it."""
+        """Whether more trials would decide the condition."""
         return self.holds is None and TOO_FEW in self.detail
 
 
 def conditions_of(result: RunResult, earlier: RunResult | None) -> list[Condition]:
-    """Every condition of the gate."""
+    """Evaluate every condition of the gate."""
     found = []
     for target in result.targets:
         found += [_measured(result, target), _checked(target)]
@@ -277,8 +281,9 @@ def conditions_of(result: RunResult, earlier: RunResult | None) -> list[Conditio
 
 
 def exit_code_of(conditions: list[Condition]) -> Exit:
-    """0 if all conditions hold; a failed check takes precedence over an invalid
-    measurement and over what is undecided."""
+    """Return the gate's exit code. A failed check takes precedence over invalid
+    measurements and undecided conditions.
+    """
     failures = {c.failure for c in conditions if c.holds is False}
     if Exit.CHECK_FAILED in failures:
         return Exit.CHECK_FAILED
@@ -362,7 +367,9 @@ def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
 
 
 def _compared(result: RunResult, difference: Difference) -> Condition:
-    """Worse, surely no worse than the margin, or undecided."""
+    """Return a condition that fails if a metric is significantly worse, holds if it is
+    shown to be no worse than the margin, and is otherwise undecided.
+    """
     verdict, margin = difference.verdict, result.scenario.trials.equivalence_ratio
     name = (
         f"{difference.target} no worse: {difference.metric.name}, "

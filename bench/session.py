@@ -1,4 +1,4 @@
-"""A target under load: its client, its clock, what breaks it, and what is written down.
+"""A target under load, with its client, clock, fault injectors and sample files.
 
     async with steady_load(SteadyLoad("replicated", folder, 60.0), progress) as session:
         await session.begin("kill", "db1")
@@ -6,11 +6,11 @@
         await session.end()
         audit = await session.audit()
 
-Every command that measures works through one: `trial` runs a scenario's load over it,
-with faults at their times. `steady_load` starts a target and keeps it under a steady
-light load, for faults injected by hand, one at a time; leaving it completes all visits
-and stops the target. Operations are recorded in `history.jsonl` and events in
-`events.jsonl`; verdicts are computed elsewhere, from these files and from audits.
+`trial` uses a `Session` to run a scenario's load and faults. `steady_load` starts a
+target and keeps it under a light, constant load while the caller injects faults one at
+a time. Leaving its block lets all customers finish and stops the target. Operations are
+recorded in `history.jsonl` and events in `events.jsonl`; verdicts are computed
+elsewhere, from these files and from audits.
 """
 
 import asyncio
@@ -71,13 +71,13 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 WATCH_S = 0.2
-LONG_S = 1  # for somebody who waits for an answer
+LONG_S = 1  # the wait after which the live page counts a customer as waiting
 STEADY_S = 2.0  # operations must have worked for this long to count as healthy
-LATELY_S = 3.0  # and each must have succeeded within this time
-AGAIN_S = 60.0  # how long everything is given to work again after a fault
+LATELY_S = 3.0  # each operation must have succeeded this recently
+AGAIN_S = 60.0  # the time allowed for recovery after a fault
 BETWEEN_S = 1.5
-OPENS_IN_S = 0.1  # after the doors were opened: all clients are there by then
-LOOKS = 4  # audits, so far apart, before an order counts as lost
+OPENS_IN_S = 0.1  # the delay between `doors` being set and the load's start
+LOOKS = 4  # audits, BETWEEN_S apart, before an order counts as lost
 AUDIT_ATTEMPTS = 20
 AUDIT_PAUSE_S = 1.0
 T = TypeVar("T")
@@ -104,10 +104,10 @@ class OrderSource(Protocol):
         """Every completed operation."""
 
     async def audit(self) -> Audit:
-        """The orders that the target holds now."""
+        """Read the orders that the target holds now."""
 
     async def wait(self, seconds: float) -> None:
-        """Let time pass."""
+        """Wait for this many seconds."""
 
 
 class Session:
@@ -126,7 +126,8 @@ class Session:
         client, places = scenario.client, running.folder
         self.adapter = make_adapter(running.descriptor, places, client)
         self.happened: list[dict[str, Any]] = []
-        self.waiting: Mapping[int, tuple[Operation, int]] = {}  # as `Generator` has it
+        # see `Generator.waiting`
+        self.waiting: Mapping[int, tuple[Operation, int]] = {}
         self.writers: dict[str, LineWriter] = {}
         self.clock: Clock
         self._locate = primary_locator(places)
@@ -134,7 +135,7 @@ class Session:
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
-        """Connect to the target, and disconnect; it keeps running."""
+        """Connect to the target for the duration of the block."""
         if self.running.distances is not None and self.scenario.sites:
             self.adapter = await _abroad(self.adapter, self.running, self.scenario)
         try:
@@ -145,8 +146,9 @@ class Session:
             await self.adapter.close()
 
     def control(self) -> Control | None:
-        """A new connection to the supervisor, so that a slow request delays nobody
-        else; None where the target has none."""
+        """Return a new connection to the supervisor, or None if the target has none.
+        Separate connections keep a slow request from delaying others.
+        """
         if self.descriptor.control is None:
             return None
         control = Control(self.descriptor.control)
@@ -154,10 +156,12 @@ class Session:
         return control
 
     def injector(self, control: Control, no_links: str) -> FaultInjector:
-        """What injects one fault after another; `no_links` says why links cannot be
-        cut, where that is so."""
+        """Return a new fault injector. `no_links` is the reason that it reports if
+        links cannot be cut.
+        """
         equipment = self.running.equipment
-        if equipment.cgroups is not None:  # which heal all of their own cuts at once
+        # Healing removes all of an instance's filters, so each injector gets its own.
+        if equipment.cgroups is not None:
             cgroups = Cgroups(equipment.cgroups.folder)
             self._closing.callback(cgroups.close)
             equipment = dataclasses.replace(equipment, cgroups=cgroups)
@@ -167,8 +171,9 @@ class Session:
     async def recording(
         self, delay_s: float, *more: str, keeps_records: bool = False
     ) -> AsyncIterator[None]:
-        """Set the clock, so far ahead of the load, and open the files of samples; all
-        of them are closed afterwards, even if one fails."""
+        """Start the clock with the load `delay_s` ahead, and open the sample files. All
+        files are closed afterwards, even if closing one fails.
+        """
         async with AsyncExitStack() as closing:
             timer = PreciseTimer()
             timer.open()
@@ -185,7 +190,7 @@ class Session:
             yield
 
     def _map(self, distances: "Distances") -> AbstractAsyncContextManager[None]:
-        """Lets the live page show where everything stands, and break places."""
+        """Publish the site placement for the live page, and accept its site faults."""
         from chandlery.bench.live.places import breaking_places
 
         control = self.control()
@@ -204,10 +209,9 @@ class Session:
         return now_ns / NS_PER_S
 
     def show(self) -> None:
-        """Let whoever follows the files see what happened so far, and how many wait for
-        long."""
+        """Flush the history and write the waiting customers for the live page."""
         self.writers[HISTORY].flush()
-        waiting = self.waiting.values()  # who has waited longest comes first
+        waiting = self.waiting.values()  # ordered from the longest wait to the shortest
         buying = [
             (at.session.customer, ns)
             for at, ns in waiting
@@ -233,7 +237,7 @@ class Session:
         await self.clock.sleep_until(self.clock.now_ns() + int(seconds * NS_PER_S))
 
     async def holder(self, role: str) -> str | None:
-        """The component that currently has a role that can move ("primary")."""
+        """Return the component that currently holds a role such as "primary"."""
         return None if self._locate is None else await self._locate(role)
 
     async def audit(self) -> Audit:
@@ -249,7 +253,7 @@ class Session:
 
 
 async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Adapter:
-    """Clients of a target in several places, one for each."""
+    """Return a composite client with one adapter for each of the target's sites."""
     assert running.distances is not None, "the target stands in several places"
     running.distances.gather()
     places = [
@@ -266,15 +270,18 @@ async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Ada
 
 @dataclass(frozen=True, slots=True)
 class SteadyLoad:
-    """What to set up: a target by name, the longest duration, the rate, and the kinds
-    of faults that may be injected. `has_cgroups` as in `Launcher`; `admit` picks from
-    the visits that are planned, and `comes` is asked when each one's time has come. The
-    load waits until the doors are open, where there are `doors`; `sites` are cities
-    with commas between, in which target and customers are. `furnish` is awaited once
-    the target runs, before anybody has asked it anything. Orders of so many visits are
-    `signed` before the load, others when they are due (None: all before). `scenario`
-    is the text of one that stands for `steady.toml`. `on_change` is called when a
-    component has died or come back, whoever did it."""
+    """The parameters of `steady_load`.
+
+    - `load_s` is the maximum duration, and `faults` are the kinds to prepare for.
+    - `has_cgroups` is passed to `Launcher`.
+    - `admit` filters the planned sessions, and `comes` decides about each when due.
+    - `sites` is a comma-separated list of cities for the target and its customers.
+    - `doors`, if given, delays the load until the event is set.
+    - `furnish` is awaited once the target runs, before any client connects.
+    - `signed` is the number of sessions whose orders are signed in advance (None: all).
+    - `scenario` is the text of a scenario that replaces `steady.toml`.
+    - `on_change` is called whenever a component's state changes.
+    """
 
     target: str
     folder: Path
@@ -293,7 +300,7 @@ class SteadyLoad:
 
 
 class SteadySession(Session):
-    """A target under steady light load, whose parts are broken one at a time."""
+    """A target under a light, constant load, with one fault injected at a time."""
 
     def __init__(self, running: Running, plan: SteadyLoad, progress: Progress) -> None:
         super().__init__(running, _scenario(plan), plan.folder, progress)
@@ -325,7 +332,7 @@ class SteadySession(Session):
 
     @asynccontextmanager
     async def under_load(self) -> AsyncIterator[None]:
-        """Let shoppers come; at the end, all visits are completed."""
+        """Run the load during the block, and let all sessions finish afterwards."""
         scenario, adapter = self.scenario, self.adapter
         designs = len(await adapter.catalogue())
         visits = schedule(scenario, scenario.seed, designs, kept_max=0)
@@ -355,17 +362,17 @@ class SteadySession(Session):
         await load.run(self.clock, self.writers[HISTORY], self.writers[LAG])
 
     async def stop_arrivals(self) -> None:
-        """Stop new arrivals and complete visits in progress."""
+        """Stop new arrivals and wait for the sessions in progress."""
         self._generator.stop_arrivals()
         await self._tasks[0]
 
     async def send_home(self) -> None:
-        """Let nobody ask anything more, not even who is halfway through a visit."""
+        """Cancel the load immediately, including the sessions in progress."""
         self._tasks[0].cancel()
         await asyncio.wait(self._tasks[:1])
 
     async def begin(self, kind: str, component: str) -> tuple[float, str]:
-        """Inject a fault: (time, method). NotRun if it is not possible here."""
+        """Inject a fault and return its time and method, or raise NotRun."""
         moment_s = self.event("asked", component, fault=kind)
         method = await self._injector.begin(kind, component)
         self.event("begun", component, fault=kind, method=method)
@@ -379,8 +386,9 @@ class SteadySession(Session):
         return moment_s
 
     async def split(self, side: Collection[str]) -> None:
-        """Cut the links between these components and all others, and join whoever was
-        cut off before. NotRun if it is not possible here."""
+        """Undo the current fault, and partition these components from all others.
+        Raises NotRun if that is not possible.
+        """
         await self._injector.undo()
         if side:
             await self.begin("split", "+".join(sorted(side)))
@@ -388,8 +396,9 @@ class SteadySession(Session):
             self.event("healed")
 
     async def well(self, within_s: float) -> float | None:
-        """Wait until every operation has worked for a while: the time since which it
-        has; None on timeout."""
+        """Wait until every operation has worked for STEADY_S. Return the time of the
+        last failure before that, or None on timeout.
+        """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
             since_s = works_since(self.records, self.operations, self.now_s)
@@ -421,9 +430,10 @@ class SteadySession(Session):
 def works_since(
     records: Sequence[Record], operations: Sequence[str], now_s: float
 ) -> float | None:
-    """The time since which no request has failed; None unless every operation succeeded
-    recently (requests that still hang have not failed yet). Reads only the newest
-    records."""
+    """Return the time of the last recent failure (0 if none), or None unless every
+    operation has just succeeded. Success is required because hanging requests have not
+    failed yet.
+    """
     failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):
         if now_s - record.final_ns / NS_PER_S > 20 * STEADY_S:

@@ -1,13 +1,13 @@
-"""Places in the world: how far they are from each other, and what stands where.
+"""Geographic sites, their round-trip times, and the placement of components on them.
 
     sites = read_sites(fields.list_of("site"))
     plan = placement(sites, components_of(spec))
     plan.site_of["db2"], plan.why
 
-Distances between well-known cities are shipped (`cities.toml`, with their source); a
-site may name its own. Where nobody says otherwise, components stand as a good operator
-would have them: what orders are written to, where customers are nearest on average; a
-copy of it elsewhere; edges and validators each in a place of its own.
+`cities.toml` ships round-trip times between well-known cities, with their source, and a
+site may give its own. By default, components are placed as a good operator would place
+them: the primary database nearest to the customers on average, its standbys elsewhere,
+and edge servers and validators each at a different site.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,7 +26,7 @@ ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
 BALANCER, DNS = "balancer", "dns"
-MOVES = "primary"  # a role that some database has, no component
+MOVES = "primary"  # a role that one database holds, not a component
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Site:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The site of each component by position, and the reason in words."""
+    """The index of each component's site, and an explanation of the placement."""
 
     site_of: dict[str, int]
     why: str
@@ -62,14 +62,15 @@ class Placement:
 
 @cache
 def cities() -> Mapping[str, Mapping[str, Any]]:
-    """The shipped places by name, with clock, position on the map and distances."""
+    """Return the shipped cities, with time zones, coordinates and round-trip times."""
     path = files("chandlery.bench") / CITIES
     return parse_toml(path.read_text(encoding="utf-8"), CITIES)
 
 
 def city_tables(names: str) -> str:
-    """Cities as `--sites` has them, as tables of a scenario; BenchError for unknown
-    ones."""
+    """Convert a `--sites` value to a scenario's `[[site]]` tables in TOML. Raises
+    BenchError for an unknown city.
+    """
     found = [name.strip().lower() for name in names.split(",")]
     for name in found:
         if name not in cities():
@@ -82,13 +83,13 @@ def city_tables(names: str) -> str:
 
 
 def sites_of(names: str) -> tuple[Site, ...]:
-    """Cities as `--sites` has them."""
+    """Parse a `--sites` value."""
     document = parse_toml(city_tables(names), "--sites")
     return read_sites(Fields(document, "--sites").list_of("site"))
 
 
 def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
-    """The sites of a scenario; BenchError where a distance is not known."""
+    """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
     found, told = [], []
     for table in tables:
         table.expect(FIELDS)
@@ -147,13 +148,14 @@ def _between(one: str, other: str, own: Mapping[frozenset[str], float]) -> float
 
 
 def centre_of(sites: Sequence[Site]) -> int:
-    """The site with the shortest mean way to all customers."""
+    """Return the site with the lowest mean round-trip time to all customers."""
     return nearest_to_all(sites, 1)[0]
 
 
 def nearest_to_all(sites: Sequence[Site], count: int) -> list[int]:
-    """So many sites, the best for customers who each go to the nearest one; chosen one
-    after the other, so that fewer are the first of more."""
+    """Choose `count` sites that minimize the customers' mean round-trip time to the
+    nearest one. The choice is greedy, so a smaller result is a prefix of a larger one.
+    """
     chosen: list[int] = []
     for _ in range(min(count, len(sites))):
         left = [number for number in range(len(sites)) if number not in chosen]
@@ -166,12 +168,12 @@ def _mean_way_ms(sites: Sequence[Site], entrances: Sequence[int]) -> float:
 
 
 def by_distance(sites: Sequence[Site], site: int) -> list[int]:
-    """All sites from the nearest on, itself first."""
+    """Return all sites in order of their distance from `site`, itself first."""
     return sorted(range(len(sites)), key=lambda n: sites[site].round_trips_ms[n])
 
 
 def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
-    """Where each component of a target stands; `roles` by component."""
+    """Assign a target's components to sites. `roles` maps components to roles."""
     centre = centre_of(sites)
     elsewhere = by_distance(sites, centre)[1:]
     of_role: dict[str, list[str]] = {}
@@ -186,7 +188,7 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
             stands = [centre, *islice(cycle(elsewhere), len(names) - 1)]
         elif role == VALIDATOR:
             stands = cycle(nearest_to_all(sites, len(names)))
-        elif role == EDGE:  # where there is no entrance yet
+        elif role == EDGE:  # edges skip the site of the load balancer
             stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
         elif is_regional:  # the second region also has the first standby
             stands = cycle([centre, elsewhere[0]])
@@ -198,14 +200,14 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
 def roles_only_in(
     sites: Sequence[Site], roles: Mapping[str, str], place: str
 ) -> set[str]:
-    """The roles of which all components stand in this place."""
+    """Return the roles whose components are all at the site `place`."""
     site_of = placement(sites, roles).site_of
     elsewhere = {roles[name] for name, at in site_of.items() if sites[at].name != place}
     return {roles[name] for name in site_of} - elsewhere
 
 
 def _wished(sites: Sequence[Site], roles: Mapping[str, str]) -> dict[str, int]:
-    """What a scenario places itself; roles go before names."""
+    """Return the placements that the scenario sets. Component names override roles."""
     found: dict[str, int] = {}
     for by_role in (True, False):
         for number, site in enumerate(sites):

@@ -65,12 +65,13 @@ QUIET_S = 4.0  # undisturbed load before the first fault, as a reference
 STAGE_S_MAX = 1500.0
 HOLD_S_MIN, HOLD_S_LONGEST = 5.0, 600.0
 FAULTS = ("kill", "pause", "partition")
-FAULTS_OF_SITES = ("kill", "partition")  # its machines are dead, or cut off
+FAULTS_OF_SITES = ("kill", "partition")  # a site's machines fail, or it is partitioned
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Exit code 0 when measured without losses, 1 when an order was lost, 5 when a
-    target could not be measured."""
+    """Run the command. Return 0 on success, 1 if an order was lost or duplicated, and 5
+    if a target could not be measured.
+    """
     specs = parse_local_targets(tuple(arguments.targets))
     cities = getattr(arguments, "sites", "")
     usual = FAULTS_OF_SITES if cities else FAULTS
@@ -129,8 +130,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _sites_of(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
-    """The names of places as `--sites` has them; BenchError for what cannot stand in
-    several."""
+    """Return the site names in a `--sites` value. Raises BenchError if a target cannot
+    span several sites.
+    """
     if not cities:
         return []
     from chandlery.bench.sites import sites_of
@@ -151,7 +153,7 @@ def _check_known(lacking: str, names: Iterable[str], known: Iterable[str]) -> No
 
 @dataclass(frozen=True, slots=True)
 class SpofPlan:
-    """What to test on one target. Empty `components`: all."""
+    """The faults to test on one target. An empty `components` means all of them."""
 
     target: str
     folder: Path
@@ -161,9 +163,9 @@ class SpofPlan:
     hold_s_max: float = 30.0
     sessions_per_s: float = 12.0
     browser: bool = False
-    """Whether people at the shop's page come, too."""
+    """Whether browser users also visit the storefront."""
     sites: str = ""
-    """Cities in which the target and its customers are, with commas between."""
+    """A comma-separated list of cities for the target and its customers."""
 
 
 @dataclass(slots=True)
@@ -233,7 +235,7 @@ async def _one_stage(
             shown.cells.append(dataclasses.replace(cell, stage=stage_name))
             if cell.not_run is None and cell.well_again_s is None:
                 break
-    # Only now does the history hold all requests made during the faults.
+    # The history is complete for the faults only after the load has ended.
     usual = usual_p99s(session.records, session.operations, shown.quiet)
     judged = [
         judge(cell, session.records, session.operations, usual) for cell in shown.cells
@@ -260,8 +262,9 @@ async def _one_stage(
 def _todo(
     plan: SpofPlan, session: SteadySession, done: Sequence[Cell], has_primary: bool
 ) -> Iterator[tuple[str, str]]:
-    """The (component, fault) pairs left: every component, then the current primary,
-    since the role moves with the first fault on its holder."""
+    """Yield the remaining (component, fault) pairs. The primary is tested separately
+    after the components, because the first fault on it moves the role.
+    """
     have = {(cell.asked, cell.fault) for cell in done}
     names = [component.name for component in session.descriptor.components]
     names += [PRIMARY] if has_primary else []
@@ -278,7 +281,7 @@ def _todo(
 async def _one_cell(
     plan: SpofPlan, session: SteadySession, asked: str, fault: str, shown: Shown
 ) -> Cell:
-    """Break a part and read the orders back: the cell without verdicts."""
+    """Inject one fault and audit the orders. The returned cell has no verdicts yet."""
     visits, limits_s = shown.visits, (plan.hold_s_min, plan.hold_s_max)
     until = None if visits is None else visits.succeed
     cell = await break_part(session, asked, fault, limits_s, until)
@@ -299,11 +302,11 @@ async def break_part(
     limits_s: tuple[float, float],
     until: Callable[[float, float], Awaitable[object]] | None = None,
 ) -> Cell:
-    """Inject a fault, undo it once everything works again, and watch what follows.
+    """Inject a fault, undo it once every operation works again, and await recovery.
 
-    `asked` is a component, or the primary, whoever that is then; `limits_s` says how
-    long the fault is held at least and at most; `until` waits for more than shoppers:
-    since when, and how long at most.
+    `asked` is a component or "primary". `limits_s` is the fault's minimum and maximum
+    duration. `until` is an extra wait before the fault is undone; it is called with the
+    fault's start time and the seconds that remain.
     """
     holder = await session.holder(PRIMARY)
     component = (holder or asked) if asked == PRIMARY else asked
@@ -339,8 +342,9 @@ async def break_part(
 async def new_losses(
     source: OrderSource, shown: Shown
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Orders newly lost or duplicated since the last audit. Orders that a later audit
-    finds were late (a node caught up), not lost."""
+    """Return the orders that were lost or duplicated since the last audit. The audit is
+    repeated, because a lagging node can make an order look lost.
+    """
     settled = list(source.records)
     lost, twice = set[str](), set[str]()
     for look in range(LOOKS):
@@ -362,8 +366,9 @@ def judge(
     operations: Sequence[str],
     usual: dict[str, float | None],
 ) -> Cell:
-    """The same with what each operation did during the fault; `usual` are their p99s
-    while nothing is broken."""
+    """Return the cell with a verdict for each operation. `usual` holds each operation's
+    p99 latency without faults.
+    """
     if cell.not_run is not None:
         return cell
     span = Span(cell.begun_s, cell.ended_s)
@@ -379,7 +384,7 @@ def judge(
 
 
 def _with_page(cell: Cell, acts: Sequence[Act], usual: dict[str, float]) -> Cell:
-    """The same with what people at the page saw."""
+    """Return the cell with the delays that browser users experienced."""
     if cell.seen is None:
         return cell
     span = Span(cell.begun_s, cell.ended_s)

@@ -1,20 +1,21 @@
-"""`chandlery bench sustained`: offers orders to a running chain at a constant rate.
+"""`chandlery bench sustained` offers orders to a running chain at a constant rate.
 
-Orders are signed in advance and submitted in batches over all nodes; an order is final
-when a block contains it and its receipt reports success. Latency counts from the
-planned submission. An order for which a node has no room is sent again, and later ones
-wait behind it: beyond a chain's limit the figures tell what it carries. Reported are
-orders/s, finality latency and CPU per order and component, also in key recoveries on
-the same core in the same minute, and on request a profile by thread and phase. A rate
-at which the base fee keeps rising is not sustained: it will pass what the orders offer.
+Orders are signed in advance and submitted in batches over all nodes. An order is final
+when a block contains it and its receipt reports success, and its latency counts from
+the planned submission. If a node's pool is full, the order is resent and later ones
+queue behind it, so an excessive rate measures the chain's maximum throughput.
 
-With `--overload FACTOR` two loads run one after the other: the given rate, which should
-be about the highest that the network sustains, and FACTOR times as much. Each customer
-waits for the answer to an order before sending the next, and sends a refused order
-again later. The rate counts these attempts. Final orders per second are counted from
-the end of the warm-up (the first fifth) to the last attempt. Three conditions must
-hold: during overload at least KEPT_MIN of the best rate becomes final, every refusal
-gives a reason, and every order that a node accepted becomes final.
+The command reports orders/s, finality latency, and CPU time per order and component.
+CPU time is also given in units of `ecrecover` time, measured during the same run, and
+optionally by thread and phase. A rate at which the base fee keeps rising is not
+sustainable, because the fee will exceed the orders' limit.
+
+With `--overload FACTOR`, the given rate, which should be near the network's maximum, is
+followed by FACTOR times that rate. Each customer waits for a response before sending
+the next order and retries refused ones; the rate counts these attempts. Throughput is
+measured from the end of the warm-up (the first fifth) to the last attempt. Under
+overload, throughput must stay above KEPT_MIN of the first load's, every refusal must
+give a reason, and every accepted order must become final.
 """
 
 import argparse
@@ -54,11 +55,11 @@ ENVELOPE = bytes([1]) * 192
 POLL_S = 0.02
 FINAL_TIMEOUT_S = 120.0
 CUSTOMERS_MAX = 1_000
-REQUEST_ORDERS_MAX = 1_000  # what a node takes unless it is told otherwise
+REQUEST_ORDERS_MAX = 1_000  # a node's default limit for one batch
 PURSE_WEI = 10**20
 KEPT_MIN = 0.8
 WARM_UP = 0.2
-HELD_IN_POOL = 25_000  # orders that may wait, beside those that become final
+HELD_IN_POOL = 25_000  # orders signed in addition, to fill the pools
 PAID_POLL_S = 0.2
 REFUSED_SAYING_HELD = ("already known", "nonce too low")
 REFUSED_FOR_NOW = (
@@ -69,12 +70,12 @@ REFUSED_FOR_NOW = (
 AGAIN_S = 0.2
 RECOVERIES = 2_000
 PROC = Path("/proc")
-TICK_S = 0.01  # of the two fields in `stat`; what userspace sees is always 100 Hz
+TICK_S = 0.01  # the unit of CPU times in /proc's `stat` (always 100 Hz)
 MAIN_THREAD = "loop"
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the figures; exit code 1 if an overload is not borne."""
+    """Print the results, and return 1 if the overload conditions do not hold."""
     plan = Plan(
         arguments.directory,
         shop_address(arguments.shop),
@@ -92,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def shop_address(text: str) -> str:
-    """The address after --shop, as nodes read it; BenchError if it is none."""
+    """Validate the value of --shop and return it with a 0x prefix."""
     if not is_hex_address(text.strip()):
         raise BenchError(
             f"--shop: an address is needed (0x and 40 hex digits), not {shown(text)}; "
@@ -115,22 +116,22 @@ class Plan:
 
 @dataclass(slots=True)
 class Progress:
-    """What became of the orders so far, by hash; times are monotonic seconds."""
+    """The state of all orders so far, by hash. Times are monotonic seconds."""
 
     sent: dict[str, float] = field(default_factory=dict)
-    """When its submission was planned."""
+    """The planned submission time of each order."""
     final: dict[str, float] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
     reverted: int = 0
     blocks: int = 0
     accepted: list[Signed] = field(default_factory=list)
     gaps: dict[str, int] = field(default_factory=dict)
-    """The lowest nonce that was refused for good, by sender."""
+    """The lowest permanently refused nonce of each sender."""
     put_off: dict[str, str] = field(default_factory=dict)
-    """Why a node had no room for it at first."""
+    """The reason for which each deferred order was first refused."""
 
     def note(self, order: Signed, answer: Any) -> None:
-        """A node has answered, and is not asked again."""
+        """Record a node's final response to an order."""
         if isinstance(answer, RpcRefusal):
             self.refused.append(str(answer))
             lowest = self.gaps.get(order.sender, order.nonce)
@@ -140,8 +141,9 @@ class Progress:
 
     @property
     def behind_a_refusal(self) -> int:
-        """Accepted orders that no block can take: an earlier one of their sender was
-        refused for good."""
+        """The number of accepted orders that can never execute, because an earlier
+        nonce of their sender was permanently refused.
+        """
         return sum(
             order.nonce > self.gaps.get(order.sender, order.nonce)
             for order in self.accepted
@@ -150,11 +152,11 @@ class Progress:
 
     @property
     def not_final(self) -> int:
-        """Orders that were neither refused nor are in a block."""
+        """The number of orders that were neither refused nor included in a block."""
         return len(self.sent) - len(self.final) - len(self.refused)
 
 
-# What the network uses
+# Resource use
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +166,7 @@ class Spent:
     cpu_s: float = 0.0
     kernel_s: float = 0.0
     faults: int = 0
-    """Pages that had to be mapped without reading a disk."""
+    """The number of minor page faults."""
 
     def __add__(self, other: "Spent") -> "Spent":
         return Spent(
@@ -183,22 +185,22 @@ class Reading:
 
     sample: Mapping[str, Any]
     threads: Mapping[str, Mapping[str, Spent]] = field(default_factory=dict)
-    """By component and thread."""
+    """The resource use of each thread, by component."""
     phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """By component and phase."""
+    """The executor's CPU seconds in each phase, by component."""
     base_fee: int = 0
-    """Of the newest block, in wei."""
+    """The base fee of the latest block, in wei."""
 
 
 def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
-    """What each thread of a process has used; threads of the same name are summed."""
+    """Return the resource use of a process's threads, summed by thread name."""
     found: dict[str, Spent] = {}
     for folder in (proc / str(pid) / "task").iterdir():
         try:
             name = (folder / "comm").read_text().strip()
             stat = (folder / "stat").read_text()
             cpu_ns = int((folder / "schedstat").read_text().split()[0])
-        except OSError:  # it ended meanwhile
+        except OSError:  # the thread has exited
             continue
         if folder.name == str(pid):
             name = MAIN_THREAD
@@ -210,10 +212,8 @@ def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
 
 
 def profile_of(before: Reading, after: Reading, orders: int) -> dict[str, Any]:
-    """Per order and component: CPU microseconds, kernel time and page faults of every
-    thread, and microseconds of every phase; as a JSON-able document.
-
-    Components that were restarted in between are left out.
+    """Return each thread's CPU time, kernel time and page faults, and each phase's CPU
+    time, per order and component. Restarted components are omitted.
     """
     threads = {}
     for name, now in after.threads.items():
@@ -247,12 +247,11 @@ def _rows(spent: Mapping[str, Spent], orders: int) -> dict[str, dict[str, float]
 
 
 def recovery_us() -> float:
-    """The speed of one core right now: the median CPU microseconds that libsecp256k1
-    takes to recover a key, on the calling thread.
+    """Measure the median CPU microseconds of one `ecrecover` on the calling thread.
 
-    Absolute times depend on the machine and on its neighbours. Every validator recovers
-    the sender of every order with this library, so costs expressed in recoveries of the
-    same minute can be compared between machines.
+    Absolute times depend on the machine and its load. Every validator recovers the
+    sender of every order with libsecp256k1, so costs in units of this time can be
+    compared between machines.
     """
     secret = (7).to_bytes(32, "big")
     messages = [hashlib.sha256(bytes([at])).digest() for at in range(100)]
@@ -266,12 +265,12 @@ def recovery_us() -> float:
     return sorted(spent)[len(spent) // 2]
 
 
-# Orders, and what becomes of them
+# Sending and tracking orders
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A running network; `names` are the components of the nodes' endpoints."""
+    """A running network. `names` holds the component name of each node."""
 
     nodes: Nodes
     control: Control
@@ -320,8 +319,9 @@ async def paced(
     nodes: Nodes,
     send: Callable[[int, float], Coroutine[Any, Any, None]],
 ) -> float:
-    """Call `send(node, planned)` for every batch when it is due, whatever becomes of
-    earlier ones. Returns once all are answered: when the last of them was sent."""
+    """Call `send(node, planned)` for each batch on schedule, without awaiting earlier
+    ones. Once all have finished, return the time at which the last was started.
+    """
     begun, step = time.monotonic(), 0
     try:
         async with asyncio.TaskGroup() as group:
@@ -337,8 +337,9 @@ async def paced(
 
 @asynccontextmanager
 async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
-    """Meanwhile, read every new block and its receipts."""
-    height = int(await nodes.anywhere("eth_blockNumber"), 16)  # before any is sent
+    """Record the receipts of new blocks in `progress` during the `with` block."""
+    # before any order is sent
+    height = int(await nodes.anywhere("eth_blockNumber"), 16)
     watcher = asyncio.create_task(_follow(nodes, progress, height))
     try:
         with short_collections():
@@ -352,7 +353,7 @@ async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
 async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
     while True:
         newest = int(await nodes.anywhere("eth_blockNumber"), 16)
-        if newest <= height:  # lower: another node answered, which is behind
+        if newest <= height:  # a lagging node may report a lower height
             await asyncio.sleep(POLL_S)
         for number in range(height + 1, newest + 1):
             seen = time.monotonic()
@@ -368,7 +369,9 @@ async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
 
 
 async def settled(is_settled: Callable[[], bool], within_s: float) -> None:
-    """Wait until so it is; the figures show what is missing then."""
+    """Wait until a condition holds or the time is up. A timeout is not an error,
+    because the results show what is missing.
+    """
     end = time.monotonic() + within_s
     while True:
         if is_settled() or time.monotonic() >= end:
@@ -387,7 +390,7 @@ def _latencies(waits_s: Iterable[float]) -> dict[str, float]:
 
 
 async def price_at(nodes: Nodes, shop: str) -> int:
-    """The price of the first candle, in wei. Raises BenchError."""
+    """Return the price of the first candle in wei, or raise BenchError."""
     view = {"to": shop, "data": "0x" + encode_call("sku", 0, 0, 0).hex()}
     answer = await nodes.anywhere("eth_call", view, "latest")
     try:
@@ -401,7 +404,7 @@ async def price_at(nodes: Nodes, shop: str) -> int:
 def sign_order(
     account: Account, fees: Fees, nonce: int, shop: str, price: int
 ) -> Signed:
-    """An order for one candle, with its own reference."""
+    """Sign an order for one candle with a random reference."""
     reference = secrets.token_bytes(32)
     data = encode_call("place", 0, 0, 0, 1, price, reference, ENVELOPE)
     return account.sign(
@@ -410,28 +413,30 @@ def sign_order(
 
 
 def request_of(orders: Iterable[Signed]) -> Batch:
-    """Hands them in together."""
+    """Return a JSON-RPC batch that submits the orders."""
     return Batch([(SEND, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX)
 
 
-# One rate
+# The measurement at one rate
 
 
 class Line:
-    """The orders for one node. Those that it has no room for are sent again, the oldest
-    first, until it has taken none for FINAL_TIMEOUT_S."""
+    """A retry queue for one node's orders. Orders that its pool defers are resent,
+    oldest first, until the node has accepted none for FINAL_TIMEOUT_S.
+    """
 
     def __init__(self, nodes: Nodes, node: int, batch: int, progress: Progress) -> None:
         self._nodes, self._node, self._batch = nodes, node, batch
         self._progress = progress
         self._offered = 0
         self._waiting: list[tuple[int, Signed]] = []
-        """A heap."""
+        """A heap of the deferred orders, by sequence number."""
         self._is_worked_off = False
 
     async def offer(self, orders: Iterable[Signed]) -> None:
-        """Hand them in, or put them behind those that wait. Whoever began a line
-        returns when it is gone."""
+        """Submit orders, or queue them behind deferred ones. The call that starts the
+        queue returns only when it has drained.
+        """
         part = list(enumerate(orders, self._offered))
         self._offered += len(part)
         if self._is_worked_off:
@@ -459,7 +464,7 @@ class Line:
     async def _hand_in(
         self, part: list[tuple[int, Signed]], is_last: bool = False
     ) -> int:
-        """Returns how many are put off."""
+        """Submit orders, queue those that the node defers, and return their number."""
         calls = request_of(order for _, order in part)
         answers, again = await self._nodes.batch(self._node, calls), []
         for (number, order), answer in zip(part, answers, strict=True):
@@ -478,7 +483,7 @@ class Line:
 
 
 async def measure(plan: Plan) -> dict[str, Any]:
-    """Run the plan; the figures as a JSON-able document. Raises BenchError."""
+    """Run the plan and return its results as JSON data. Raises BenchError."""
     async with opened(plan) as target:
         nodes, progress = target.nodes, Progress()
         orders = [iter(own) for own in await _sign(plan, nodes)]
@@ -503,8 +508,9 @@ async def measure(plan: Plan) -> dict[str, Any]:
 
 
 async def _sign(plan: Plan, nodes: Nodes) -> list[list[Signed]]:
-    """The orders for each node. An account sends all of its own to the same one, as a
-    wallet does: elsewhere a later nonce may arrive before an earlier one."""
+    """Sign the orders for each node. Like a wallet, each account uses only one node, so
+    that its nonces arrive in order.
+    """
     accounts = read_funders(plan.directory / "accounts.json")[1:]
     fees = await read_fees(nodes)
     nonces = await nonces_of(nodes, accounts)
@@ -559,12 +565,12 @@ def _figures(
     }
 
 
-# Two rates
+# The overload comparison
 
 
 @dataclass(slots=True)
 class Customer:
-    """An account with orders signed in advance, by nonce, sent one after the other."""
+    """An account with pre-signed orders, which it sends in nonce order."""
 
     account: Account
     nonce: int = 0
@@ -580,7 +586,7 @@ class Customer:
 
 
 class Terms(NamedTuple):
-    """What all orders of a load have in common; price in wei."""
+    """The fees, shop address and price in wei that all orders of a load share."""
 
     fees: Fees
     shop: str
@@ -595,7 +601,7 @@ class Load:
     progress: Progress
     attempts: int = 0
     accepted: dict[str, float] = field(default_factory=dict)
-    """By hash: when the attempt that was accepted was planned, monotonic seconds."""
+    """The planned monotonic time of each order's accepted attempt, by hash."""
     refused: Counter[str] = field(default_factory=Counter)
     unanswered: Counter[str] = field(default_factory=Counter)
     begun: float = 0.0
@@ -604,7 +610,7 @@ class Load:
 
     @property
     def final_per_s(self) -> float:
-        """Orders a second that became final while attempts were made."""
+        """The orders per second that became final after the warm-up."""
         final, last = self.progress.final, self.ended
         first = self.begun + WARM_UP * (last - self.begun)
         count = sum(first <= final[h] <= last for h in self.accepted if h in final)
@@ -612,7 +618,7 @@ class Load:
 
 
 async def compare(plan: Plan, factor: float) -> dict[str, Any]:
-    """Run both loads; the figures as a JSON-able document. Raises BenchError."""
+    """Run both loads and return their results as JSON data. Raises BenchError."""
     if factor <= 1:
         raise BenchError("an overload is more than 1 times the rate")
     async with opened(plan) as target:
@@ -626,7 +632,7 @@ async def compare(plan: Plan, factor: float) -> dict[str, Any]:
 
 
 def verdict(best: Load, over: Load) -> dict[str, Any]:
-    """The figures of both loads, and whether the three conditions hold."""
+    """Return the results of both loads, and whether the overload conditions hold."""
     kept = over.final_per_s / best.final_per_s if best.final_per_s else 0.0
     lost = sum(len(_lost(load)) for load in (best, over))
     return {
@@ -691,7 +697,7 @@ async def _until_paid(nodes: Nodes, accounts: list[Account]) -> None:
 
 
 async def _run(plan: Plan, target: Target, crowd: Crowd, load: Load) -> None:
-    """One load, until everything that was accepted is final."""
+    """Run one load and wait until every accepted order is final."""
     nodes, attempts = target.nodes, load.rate * plan.seconds
     expected = plan.rate * plan.seconds * 1.5 + HELD_IN_POOL
     price = await price_at(nodes, plan.shop)
@@ -711,7 +717,7 @@ async def _attempt_all(
         free = crowd.free[node]
         some = [free.popleft() for _ in range(min(plan.batch, len(free)))]
         for customer in some:
-            if not customer.orders:  # more were accepted than expected
+            if not customer.orders:  # the pre-signed orders have run out
                 customer.sign(terms)
         if some:
             await _attempt(nodes, node, some, load, planned)
@@ -731,7 +737,7 @@ async def _attempt(
         load.progress.sent.setdefault(order.digest, planned)
     try:
         answers = await nodes.batch(node, calls)
-    except RequestFailed as error:  # all are sent again
+    except RequestFailed as error:  # the customers will resend these orders
         load.unanswered[str(error)] += len(some)
         answers = []
     except RpcRefusal as refusal:
@@ -749,12 +755,12 @@ def _note(load: Load, customer: Customer, answer: Any, planned: float) -> None:
 
 
 def _kind_of(reason: str) -> str:
-    """A refusal without its numbers."""
+    """Return a refusal's text without the details after its colon."""
     return reason.partition(":")[0]
 
 
 def _lost(load: Load) -> list[str]:
-    """Orders that a node accepted and no block contains."""
+    """Return the orders that a node accepted but that no block contains."""
     return [digest for digest in load.accepted if digest not in load.progress.final]
 
 

@@ -1,10 +1,10 @@
-"""One trial: a scenario's load on a running target, with its faults, to raw samples.
+"""Runs one trial, a scenario's load and faults on a target, and writes raw samples.
 
     await run_trial(TrialPlan(scenario, seed, running, folder, progress))
 
-Nothing is evaluated here. Whatever fails (an audit, a fault that the target does not
-support) is recorded for the analysis to judge. A trial that is cancelled under load
-(Ctrl-C) keeps what it has measured, and reads the orders back before it ends.
+Nothing is evaluated here. Failures, such as a failed audit or an unsupported fault, are
+recorded for the analysis to judge. A trial that is cancelled under load (Ctrl-C) keeps
+its samples and audits the orders before it ends.
 """
 
 import asyncio
@@ -67,14 +67,14 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.scenario import Session as Visit
 from chandlery.common.documents import Unreadable, read_json
 
-LAST_LOOK_S = 30.0  # to read orders back after an interruption
-PERIOD_S = 1.0  # of progress, and of samples of the target's resource use
+LAST_LOOK_S = 30.0  # the time limit for cleanup and audit after an interruption
+PERIOD_S = 1.0  # the interval of progress lines and resource samples
 LATE_PERIOD_S = 0.25
 POLL_S = 0.1
-SETTLE_S = 3.0  # for timers that follow distances
+SETTLE_S = 3.0  # lets adaptive timeouts adjust to the delays between sites
 DEAD_TIMEOUT_S = 10.0
 RECOVERY_WATCH_S = 120.0
-ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)  # which are then restarted
+ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)  # these faults may kill processes
 LOOKERS = 4
 IDLE_S, LOOKING_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
@@ -89,10 +89,12 @@ Load = Generator | PoolLoad
 
 @dataclass(frozen=True, slots=True)
 class TrialPlan:
-    """The inputs of a trial. `folder` receives the raw samples; `facts` identify the
-    trial within its run and are stored with it. A knee probe is not audited (its target
-    continues with the next probe) and stops early once its objective is missed. The
-    load comes from this process, or from a pool of generators."""
+    """The inputs of a trial.
+
+    `folder` receives the raw samples, and `facts` identify the trial within its run. A
+    probe of the load sweep is not audited, and stops early once it has missed the SLO.
+    The load comes from `pool`, or else from this process.
+    """
 
     scenario: Scenario
     seed: int
@@ -189,8 +191,9 @@ async def _load_of(
 async def _under_load(
     plan: TrialPlan, session: Session, visits: Sequence[Visit], load: Load
 ) -> tuple[LoadReport, float | None]:
-    """Run load, faults and the resource meter concurrently; returns when a probe was
-    given up, too."""
+    """Run the load, the faults and the resource meter concurrently. Return the load's
+    report, and the time at which a probe was abandoned, if it was.
+    """
     scenario = plan.scenario
     async with session.recording(load.start_delay_s, COMPONENTS):
         faults, meter = FaultSchedule(session), session.control()
@@ -213,7 +216,7 @@ async def _under_load(
                 await asyncio.wait({work})
                 given_up_s = late.result() if late and late.done() else None
                 if meter is not None and given_up_s is not None:
-                    metering.cancel()  # there is no load in what is left of it
+                    metering.cancel()  # the remaining samples would have no load
                 await faults.mend()
         except BaseExceptionGroup as problems:
             raise problems.exceptions[0] from None
@@ -230,8 +233,9 @@ async def _under_load(
 
 
 async def _last_look(session: Session) -> None:
-    """After an interruption: read the orders back, without which nobody could say
-    whether any was lost. Another interruption ends it."""
+    """Audit the orders after an interruption, so that losses are still detected. A
+    second interruption cancels the audit.
+    """
     session.progress("interrupted: reading the orders back (Ctrl-C again: leave now)")
     with suppress(TimeoutError, BenchError):
         async with asyncio.timeout(LAST_LOOK_S):
@@ -239,7 +243,7 @@ async def _last_look(session: Session) -> None:
 
 
 async def _store_audit(session: Session) -> str | None:
-    """Store the audit; returns why there is none."""
+    """Run and store the audit. Return the error text if it fails."""
     try:
         audit = await session.audit()
     except (BenchError, OSError) as error:
@@ -257,7 +261,7 @@ def _since(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _show(session: Session, load: Load) -> None:
-    """Print progress once a second, and let the live page have it."""
+    """Update the progress line and the live page once a second."""
     phases = session.scenario.phases
     while True:
         now_s = max(0.0, session.now_s)
@@ -271,12 +275,11 @@ async def _show(session: Session, load: Load) -> None:
 
 
 async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> float:
-    """End a probe of the knee once its objective can no longer be met; returns when.
+    """End a probe once it can no longer meet the SLO, and return that time.
 
-    An objective for percentile q allows a share 1-q of the orders to be late. Once more
-    than that share of all planned orders are late, the probe has failed, and continuing
-    would only fill the target's queues. The analysis still judges it from its samples
-    alone.
+    An SLO at quantile q allows a fraction 1-q of the orders to be late. Once more than
+    that fraction of all planned orders are late, continuing would only fill the
+    target's queues. The analysis still judges the probe from its samples alone.
     """
     scenario = session.scenario
     planned = sum(
@@ -294,14 +297,14 @@ async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> flo
     return session.now_s
 
 
-# What the target uses
+# Resource use
 
 
 async def _meter(session: Session, control: Control) -> None:
     """Sample the target's resource use every second, and exactly at the edges of the
     baseline."""
     phases = session.scenario.phases
-    # Where a trial ends with its baseline, the baseline's own mark counts.
+    # If the load ends with the baseline, the later key "baseline_end" wins.
     marks = {
         phases.load_s: "load_end",
         phases.warmup_s: "baseline_start",
@@ -312,7 +315,7 @@ async def _meter(session: Session, control: Control) -> None:
         await session.clock.sleep_until(int(at_s * NS_PER_S))
         try:
             line = await sample(control)
-        except ControlError as error:  # a gap, which is recorded
+        except ControlError as error:  # record the gap in the samples
             line = {"components": [], "error": str(error), "machine": machine_use()}
         line["at_ns"] = session.clock.now_ns()
         session.writers[COMPONENTS].line({"label": marks.get(at_s, ""), **line})
@@ -363,7 +366,7 @@ async def shelf_cpu_ms(
 
 
 async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
-    """Looks in a row; 0 if one failed."""
+    """Repeat a catalogue read until `until`. Return the count, or 0 if one failed."""
     count = 0
     while monotonic() < until:
         if (await adapter.perform(operation)).outcome is not Outcome.OK:
@@ -380,20 +383,19 @@ async def _cpu_s(control: Control) -> float:
 
 
 class FaultSchedule:
-    """A scenario's faults at their times.
+    """The injector of a scenario's faults at their scheduled times.
 
-    Every step is recorded as an event: asked, done, seen dead, seen running again. What
-    a scenario leaves dead stays dead until `mend`, whose events are called `mended`.
-    Faults that could not be injected (no control socket, no such component, a refusal)
-    are recorded too, so that they are never mistaken for faults that the target
-    survived.
+    Each step is recorded as an event: asked, done, dead and running. A component that
+    the scenario does not restart stays down until `mend`, which records `mended`.
+    Faults that could not be injected are recorded too, so that they are never mistaken
+    for faults that the target survived.
     """
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._clock = session.clock
         self._control = session.control()
-        self._dead: dict[str, Fault] = {}  # by component
+        self._dead: dict[str, Fault] = {}  # the fault that killed each component
         self._is_over = asyncio.Event()
 
     async def run(self, faults: Sequence[Fault], phases: Phases, seed: int = 0) -> None:
@@ -401,7 +403,8 @@ class FaultSchedule:
         async with asyncio.TaskGroup() as group:
             for number, fault in enumerate(faults):
                 for turn, at_s in enumerate(fault_moments(fault, f"{seed}/{number}")):
-                    # Of several deaths each draws its victim; a single one is known.
+                    # A repeated fault picks its components at random; a single one hits
+                    # the first.
                     draw = (
                         Random(f"{seed}/{number}/{turn}") if fault.times > 1 else None
                     )
@@ -410,8 +413,9 @@ class FaultSchedule:
                     )
 
     async def mend(self) -> None:
-        """The last shopper has left: end the faults that had no end, start the dead
-        again, and wait for them, since the audit asks every copy."""
+        """After the load, undo open-ended faults, restart killed components and wait
+        for them, because the audit queries every replica.
+        """
         self._is_over.set()
         if not self._dead or self._control is None:
             return
@@ -419,7 +423,7 @@ class FaultSchedule:
             try:
                 await self._control.restart(name)
             except ControlError:
-                continue  # it may take longer than a request; its state will tell
+                continue  # a restart may outlast the request; its state is polled below
         waiting = dict(self._dead)
         deadline_ns = self._clock.now_ns() + int(RUNNING_TIMEOUT_S * NS_PER_S)
         while waiting and self._clock.now_ns() < deadline_ns:
@@ -488,8 +492,9 @@ class FaultSchedule:
         self._event("mended" if fault.duration_s is None else "running", name, fault)
 
     async def _find(self, roles: Sequence[str], draw: Random | None) -> tuple[str, str]:
-        """The component to hit and the role it is hit for, resolved at injection time,
-        because roles such as "primary" move. Nobody dies twice."""
+        """Return the component to hit and its matching role, skipping dead components.
+        This is resolved at injection time, because roles such as "primary" move.
+        """
         alive = [
             c for c in self._session.descriptor.components if c.name not in self._dead
         ]
@@ -507,7 +512,7 @@ class FaultSchedule:
         return "", ""
 
     async def _watch(self, control: Control, name: str, fault: Fault) -> None:
-        """Record when the killed component is seen dead, and when running again."""
+        """Record when a killed component is seen to be dead and to run again."""
         stays = fault.duration_s is None
         watched_s = DEAD_TIMEOUT_S if stays else RECOVERY_WATCH_S
         deadline_ns = self._clock.now_ns() + int(watched_s * NS_PER_S)
@@ -533,27 +538,25 @@ class FaultSchedule:
         try:
             return await control.components()
         except ControlError:
-            return []  # busy starting; asked again
+            return []  # the supervisor is busy; the caller polls again
 
     def _event(self, event: str, component: str, fault: Fault, **facts: object) -> None:
         self._session.event(event, component, fault=fault.kind, **facts)
 
 
-# The past
+# Preloading orders
 
 
 async def give_past(running: Running, scenario: Scenario, progress: Progress) -> None:
-    """Give a fresh target a past, since no shop that anybody uses is empty: orders in
-    its tables or blocks, placed through its own interface, and the housekeeping that
-    came with them. BenchError if the target does not take them.
+    """Preload a fresh target with `past_orders` orders through its own interface,
+    because real shops are not empty. Raises BenchError if it refuses them.
 
-    A database is vacuumed, and writes a checkpoint: what is measured afterwards pays
-    for whole pages in its log again, as after every checkpoint of a shop that runs for
-    years.
+    A database is then vacuumed and checkpointed, so that the measurement includes the
+    full-page writes that follow every checkpoint in a long-running shop.
     """
     orders = scenario.past_orders
     progress(f"preloading {orders} orders")
-    scenario = replace(scenario, sites=())  # by nobody who is far
+    scenario = replace(scenario, sites=())  # preload without the delays between sites
     session = Session(running, scenario, running.folder, progress)
     async with session.connected():
         adapter = session.adapter
@@ -569,7 +572,7 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
 
 
 def _visits(orders: int, designs: int) -> list[Visit]:
-    name = secrets.token_hex(8)  # a stopped run goes on with a target of its own
+    name = secrets.token_hex(8)  # makes the order references unique
     return [
         Visit(
             number, 0.0, number % PAST_BUYERS, "past", (_step(name, number, designs),)
@@ -584,7 +587,7 @@ def _step(name: str, number: int, designs: int) -> Step:
 
 
 async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
-    """One shopper's orders, one after the other."""
+    """Place one customer's orders in sequence, with retries."""
     for visit in visits:
         operation = Operation(visit, 0, visit.steps[0], None)
         error: str | None = None
@@ -604,13 +607,15 @@ async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
 
 
 async def _keep_house(folder: Path) -> None:
-    """What a database does by itself every few minutes, on a rung that has one."""
+    """Run VACUUM and CHECKPOINT, as PostgreSQL does periodically, if the target has a
+    database of its own.
+    """
     try:
         admin = read_json(folder / "admin.json")
         password = str(read_json(folder / "secrets.json")["superuser"])
         places = urlsplit(str(admin["dsn"])).netloc.rpartition("@")[2]
     except (Unreadable, LookupError, TypeError):
-        return  # a chain, or a database that others look after
+        return  # the target is a chain or uses an external database
     import asyncpg
 
     url = f"postgresql://{places}/{DATABASE}"

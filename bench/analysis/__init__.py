@@ -1,1 +1,1 @@
-"""Computes figures and verdicts from the raw samples in a run's folder. Pure."""
+"""Pure functions that compute results and verdicts from a run's raw samples."""

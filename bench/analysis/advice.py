@@ -1,24 +1,24 @@
-"""Which shop to take: the rule, and nothing else. Pure: figures in, decision out.
+"""Decides which target a report recommends. The functions are pure.
 
-    advise(standings) -> Advice(case, open_to_one, shared, ...)
+    advise(standings) -> Advice(case, trusting, shared, untold)
 
-In this order, and whatever the order of the arguments:
+The criteria apply in this order, whatever the order of the arguments:
 
-1. Objective. Who was not measured validly, lost or altered an order, or missed the
-   scenario's objective before anything was broken is never advised.
-2. Trust. Only the reader knows whether one operator may keep the books. If so, everyone
-   left is compared; if not, only chains on which no single validator can do harm.
-   Among these, one whose shoppers verify what nodes say comes first.
-3. Death. Who serves on when a part dies for good comes before who turns shoppers away,
-   and that before who stays closed. A chain comes before a centralized shop only where
-   that stays closed: nobody needs a chain for a quicker failover. Nobody wins by a
-   death that only invalid trials show: the answer is then open.
-4. Waiting: the median wait for an order.
-5. Cost: the CPU for an order.
+1. SLO. A target is never recommended if it was not measured validly, lost or altered an
+   order, or missed the SLO before any fault.
+2. Trust. Only the reader knows whether one operator can be trusted. If so, all
+   remaining targets are compared; if not, only chains that tolerate a Byzantine
+   validator. Among those, chains whose clients verify responses come first.
+3. Failure tolerance. After a permanent failure, serving on ranks above losing buyers,
+   which ranks above staying down. A chain beats a centralized shop only if that stays
+   down, because faster failover does not need a chain. If the winner's failures occur
+   only in invalid trials, there is no recommendation.
+4. Median order latency.
+5. CPU time per order.
 
-At each step only those fall out that are shown to be worse than another. If several are
-left at the end, the run cannot tell them apart, and the decision says so; where a chain
-is among them that looks no dearer, trust decides.
+Each step eliminates only targets that are shown to be worse than another. If several
+remain, the run cannot distinguish them, and the decision says so. If they include a
+chain that looks no slower and no more expensive, that chain is recommended.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,13 +34,15 @@ from chandlery.bench.results.descriptor import PLACE, Descriptor
 from chandlery.bench.workload.scenario import loads_of
 
 PLAINLY = 2.0
-"""With too few trials for an interval a ratio counts only from here on; it may still be
-chance, and is said to be."""
-NOTICED = 1.1  # a chain that looks no dearer than this is advised to everybody
+"""Minimum ratio that counts as a difference when there are too few trials for a
+confidence interval.
+"""
+# A chain within this ratio of the others is recommended regardless of trust.
+NOTICED = 1.1
 
 
 class Unfit(StrEnum):
-    """Why a target cannot be advised."""
+    """The reason why a target cannot be recommended."""
 
     MISSING = "not measured"
     INVALID = "measurement invalid"
@@ -52,7 +54,7 @@ BLANK = (Unfit.MISSING, Unfit.INVALID)
 
 
 class Death(IntEnum):
-    """What the death of a part did to shoppers, the least harm first."""
+    """The effect of a component failure on customers, from least to most harmful."""
 
     SERVES_ON = 0
     TURNS_AWAY = 1
@@ -61,8 +63,9 @@ class Death(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What a run showed of one target; None: it did not show it. `waits_ms` and
-    `cpu_ms` hold one value a trial, at the first load."""
+    """One target's results as input to the decision; None means unknown. `waits_ms`
+    (order latency) and `cpu_ms` hold one value per trial at the first load.
+    """
 
     name: str
     is_chain: bool
@@ -73,11 +76,11 @@ class Standing:
     waits_ms: tuple[float, ...] = ()
     cpu_ms: tuple[float, ...] = ()
     is_death_invalid: bool = False
-    """Parts of it died, but in no valid trial."""
+    """Whether faults were injected only in invalid trials."""
 
 
 class Case(Enum):
-    """The kinds of answer."""
+    """The kinds of recommendation."""
 
     BY_TRUST = "one for those who trust an operator, another for those who do not"
     ONE = "the same for both"
@@ -88,7 +91,7 @@ class Case(Enum):
 
 
 class Criterion(StrEnum):
-    """What decided between those left."""
+    """A criterion by which targets are eliminated."""
 
     VERIFIED = "verified"
     DEATH = "death"
@@ -98,8 +101,9 @@ class Criterion(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Names left (more than one: not told apart), and whom each criterion put behind
-    them."""
+    """The winning targets (several if the run cannot distinguish them), and the targets
+    that each criterion eliminated.
+    """
 
     names: tuple[str, ...] = ()
     beaten: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
@@ -107,8 +111,9 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """The decision. `trusting`: if one operator may keep the books; `shared`: if none
-    may. `untold` are those whose measurement leaves the answer open."""
+    """The decision. `trusting` is the choice with one trusted operator, and `shared`
+    the choice without one. `untold` lists the targets that lack valid measurements.
+    """
 
     case: Case
     trusting: Choice = Choice()
@@ -117,7 +122,7 @@ class Advice:
 
 
 def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
-    """Decide; `margin` is the ratio within which two figures are equivalent."""
+    """Choose among the targets. Results within the ratio `margin` are equivalent."""
     fit = [one for one in standings if one.unfit is None]
     trusting = _choose(fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST))
     shared = _choose([one for one in fit if one.survives_a_liar], margin, [*Criterion])
@@ -140,8 +145,9 @@ def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
 
 
 def _looks_dearer(one: Standing, other: Standing) -> bool:
-    """True if the medians say so, though the trials may not show it: nobody is told to
-    pay for a trust that was not asked for because a run was too short."""
+    """Return whether `one` has a higher median latency or CPU time, even if that is not
+    significant, so that a short run does not recommend a costlier chain.
+    """
     pairs = ((one.waits_ms, other.waits_ms), (one.cpu_ms, other.cpu_ms))
     return any(
         ours and theirs and median(ours) > NOTICED * median(theirs)
@@ -150,7 +156,7 @@ def _looks_dearer(one: Standing, other: Standing) -> bool:
 
 
 def _untold(standings: Sequence[Standing]) -> tuple[str, ...]:
-    """Those without whom one of the two worlds has nobody to advise, but might."""
+    """Return the unmeasured targets of each backend that has no qualifying target."""
     found: list[str] = []
     for is_chain in (False, True):
         world = [one for one in standings if one.is_chain is is_chain]
@@ -178,12 +184,12 @@ def _dies_better(one: Standing, other: Standing, _: float) -> bool:
     if one.death is None or other.death is None:
         return False
     if one.survives_a_liar is not other.survives_a_liar and other.death < Death.CLOSED:
-        return False  # how soon a standby takes over is a matter of timers
+        return False  # failover time depends only on the configured timeouts
     return one.death < other.death
 
 
 def is_less(ours: Sequence[float], theirs: Sequence[float], margin: float) -> bool:
-    """True if the trials show the first figure to be lower."""
+    """Return whether the trials show that the first series is lower."""
     if not ours or not theirs:
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
@@ -199,13 +205,13 @@ BETTER: dict[Criterion, Callable[[Standing, Standing, float], bool]] = {
 }
 
 
-# What a run showed of each target. Only valid trials count, but for orders that are not
-# there as they were acknowledged: these are wrong however the load came.
-PROVEN = "proof"  # what a trial's `reads` says where shoppers verify
+# Each target's standing. Only valid trials count, except that a lost or altered order
+# disqualifies a target even in an invalid trial.
+PROVEN = "proof"  # a trial's `reads` value when clients verify responses
 
 
 def standing_of(result: RunResult, target: TargetResult) -> Standing:
-    """What the run showed of one target."""
+    """Summarize one target's results for the decision."""
     descriptor = target.descriptor
     trials = target.at(result.load_names[0])
     hit = [t for t in target.with_faults if any(f.not_run is None for f in t.faults)]
@@ -223,7 +229,7 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
 
 
 def is_chain(result: RunResult, target: TargetResult) -> bool:
-    """Which world a target is of, also if it never ran."""
+    """Return whether a target is a chain, even if it never ran."""
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
     texts = result.manifest.get("target_texts", result.manifest["targets"])
@@ -233,22 +239,22 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
 
 
 def validators_of(descriptor: Descriptor) -> int:
-    """How many validators a chain has; 0 if nobody tells, or if it is none."""
+    """Return the number of validators that a descriptor lists."""
     return sum(component.role == "validator" for component in descriptor.components)
 
 
 def liars_survived(descriptor: Descriptor) -> int:
-    """How many validators may lie without harm: fewer than a third of them."""
+    """Return how many Byzantine validators a target tolerates: fewer than a third."""
     return max(0, (validators_of(descriptor) - 1) // 3)
 
 
 def is_verified(trial: TrialResult) -> bool:
-    """True if shoppers verified what nodes told them."""
+    """Return whether the trial's clients verified the nodes' responses."""
     return bool(trial.facts.get("reads") == PROVEN)
 
 
 def unfit_of(result: RunResult, target: TargetResult) -> Unfit | None:
-    """Why the target cannot be advised; None if it can."""
+    """Return why a target cannot be recommended, or None if it can."""
     if not target.trials:
         return Unfit.MISSING
     if not all(trial.passes for trial in target.trials):
@@ -262,27 +268,29 @@ def unfit_of(result: RunResult, target: TargetResult) -> Unfit | None:
 
 
 def objective_held(trials: Sequence[TrialResult]) -> bool | None:
-    """True if some of the trials held the objective and none missed it; None if they do
-    not tell."""
+    """Return False if any trial missed the SLO, otherwise True if one met it, and None
+    if no trial could be judged.
+    """
     judged = [trial.objective.held for trial in trials]
     return False if False in judged else any(judged) or None
 
 
 def fixed_loads(result: RunResult) -> list[str]:
-    """The loads that are the same for every target. One given as a share of the knee
-    saturates each on purpose, so that the objective is not asked for there."""
+    """Return the loads that are the same for every target. Loads relative to a target's
+    maximum throughput saturate it on purpose, so the SLO does not apply.
+    """
     loads = loads_of(result.scenario)
     fixed = [load.name for load in loads if load.of_knee is None]
     return fixed or [loads[0].name]
 
 
 def at_fixed_loads(result: RunResult, target: TargetResult) -> list[TrialResult]:
-    """The valid trials by which the objective is judged."""
+    """Return the valid trials by which the SLO is judged."""
     return [trial for name in fixed_loads(result) for trial in target.at(name)]
 
 
 def death_of(result: RunResult, target: TargetResult) -> Death | None:
-    """The worst that the death of a part did to shoppers; None if none was tried."""
+    """Return the worst effect of any fault on customers, or None without faults."""
     allowed = 1 - result.scenario.objective.success_share
     found = [
         _harm(fault, _is_only(result, target.descriptor, fault), allowed)
@@ -295,9 +303,12 @@ def death_of(result: RunResult, target: TargetResult) -> Death | None:
 
 
 def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
-    """One fault. A part that the scenario started again proves nothing of its death for
-    good: if it was the only one, and nobody was served until then, the shop was closed.
-    A process whose own watcher started it again has not died for good."""
+    """Classify the effect of one fault.
+
+    If the only component of its role was killed and nothing was served until the
+    scenario restarted it, the shop counts as closed, because a permanent failure would
+    have closed it. This does not apply to a crash, after which restarts are automatic.
+    """
     recovery = fault.recovery
     back_s = None if recovery is None else recovery.availability_rto_s
     windows = () if recovery is None else recovery.windows
@@ -315,7 +326,7 @@ def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
 
 
 def who_left(fault: FaultTimeline) -> tuple[int, int]:
-    """How many buyers left without their order, and how many had come."""
+    """Return the number of buyers who got no order, and the number of all buyers."""
     if fault.impact is None:
         return fault.shoppers - fault.shoppers_served, fault.shoppers
     return fault.impact.left, fault.impact.buyers
@@ -324,7 +335,7 @@ def who_left(fault: FaultTimeline) -> tuple[int, int]:
 def _is_only(
     result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
 ) -> bool:
-    """Whether what was hit is all that the target has of some kind."""
+    """Return whether a fault hit all of the target's components of some role."""
     if descriptor is None:
         return False
     if fault.role == PLACE:

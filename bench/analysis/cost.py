@@ -1,21 +1,19 @@
-"""What an order takes and costs: demand by component, throughput bounds, prices. Pure.
+"""Computes the resource demand, throughput bounds and price of an order.
 
-Two measurements are compared: under load, and idle (everything running, no customers).
-A chain makes blocks and a cluster renews its lease even if nobody buys; this idle cost
-is paid by the hour. The demand D of a component is what each order adds:
+Each target is measured under load and idle (running without customers). A chain makes
+blocks and a cluster renews its lease even if nobody buys; this idle cost is paid by the
+hour. A component's service demand D is the CPU time that each order adds:
 
-    D = (CPU seconds under load - CPU seconds idle in as long a time) / orders
+    D = (CPU seconds under load - CPU seconds idle over the same time) / orders
 
-The use of all operations is charged to the orders among them.
+The resources used by all operations, including reads, are charged to the orders.
 
-The bound: if every component had a machine with `cores` cores to itself, no more orders
-per second could be served than min over components of (cores - r) / D, where r is the
-component's idle CPU seconds per second. On one machine they share its cores, and the
-sums count. It is an upper bound (no queueing, contention, disk or network) and a
-projection, not a measurement.
+If each component had its own machine with `cores` cores, throughput could not exceed
+the minimum over components of (cores - r) / D, where r is the component's idle CPU
+seconds per second. On one shared machine, the sums of r and D apply. This is a
+projected upper bound that ignores queueing, contention, disk and network.
 
-Prices come from a list that users can edit; the one that was used is stored with the
-run, in `cost.json`.
+Prices come from a list that users can edit, which is stored in the run's `cost.json`.
 
 Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models", 1978
 (service demand law, bottleneck bound).
@@ -53,7 +51,7 @@ TEXT_BYTES_MAX = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """Prices in `currency`; `machine_hour` by role, with a default."""
+    """A price list in `currency`. `machine_hour` maps roles or "default" to prices."""
 
     currency: str
     machine_hour: dict[str, float]
@@ -64,7 +62,7 @@ class Prices:
     source: str
 
     def hour_of(self, role: str) -> float:
-        """The price of one hour of a machine with this role."""
+        """Return the hourly price of a machine with this role."""
         return self.machine_hour.get(role, self.machine_hour[DEFAULT])
 
 
@@ -81,8 +79,9 @@ class _Machine:
 
 
 def load_prices(path: Path | None) -> Prices:
-    """Read a list, or the shipped example; BenchError names the first wrong field, or a
-    role that no component has, since its price would never apply."""
+    """Read a price list, by default the shipped example. Raises BenchError for a wrong
+    field, or for an unknown role, whose price would never apply.
+    """
     path = path or SHIPPED
     with reading():
         prices = parse_prices(read_text(path, TEXT_BYTES_MAX), path.name)
@@ -97,7 +96,7 @@ def load_prices(path: Path | None) -> Prices:
 
 
 def parse_prices(text: str, where: str) -> Prices:
-    """Validate a list's text. A stored list may name roles that no longer exist."""
+    """Parse a price list. Roles are not checked, as stored lists may name old ones."""
     with reading():
         fields = Fields(parse_toml(text, where), where)
     fields.expect(("currency", "machine_hour", "used", "machine"))
@@ -122,7 +121,7 @@ DAILY_ORDERS = (1_000, 100_000)
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """One component's resource use over a period. None: not measured here."""
+    """One component's resource use over a period. None means not measured."""
 
     role: str
     seconds: float
@@ -132,11 +131,11 @@ class Usage:
     fsyncs: float | None
 
     def cpu_per_order(self, orders: int, units: int = 1) -> float:
-        """CPU seconds for each order, or other units: so many in a second."""
+        """Return the CPU time per order, in a unit of 1/`units` seconds."""
         return self.cpu_s * units / orders
 
     def scaled(self, seconds: float) -> "Usage":
-        """The same rate of use over another length of time."""
+        """Return this usage extrapolated to a period of `seconds`."""
         factor = seconds / self.seconds
         return Usage(
             self.role,
@@ -149,8 +148,9 @@ class Usage:
 
 
 def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
-    """What each component used between two samples of the meter: one that came later,
-    since it began."""
+    """Return each component's resource use between two samples. A component that is
+    missing from the first sample counts from zero.
+    """
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     before = {component["name"]: component for component in first["components"]}
 
@@ -167,8 +167,9 @@ def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
 
 @dataclass(frozen=True, slots=True)
 class ComponentDemand:
-    """One component: total use per order at this load, the part each order adds
-    (`demand_s`), and idle use (CPU seconds per second)."""
+    """One component's total use per order at the measured load, the CPU seconds that
+    each order adds (`demand_s`), and its idle use in cores (`rest_cpu_share`).
+    """
 
     name: str
     role: str
@@ -182,7 +183,7 @@ class ComponentDemand:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """All components of a target, from `orders` orders in `seconds`."""
+    """The demand of all components of a target, measured over `orders` orders."""
 
     seconds: float
     orders: int
@@ -194,7 +195,7 @@ class Demand:
         return self.orders / self.seconds
 
     def total(self, figure: str) -> float | None:
-        """The sum of a figure over components; None where one was not measured."""
+        """Sum a field over all components, or return None if any did not measure it."""
         values = [getattr(component, figure) for component in self.components]
         return None if any(value is None for value in values) else sum(values)
 
@@ -202,7 +203,7 @@ class Demand:
 def demand_of(
     loaded: Mapping[str, Usage], rest: Mapping[str, Usage], orders: int
 ) -> Demand | None:
-    """Costs by component; None if no order became final."""
+    """Return each component's demand, or None if no order became final."""
     if not orders or not loaded:
         return None
     found = []
@@ -216,7 +217,8 @@ def demand_of(
                 usage.written_bytes / orders,
                 None if usage.sent_bytes is None else usage.sent_bytes / orders,
                 None if usage.fsyncs is None else usage.fsyncs / orders,
-                # A negative difference is noise of a component that orders do not use.
+                # Noise can make the difference negative for a component that orders do
+                # not use.
                 max(0.0, usage.cpu_s - idle.cpu_s) / orders,
                 idle.cpu_s / usage.seconds,
             )
@@ -227,14 +229,14 @@ def demand_of(
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """The maximum orders per second, and the component that limits it. A projection."""
+    """A projected maximum of orders per second, and the bottleneck component."""
 
     orders_per_s: float
     component: str
 
 
 def bound_apart(demand: Demand, cores: int) -> Bound | None:
-    """The bound with every component on its own machine."""
+    """Return the throughput bound if every component has its own machine."""
     bounds = [
         Bound(max(0.0, cores - c.rest_cpu_share) / c.demand_s, c.name)
         for c in demand.components
@@ -244,8 +246,9 @@ def bound_apart(demand: Demand, cores: int) -> Bound | None:
 
 
 def bound_together(demand: Demand, cores: int) -> float | None:
-    """The bound with all components on one machine of so many cores, and the load
-    generator elsewhere."""
+    """Return the throughput bound if all components share `cores` cores and the load
+    generator runs elsewhere.
+    """
     taken = sum(c.demand_s for c in demand.components)
     rest = sum(c.rest_cpu_share for c in demand.components)
     return max(0.0, cores - rest) / taken if taken > 0 else None
@@ -253,10 +256,12 @@ def bound_together(demand: Demand, cores: int) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Price:
-    """Prices per order in the list's currency. `used` is by resource use (without the
-    resources that were not measured, named in `without`); `by_day` is machines paid by
-    the hour at a number of orders per day, None where one machine per component could
-    not serve them."""
+    """The prices of an order, in the price list's currency.
+
+    `used` prices the resources consumed, except the unmeasured ones named in `without`.
+    `by_day` maps orders per day to the price with machines rented by the hour, or to
+    None if one machine per component could not serve that many.
+    """
 
     machines_per_hour: float
     used: float
@@ -266,7 +271,7 @@ class Price:
 
 
 def price_of(demand: Demand, prices: Prices) -> Price:
-    """Apply a price list."""
+    """Price a target's demand with a price list."""
     per_hour = sum(prices.hour_of(c.role) for c in demand.components)
     cpu_s, written, sent = (
         demand.total(figure)
@@ -324,7 +329,7 @@ def save(path: Path, results: Sequence[CostResult], price_list: str) -> None:
 
 
 def read(path: Path) -> tuple[list[CostResult], str]:
-    """(results, price list) back from a file; BenchError if it is none."""
+    """Read the results and the price list from a file, or raise BenchError."""
     found: _CostFile = read_typed(path, _CostFile, "holds no costs")
     return found.targets, found.prices
 
@@ -355,14 +360,13 @@ PROJECTION = (
 
 
 def lines(result: CostResult, prices: Prices) -> list[str]:
-    """The costs of one target for a terminal."""
+    """Format one target's costs as lines for a terminal."""
     told = as_lines(_blocks(result, prices))
     return [result.target, *(f"  {line}" for line in told)]
 
 
 def blocks_of_run(run_folder: Path) -> list[Block]:
-    """Costs by component, and what follows by a price list; nothing if none were
-    measured."""
+    """Return the report blocks for a run's costs, or none if they were not measured."""
     results, prices = _read(run_folder)
     if prices is None:
         return []
@@ -380,8 +384,9 @@ def blocks_of_run(run_folder: Path) -> list[Block]:
 
 
 def price_blocks(run_folder: Path) -> list[Block]:
-    """What 1,000 orders cost on each target, by use and with machines paid by the
-    hour; nothing if no costs were measured."""
+    """Return a table of each target's price for 1,000 orders, by use and by machine
+    hours, or no blocks if costs were not measured.
+    """
     results, prices = _read(run_folder)
     if prices is None:
         return []
@@ -423,7 +428,7 @@ def _blocks(result: CostResult, prices: Prices) -> list[Block]:
 
 
 def sentences(result: CostResult, prices: Prices) -> list[str]:
-    """Capacity bounds and prices in words, each with what it does not include."""
+    """Describe a target's throughput bounds and prices, with their caveats."""
     demand = result.demand
     assert demand is not None
     price, apart = price_of(demand, prices), bound_apart(demand, prices.cores)
@@ -469,7 +474,7 @@ def _by_day(orders: int, each: float | None, money: str) -> str:
 
 
 def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
-    """Figures derived from a result and a price list, as plain data."""
+    """Return a target's demand, bounds and prices as JSON data."""
     if result.demand is None:
         return {"target": result.target, "missing": result.missing}
     apart = bound_apart(result.demand, prices.cores)
@@ -490,7 +495,7 @@ def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
 
 
 def _rows(demand: Demand) -> list[Row]:
-    """One row a component, and a total at the end."""
+    """Return one table row per component, followed by the total."""
     rows: list[Row] = []
     for c in demand.components:
         figures = [

@@ -22,7 +22,7 @@ TIMERS = {
     "validator": ("round timer",),
     PLACE: ("lease", "round timer"),
 }
-"""By role, the timers in a descriptor that detect a failure."""
+"""The descriptor's timers that detect a failure, by the failed component's role."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,8 @@ class Outage:
     impact: CustomerImpact
     observed_s: float
     seconds: float | None
-    """None if the target did not recover within `observed_s`."""
+    """The outage's length, or None if the target did not recover within `observed_s`.
+    """
     start_s: float
     """Seconds from the injection to the start of the outage."""
 
@@ -90,7 +91,7 @@ class Experiment:
     kind: str
     number: int
     outages: dict[str, list[Outage]]
-    """By target, one per trial, including invalid trials."""
+    """The outages by target, one per trial, including invalid trials."""
 
     def worst(self, target: str) -> Outage | None:
         """Return the target's longest outage in a valid trial."""

@@ -34,18 +34,17 @@ from chandlery.bench.workload.scenario import Objective, Scenario
 ORDER = "place_order"
 RECOVERED_S = 5.0
 """A disruption is over when no buyer has been blocked for this many seconds."""
-LAST_REQUESTS = 10  # for orders, by which a shop still sold at the end or did not
+LAST_REQUESTS = 10  # the final order requests that decide `sells_again`
 
 
 @dataclass(frozen=True, slots=True)
 class CustomerImpact:
-    """What one death cost, until the next one or the end of the load. `at_s` is its
-    moment since the start of the load.
+    """The effect of one fault on buyers, until the next fault or the end of the load.
 
-    `blocked_s` is for how long at least one buyer was blocked, `blocked_to_s` the
-    moment from which nobody was. Waits are from the intended start of an order to its
-    acknowledgement; those of who left are how long they had patience. None: there is
-    nobody of whom it could be said.
+    `at_s` is the injection time since the start of the load. `blocked_s` is the total
+    time in which at least one buyer was blocked, and `blocked_to_s` is when the last
+    one was done. Latencies run from an order's intended start to its acknowledgement,
+    or, for buyers who left, until they gave up. A field is None if no buyer qualifies.
     """
 
     at_s: float
@@ -62,14 +61,15 @@ class CustomerImpact:
 
     @property
     def bought(self) -> int:
-        """Buyers who have their order, late or in time."""
+        """Number of buyers who got their order, whether late or in time."""
         return self.buyers - self.left
 
 
 @dataclass(frozen=True, slots=True)
 class _Buyer:
-    """One visit for an order: when the buyer began to wait for what ended the visit, or
-    for the order, and when that wait was over."""
+    """One buyer's decisive wait: for the order, or for an earlier step that failed or
+    took longer.
+    """
 
     began_ns: int
     ended_ns: int
@@ -79,7 +79,7 @@ class _Buyer:
 def customer_impacts(
     records: Sequence[Record], scenario: Scenario, deaths_s: Sequence[float]
 ) -> list[CustomerImpact]:
-    """One result for each death, in their order; `records` is the trial's history."""
+    """Return the impact of each fault time in `deaths_s`, in chronological order."""
     deaths_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
     hit: list[list[_Buyer]] = [[] for _ in deaths_ns]
@@ -95,7 +95,7 @@ def customer_impacts(
 
 
 def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
-    """The visits that were made for an order, each until it had one or was given up."""
+    """Return the decisive wait of every session that intended to order."""
     buying = {kind.name for kind in scenario.sessions if ORDER in kind.steps}
     found = []
     delayed: dict[int, Record] = {}  # by session: a late step before the order
@@ -163,7 +163,7 @@ def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, f
 
 
 def _covered_ns(from_ns: int, waits: Sequence[_Buyer]) -> int:
-    """How much time the waits cover together, from a moment on."""
+    """Return the length of the union of the waits, counted from `from_ns`."""
     covered_ns, reached_ns = 0, from_ns
     for wait in sorted(waits, key=lambda wait: wait.began_ns):
         begun_ns = max(wait.began_ns, reached_ns)
@@ -196,10 +196,11 @@ class FaultTimeline:
     shoppers_served: int
     slowest_order_ms: float | None
     impact: CustomerImpact | None = None
-    """What it cost those who came to buy; None if it was not injected."""
+    """The fault's effect on buyers, or None if it was not injected."""
     sells_again: bool | None = None
-    """Whether one of the last requests for an order was served. Looks at the shelf do
-    not tell: standbys and nodes without a quorum answer them."""
+    """Whether any of the last order requests succeeded. Catalogue reads are ignored,
+    because standbys and nodes without a quorum still serve them.
+    """
     orders_lost: int | None = None
     """Acknowledged orders that this fault lost; None if that is not known."""
 
@@ -264,7 +265,7 @@ def _course(
     next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
     end_s = min(next_s, scenario.phases.load_s)
     touched = _after(raw.records, start_s)
-    # What was still in progress at the next fault is charged to that one.
+    # Operations still in progress at the next fault are charged to that fault.
     after = [record for record in touched if record.final_ns < next_s * 1e9]
     requests = [
         sample
@@ -309,13 +310,13 @@ def _sells_at_the_end(records: Sequence[Record]) -> bool | None:
 
 
 def _last_failure(requests: Sequence[Sample]) -> float | None:
-    """When the last unsuccessful request ended, in seconds."""
+    """Return the time in seconds at which the last failed request ended."""
     ends = [(s.at_ns + s.latency_ns) / 1e9 for s in requests if not s.ok]
     return max(ends, default=None)
 
 
 def _after(records: Sequence[Record], moment_s: float) -> list[Record]:
-    """Operations that were still in progress when the fault was injected, or later."""
+    """Return the operations that ended at or after `moment_s`."""
     return [record for record in records if record.final_ns >= moment_s * 1e9]
 
 
@@ -336,7 +337,7 @@ def _recovery(
 
 
 def samples_of(records: Sequence[Record]) -> list[Sample]:
-    """Every single request of the operations as a sample."""
+    """Return one sample for each request of the operations, including retries."""
     return [
         Sample(
             attempt.sent_ns, attempt.outcome == "ok", attempt.ended_ns - attempt.sent_ns

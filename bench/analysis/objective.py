@@ -1,17 +1,17 @@
-"""Whether shoppers got what the objective asks for, and why they did not. Pure.
+"""Judges whether a load met the SLO, and groups failed operations by reason.
 
-Two rules, each for orders and for whole visits:
+Two rules apply, both to orders and to whole sessions:
 
-- at least the objective's share was served: of orders, the acknowledged ones; of
-  visits, those whose every step was answered;
-- at least the objective's quantile waited no longer than it allows: for the order, and
-  in a visit for any single step.
+- At least `success_share` succeeded. An order succeeds if it is acknowledged, and a
+  session if every step does.
+- The latency at `order_quantile` is within the limit. For a session, its slowest step
+  counts.
 
-The visit counts because a shop that stands still keeps its shoppers in the catalogue:
-nobody gets as far as an order, and the few orders there are look quick.
+Sessions count because a stalled shop keeps its customers at the catalogue, so the few
+orders that do happen look fast.
 
-What the load generator spoiled itself (no file descriptors, no free ports, a pause)
-counts for nobody. If that is most of the operations, nothing can be said.
+Operations that the load generator spoiled (no file descriptors, no free ports, a stall)
+are ignored. If that is most of them, there is no verdict.
 """
 
 import errno
@@ -37,7 +37,7 @@ OWN_ERRORS = {
         errno.ENOMEM,
     )
 }
-"""What a client's system says when it cannot even open a connection."""
+"""Error texts which show that the generator's machine could not open a connection."""
 WORDS = (
     (r"^timeout$", "timed out"),
     (r"connect call failed|connection refused|notconnected", "connection refused"),
@@ -52,8 +52,9 @@ NO_REASON = "no reason given"
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """How often one operation ended unserved for one reason: while nothing was broken,
-    and from the first fault on."""
+    """The number of failures of one operation for one reason, before any fault
+    (`quiet`) and from the first fault on (`broken`).
+    """
 
     operation: str
     reason: str
@@ -63,8 +64,7 @@ class Failure:
 
 
 def failures_of(records: Sequence[Record], fault_at_s: float | None) -> list[Failure]:
-    """Every reason for which operations ended unserved: that of the last request, after
-    all retries."""
+    """Count the failed operations by the error of their last attempt."""
     fault_ns = float("inf") if fault_at_s is None else fault_at_s * NS_PER_S
     return added_up(
         Failure(r.operation, reason_of(r), not is_after, is_after, is_own(r))
@@ -75,7 +75,7 @@ def failures_of(records: Sequence[Record], fault_at_s: float | None) -> list[Fai
 
 
 def added_up(failures: Iterable[Failure]) -> list[Failure]:
-    """One for each operation and reason, the most frequent first."""
+    """Merge failures with the same operation and reason, the most frequent first."""
     counts: dict[tuple[str, str, bool], list[int]] = {}
     for one in failures:
         key = (one.operation, one.reason, one.is_own)
@@ -89,20 +89,20 @@ def added_up(failures: Iterable[Failure]) -> list[Failure]:
 
 
 def reason_of(record: Record) -> str:
-    """Why an operation was not served."""
+    """Return a short, normalized reason for an operation's failure."""
     error = _last_error(record)
     if (own := _own_error(error)) is not None:
         return own
     for pattern, words in WORDS:
         if found := re.search(pattern, error, re.IGNORECASE):
             return found.expand(words)
-    # Amounts and addresses would make a reason of every single refusal.
+    # Mask amounts and addresses, or every refusal would be a distinct reason.
     text = re.sub(r"0x[0-9a-f]+|\d{2,}", "…", error.replace("_", " "), flags=re.I)
     return text[:REASON_MAX].strip() or NO_REASON
 
 
 def is_own(record: Record) -> bool:
-    """True if the generator could not ask: the operation tells nothing of the shop."""
+    """Return whether an operation failed because the generator could not send it."""
     return record.outcome != "ok" and _own_error(_last_error(record)) is not None
 
 
@@ -121,14 +121,17 @@ def _own_error(error: str) -> str | None:
 
 
 PAUSE_SHARE = 0.1
-"""A generator that stood still for so much of the allowed wait may decide it."""
-JUDGED_SHARE_MIN = 0.5  # of the operations, for a verdict
+"""Generator stalls of at least this fraction of the latency limit could decide the
+verdict, so the operations that overlap them are ignored.
+"""
+JUDGED_SHARE_MIN = 0.5  # minimum fraction of usable operations for a verdict
 
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """Orders or visits: how many there were, how many were served, and the objective's
-    quantile of the wait (None: nobody waited to the end)."""
+    """The number of orders or sessions, how many succeeded, and their latency at the
+    SLO's quantile, which is None if all were refused.
+    """
 
     count: int
     ok: int
@@ -136,14 +139,15 @@ class Served:
 
     @property
     def share(self) -> float:
-        """The share that was served."""
+        """The fraction that succeeded."""
         return self.ok / self.count if self.count else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """`held` is None if the measurement does not tell; `misses` says in words what was
-    missed, or why it does not."""
+    """The SLO verdict. `held` is None if the measurement is inconclusive. `misses`
+    describes what was missed, or why there is no verdict.
+    """
 
     held: bool | None
     orders: Served
@@ -154,8 +158,9 @@ class Judgement:
 def judge(
     objective: Objective, records: Sequence[Record], lag: Sequence[Mapping[str, Any]]
 ) -> Judgement:
-    """Judge the operations of an undisturbed phase; `lag` are the generator's own
-    lines, one a second."""
+    """Judge the operations of a phase without faults against the SLO. `lag` holds the
+    generator's per-second lag samples.
+    """
     pauses = pauses_of(lag, PAUSE_SHARE * objective.order_latency_ms)
     clean = chosen(records, lambda r: not is_own(r) and not _is_under(pauses, r))
     visits: dict[int, _Wait] = {}
@@ -180,9 +185,9 @@ def judge(
 def pauses_of(
     lag: Sequence[Mapping[str, Any]], pause_ms: float
 ) -> list[tuple[int, int]]:
-    """When the generator stood still for at least so long, as (from, to) in ns, in
-    order and apart. The second of the waking is known, not its moment: all of it
-    counts."""
+    """Return the generator's stalls of at least `pause_ms` as sorted, disjoint spans in
+    nanoseconds. Only the second in which a stall ended is known, so all of it counts.
+    """
     found: list[tuple[int, int]] = []
     for line in lag:
         longest_us = max(line["lags_us"], default=0)
@@ -204,15 +209,16 @@ def _is_under(pauses: Sequence[tuple[int, int]], record: Record) -> bool:
 
 
 class _Wait(NamedTuple):
-    """The longest wait of an order or a visit; whether all of it was served, and
-    whether anything was refused."""
+    """The longest latency in an order or session, whether every step succeeded, and
+    whether any step was refused.
+    """
 
     longest_ns: int
     is_ok: bool
     is_refused: bool
 
     def and_then(self, other: "_Wait") -> "_Wait":
-        """Both as one."""
+        """Combine this wait with another step of the same session."""
         return _Wait(
             max(self.longest_ns, other.longest_ns),
             self.is_ok and other.is_ok,
@@ -225,7 +231,7 @@ def _wait_of(record: Record) -> _Wait:
 
 
 def _served(waits: Iterable[_Wait], quantile: float) -> Served:
-    """A refusal has no waiting time; who ran out of patience waited to its end."""
+    """Summarize waits. Refusals have no latency, and timeouts count in full."""
     count, ok, waits_ns = 0, 0, []
     for wait in waits:
         count += 1
@@ -236,7 +242,7 @@ def _served(waits: Iterable[_Wait], quantile: float) -> Served:
 
 
 def _misses(objective: Objective, noun: str, served: Served) -> list[str]:
-    """What orders or visits missed, in words; nothing if they held."""
+    """Describe each way in which the orders or sessions missed the SLO."""
     found = []
     if not served.count or served.share < objective.success_share:
         found.append(f"{served.ok:,} of {served.count:,} {noun}s served")

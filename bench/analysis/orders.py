@@ -1,15 +1,14 @@
-"""Checks that no order was lost, duplicated or altered: acknowledgements against the
-audit.
+"""Compares acknowledgements with the audit to find lost or wrong orders.
 
 - lost: acknowledged to a customer, but not stored.
-- duplicated: one reference, more than one order.
-- unexpected: stored, though nobody requested it or its request certainly failed.
+- duplicated: one reference has more than one order.
+- unexpected: stored, although nobody requested it or its request certainly failed.
 - recovered: the outcome was unknown to the customer, and the order is stored (allowed).
 - unknown: the outcome was unknown, and the order is not stored (allowed).
 - altered: acknowledged and stored, but with another amount, quantity or customer.
 
-The check compares two lists after the run and never queries the target. Terms follow
-Maelstrom's and Jepsen's set checkers.
+The check compares two lists after the run and never queries the target. The terms
+follow the set checkers of Maelstrom and Jepsen.
 """
 
 from collections import defaultdict
@@ -37,7 +36,7 @@ class OrderVerdict:
 
     @property
     def counts(self) -> dict[str, int]:
-        """The number of orders by outcome, for programs."""
+        """The number of orders in each category, for JSON output."""
         return {
             "acknowledged": self.acknowledged,
             "there": self.there,
@@ -107,7 +106,7 @@ class Check:
 def run_checks(
     records: Sequence[Record], audit: Audit
 ) -> tuple[OrderVerdict, list[Check]]:
-    """Every check that the audit's data allows."""
+    """Return the order verdict and every check that the audit's data allows."""
     verdict = check_orders(records, audit.orders)
     return verdict, [
         _presence("no acknowledged order lost", verdict.lost, verdict.acknowledged),
@@ -128,7 +127,7 @@ def _presence(name: str, wrong: Sequence[str], of: int) -> Check:
 
 
 def _money(audit: Audit) -> Check:
-    """The sum of all paid orders against the money that the target reports."""
+    """Check that the paid orders add up to the money that the target holds."""
     name = "money conserved"
     if audit.held is None:
         return Check(name, None, "the target does not tell what it holds")
@@ -152,7 +151,7 @@ def _stock(audit: Audit) -> Check:
 
 
 def _agreement(audit: Audit) -> Check:
-    """Every component that was queried on its own reports the same orders."""
+    """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
     if len(audit.witnesses) < 2:
         return Check(name, None, "there is only one copy to ask")
@@ -164,7 +163,7 @@ def _agreement(audit: Audit) -> Check:
 
 
 def _told(witness: Witness) -> str:
-    """What a component reported, or why it could not."""
+    """Describe a component's reported state, or why it reported none."""
     if witness.orders < 0:
         return witness.position
     return f"{witness.orders} orders at {witness.position} {witness.digest[:10]}"

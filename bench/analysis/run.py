@@ -1,13 +1,12 @@
-"""The results of a whole run, from its samples or from what was published of it.
+"""Computes the results of a whole run, from its samples or from its published files.
 
     result = read_run(RunFolder.open(path))  # every requested target, missing ones too
     median_interval(values_of(result.targets[0].at("low"), BY_NAME["cpu_ms_per_order"]))
 
-Each trial contributes one value to a figure, because intervals describe the variation
-between trials. Beside a published page lie manifest.json, scenario.toml and
-results.json, from which everything that it says follows. Runs that were published
-before there was a results.json have figures.json alone: the medians of each trial, and
-the search for the highest rate; `is_abridged` says so.
+Each trial contributes one value to a metric, because confidence intervals describe the
+variation between trials. A published page is computed from the manifest.json,
+scenario.toml and results.json in its folder. Older published runs have only
+figures.json, with each trial's medians and the load sweep; they are `is_abridged`.
 
 The load sweep finds the maximum sustained throughput (the "knee"). It is always a rate
 that was offered and sustained by a majority of its probes, never an interpolation. A
@@ -80,14 +79,14 @@ HALVINGS_DOWN = 4  # how often a search halves its starting rate before it gives
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """The outcome of one rate."""
+    """One rate of the load sweep, and whether it was sustained."""
 
     sessions_per_s: float
     sustained: bool
 
 
 def knee_of(tried: Sequence[Tried]) -> float | None:
-    """The highest sustained rate below every failed one; None if there is none."""
+    """Return the highest sustained rate below every failed one, or None."""
     refused = lowest_refused(tried)
     held = [
         t.sessions_per_s
@@ -98,12 +97,12 @@ def knee_of(tried: Sequence[Tried]) -> float | None:
 
 
 def lowest_refused(tried: Sequence[Tried]) -> float | None:
-    """The lowest rate that was not sustained; None if all were."""
+    """Return the lowest rate that was not sustained, or None if all were."""
     return min((t.sessions_per_s for t in tried if not t.sustained), default=None)
 
 
 def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
-    """The rate to try next; None when the search is over."""
+    """Return the load sweep's next rate, or None when the sweep is finished."""
     if not tried:
         return search.start_sessions_per_s
     if len(tried) >= search.probes_max:
@@ -133,8 +132,11 @@ RISE_MIN = 3.0
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """One probe. `reasons` is empty if the rate was sustained; backlogs are operations
-    in progress in a typical second of the first and last third of the measured time."""
+    """The result of one probe of the load sweep.
+
+    `reasons` is empty if the rate was sustained. The backlogs are the typical numbers
+    of operations in progress in the first and last third of the measurement.
+    """
 
     number: int
     sessions_per_s: float
@@ -150,7 +152,7 @@ class ProbeResult:
 
     @property
     def sustained(self) -> bool:
-        """True if every rule held."""
+        """Whether the target sustained the probe's rate."""
         return not self.reasons
 
     def meets(self, latency_ms: float) -> bool:
@@ -212,7 +214,7 @@ def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried
 
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
-    """Judge one probe of the knee."""
+    """Judge whether a probe of the load sweep was sustained."""
     rate = float(raw.facts["sessions_per_s"])
     probe = probe_scenario(scenario, rate)
     objective = probe.objective
@@ -293,9 +295,9 @@ def _growth(first: float, last: float) -> list[str]:
 def backlog_ends(
     records: Sequence[Record], start_s: float, end_s: float
 ) -> tuple[float, float]:
-    """Operations in progress in the first and in the last third of [start_s, end_s).
+    """Return the operations in progress in the first and last third of a period.
 
-    The median of its seconds' averages, which a single pause does not move.
+    Each value is a median of per-second averages, so a single stall does not move it.
     """
     origin_ns = round(start_s * NS_PER_S)
     averages = [0.0] * max(1, math.floor(end_s - start_s))
@@ -313,9 +315,9 @@ def backlog_ends(
 
 @dataclass(frozen=True, slots=True)
 class TargetResult:
-    """One target. `missing` tells why it could not be measured at all, or not to the
-    end; `knee_sessions_per_s` is the highest sustained rate, None if none was searched
-    or found."""
+    """One target's results. `missing` is the reason if it could not be measured
+    completely. `knee_sessions_per_s` is its maximum sustained rate, if one was found.
+    """
 
     name: str
     descriptor: Descriptor | None
@@ -334,7 +336,7 @@ class TargetResult:
         return (hit or valid or self.trials[-1:])[0]
 
     def at(self, load_name: str) -> list[TrialResult]:
-        """The valid trials at a load, one per repetition."""
+        """Return the valid trials at a load, one per repetition."""
         found: dict[int, TrialResult] = {}
         for trial in self.trials:
             if trial.is_valid and trial.load_name == load_name:
@@ -348,7 +350,7 @@ class TargetResult:
 
     @property
     def knee_probe(self) -> ProbeResult | None:
-        """The probe that found the knee."""
+        """The first sustained probe at the maximum sustained rate."""
         for probe in self.probes:
             if probe.sustained and probe.sessions_per_s == self.knee_sessions_per_s:
                 return probe
@@ -364,7 +366,7 @@ class RunResult:
     scenario: Scenario
     targets: list[TargetResult]
     is_abridged: bool = False
-    """True if only medians are known: no failures, faults or checks."""
+    """Whether only the medians were kept, without failures, faults or checks."""
 
     @property
     def measured(self) -> list[TargetResult]:
@@ -383,13 +385,14 @@ class RunResult:
 
     @property
     def ratios(self) -> int:
-        """How many figures of two targets there are to compare."""
+        """The number of pairwise comparisons over all targets, loads and metrics."""
         return comb(len(self.measured), 2) * len(self.shared_loads) * len(METRICS)
 
     @property
     def is_valid(self) -> bool:
-        """True if every target was measured to the end: it has a valid trial at every
-        load and of every fault that it got, and its sweep."""
+        """Whether every target has its load sweep and a valid trial of every load and
+        fault.
+        """
         return all(
             target.missing is None
             and all(target.at(name) for name in self.load_names)
@@ -423,7 +426,7 @@ def analyse_run(folder: RunFolder) -> RunResult:
 
 
 def _asked(path: Path) -> tuple[dict[str, Any], Scenario]:
-    """Manifest and scenario."""
+    """Read a run's manifest and scenario."""
     manifest = read_json(path / MANIFEST)
     with reading(Exit.STORAGE):
         text = read_text(path / "scenario.toml")
@@ -431,7 +434,7 @@ def _asked(path: Path) -> tuple[dict[str, Any], Scenario]:
 
 
 def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetResult:
-    """One target's results, from its folder."""
+    """Compute one target's results from its folder."""
     path = folder.path / "targets" / name
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
@@ -453,8 +456,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
 def read_trials(
     folder: RunFolder, name: str, scenario: Scenario
 ) -> tuple[list[TrialResult], list[ProbeResult]]:
-    """Everything that was measured whole of one target: trials, and probes of the
-    knee."""
+    """Return the results of a target's complete trials and probes."""
     trials = []
     for number, trial in folder.finished(name, TRIAL):
         raw = read_trial(trial)
@@ -470,7 +472,7 @@ def read_trials(
 def _torn(
     folder: RunFolder, name: str, scenario: Scenario, whole: list[TrialResult]
 ) -> list[TrialResult]:
-    """What interrupted trials measured, where no whole one has taken their place."""
+    """Return the last interrupted trial that no complete trial has replaced, if any."""
     replaced = {(trial.load_name, trial.repetition) for trial in whole}
     found = []
     for number, path in folder.torn(name):
@@ -478,7 +480,7 @@ def _torn(
         own = own_scenario(scenario, name, raw.facts)
         phases = own.phases.until(raw.facts["interrupted_s"])
         if phases.baseline_s <= 0:
-            continue  # it ended with its warm-up
+            continue  # the trial was interrupted during its warm-up
         part = analyse_trial(raw, dataclasses.replace(own, phases=phases), number)
         if (part.load_name, part.repetition) not in replaced:
             found.append(part)
@@ -557,7 +559,7 @@ def _idle(trial: TrialResult) -> float | None:
 
 
 def _idle_rounded(trial: TrialResult) -> float | None:
-    """A few seconds of clock ticks resolve no more than a hundredth of a core."""
+    """Round the idle CPU to 0.01 cores, the resolution of a short measurement."""
     cores = _idle(trial)
     return None if cores is None else round(cores, 2)
 
@@ -592,18 +594,18 @@ BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
 
 
 def values_of(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
-    """The metric's value in each trial that has one."""
+    """Return the metric's value in each trial that has one."""
     found = (metric.figure(trial) for trial in trials)
     return [value for value in found if value is not None]
 
 
 def interval_of(trials: Sequence[TrialResult], metric: Metric) -> Interval | None:
-    """The median with its rank interval; None for fewer than six values."""
+    """Return the median with its confidence interval, or None below six values."""
     return median_interval(values_of(trials, metric))
 
 
 def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
-    """All latencies of the trials as one distribution, merged without loss."""
+    """Summarize an operation's latencies over all trials as one distribution."""
     total = LatencyHistogram()
     for trial in trials:
         total.merge(trial.operations[operation].distribution)
@@ -669,7 +671,7 @@ FACTS = (
 
 
 def save_results(result: RunResult, folder: Path) -> None:
-    """Write the results; of the time series, only throughput during faults is kept."""
+    """Write results.json, keeping only the time series of throughput during faults."""
     targets = [
         replace(
             target,
@@ -703,12 +705,12 @@ def _without_curves(data: Any) -> Any:
 
 
 def is_published(path: Path) -> bool:
-    """True for a folder that holds a run's results, but not its samples."""
+    """Return whether a folder holds a run's results without its samples."""
     return (path / FIGURES).is_file() and not (path / "targets").is_dir()
 
 
 def read_run(folder: RunFolder) -> RunResult:
-    """The results of a run, or of what was published of it."""
+    """Return the results of a run, from its samples or its published files."""
     path = folder.path
     if not is_published(path):
         return analyse_run(folder)
@@ -724,13 +726,16 @@ def read_run(folder: RunFolder) -> RunResult:
 
 
 def _by_majority(target: TargetResult) -> TargetResult:
-    """Earlier releases stored a rate as the knee if any of its probes was sustained."""
+    """Recompute the maximum sustained rate by majority. Earlier releases accepted a
+    rate if any one of its probes was sustained.
+    """
     return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
 
 
 def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
-    """A target of which only medians were kept: each trial has the values that these
-    were made of, in the order of the valid trials."""
+    """Rebuild a target's results from figures.json, whose lists of values follow the
+    order of the valid trials.
+    """
     seen: dict[str, int] = {}
     trials = []
     for facts in figures["trials"]:
@@ -756,8 +761,9 @@ def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
 def _trial_of(
     facts: dict[str, Any], values: dict[str, float], objective: Objective
 ) -> TrialResult:
-    """What was not kept is empty. That the objective was missed may be known from its
-    percentile, that it held may not."""
+    """Rebuild a trial from its published values, leaving the rest empty. A percentile
+    can show that the SLO was missed, but not that it was met.
+    """
     waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
     looks = {q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES}
     waited_ms = waits.get(objective.order_quantile)
@@ -806,7 +812,7 @@ def _operation_of(name: str, waits: dict[float, float | None]) -> OperationResul
 
 
 def _probe_of(number: int, probe: dict[str, Any]) -> ProbeResult:
-    """A probe whose gates were not kept; a refusal that was INVALID stays one."""
+    """Rebuild a published probe. An invalid one gets a failed placeholder gate."""
     failed = [] if probe["valid"] else [Gate("generator", 1.0, 0.0, "")]
     return ProbeResult(
         number=number,

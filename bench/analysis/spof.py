@@ -1,20 +1,20 @@
-"""What stops when a component fails: the matrix of single points of failure. Pure.
+"""Computes the matrix of single points of failure: what each failure stops.
 
-Each cell is one fault on one component of one target. For one operation between
-injection and recovery of the component:
+Each cell is one fault on one component of one target. Each operation gets one verdict
+for the duration of the fault:
 
 - works: at least 99 % of its requests succeeded, and their p99 stayed within twice the
-  undisturbed one, or below what a customer notices;
-- degraded: less than that, but requests succeeded again before the fault ended, as
-  after a failover (`outage_s` is how long it was unavailable);
-- stops: none succeeded in the last third of the fault, and requests have failed since
-  the last success;
+  normal p99 or below NOTICEABLE_MS.
+- degraded: it did worse, but requests succeeded again before the fault ended, as after
+  a failover. `outage_s` is how long it was unavailable.
+- stops: no request succeeded in the last third of the fault, and requests have failed
+  since the last success.
 - loses data: an acknowledged order was missing or altered afterwards.
 
-A verdict holds for this load and this length of the fault: what recovers by itself
-after a minute reads "stops" if the fault lasted half a minute. The matrices are stored
-in `spof.json`, the requests behind them in the `history.jsonl` of the cell's stage (one
-instance of the target), so that anybody can evaluate them again.
+A verdict holds only for this load and fault duration: a target that needs a minute to
+recover reads "stops" after a 30 s fault. The matrices are stored in `spof.json`, and
+the requests in the `history.jsonl` of the cell's stage (one instance of the target), so
+anybody can evaluate them again.
 """
 
 from collections.abc import Mapping, Sequence
@@ -68,7 +68,7 @@ class Impact(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OperationVerdict:
-    """One operation during one fault; times in seconds and ms, counts are requests."""
+    """The verdict on one operation during a fault. `asked` and `ok` count requests."""
 
     word: Impact
     asked: int
@@ -77,13 +77,13 @@ class OperationVerdict:
     outage_s: float
 
     def as_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the verdict as JSON data."""
         return {**asdict(self), "word": self.word.value}
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """The duration of a fault, in seconds of the load."""
+    """A period of time, in seconds since the start of the load."""
 
     begun_s: float
     ended_s: float
@@ -92,7 +92,7 @@ class Span:
 def operation_verdict(
     records: Sequence[Record], operation: str, span: Span, usual_p99_ms: float | None
 ) -> OperationVerdict:
-    """The verdict on one operation, from the requests sent during the fault."""
+    """Judge one operation by the requests that were sent during the fault."""
     requests = sorted(
         (a.sent_ns / NS, a.ended_ns / NS, a.outcome == "ok")
         for record in records
@@ -129,7 +129,7 @@ def _word(
     served_s: Sequence[float],
     slowness: tuple[float | None, float],
 ) -> Impact:
-    """The impact, from requests given as (time sent, whether served in time)."""
+    """Classify the impact. `judged` holds (time sent, served in time) per request."""
     if not judged:
         return Impact.NOT_ASKED
     if not served_s:
@@ -148,8 +148,9 @@ def _word(
 def _longest_gap(
     served_s: Sequence[float], failed_s: Sequence[float], span: Span
 ) -> float:
-    """The longest time between two served requests with a failed one in between
-    (without requests there is no outage to notice)."""
+    """Return the longest gap between successes that contains a failed request. A gap
+    without any requests is not an outage.
+    """
     moments = [span.begun_s, *sorted(served_s), span.ended_s]
     gaps = [
         after - before
@@ -160,8 +161,9 @@ def _longest_gap(
 
 
 def well_again_s(records: Sequence[Record], span: Span, watched_to_s: float) -> float:
-    """The time from the end of the fault until the last failed request was over, of
-    those sent before `watched_to_s`."""
+    """Return the seconds from the end of the fault until the last failed request ended,
+    considering only requests sent before `watched_to_s`.
+    """
     ends = [
         attempt.ended_ns / NS
         for record in records
@@ -175,7 +177,7 @@ def well_again_s(records: Sequence[Record], span: Span, watched_to_s: float) -> 
 def usual_p99s(
     records: Sequence[Record], operations: Sequence[str], quiet: Sequence[Span]
 ) -> dict[str, float | None]:
-    """The p99 of each operation's requests in undisturbed spans, in ms."""
+    """Return each operation's p99 latency in ms during the periods without faults."""
     usual: dict[str, float | None] = {}
     for operation in operations:
         latencies = [
@@ -193,8 +195,7 @@ def usual_p99s(
 def with_loss(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
-    """The same verdicts, but lost orders outweigh any other effect on placing
-    orders."""
+    """Return the verdicts, with `place_order` set to "loses data" if any was lost."""
     found = dict(verdicts)
     if lost and "place_order" in found:
         found["place_order"] = replace(found["place_order"], word=Impact.LOSES)
@@ -203,9 +204,9 @@ def with_loss(
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What people at the page met during one fault: the longest time in vain for each
-    kind of act, how often the browser had no page to show, orders that are there beside
-    those that the page named, and named ones that are not there."""
+    """What browser users experienced during one fault: the longest extra delay of each
+    kind of action, how often the page was lost, and duplicated and lost orders.
+    """
 
     without_s: dict[str, float]
     pages_lost: int = 0
@@ -214,7 +215,7 @@ class Seen:
 
 
 def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
-    """How long each kind of act takes while nothing is broken; 0 if nobody tried."""
+    """Return the median duration of each kind of action without faults, or 0."""
     took = {
         kind: [
             act.ended_s - act.began_s
@@ -231,7 +232,7 @@ def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
 def seen_of(
     acts: Sequence[Act], span: Span, usual: dict[str, float], until_s: float
 ) -> Seen:
-    """What was under way during the fault, and how much longer than usual it took."""
+    """Measure how much longer than usual the actions that overlap a fault took."""
     met = [
         act
         for act in acts
@@ -258,8 +259,9 @@ def seen_of(
 
 
 def compare_orders(named: set[str], there: set[str], is_open: bool) -> tuple[int, int]:
-    """(doubled, lost): what is there beside the orders that the page named, and what of
-    them is not. A purchase without an answer so far may have one, too."""
+    """Return the numbers of duplicated and lost orders, comparing those that the page
+    confirmed with those stored. A pending purchase may explain one extra order.
+    """
     return max(0, len(there - named) - is_open), len(named - there)
 
 
@@ -269,10 +271,12 @@ SCHEMA = 1
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One fault on one component. `office` is the role that it held at the time
-    ("primary"); `asked` is the intended target: a component, or a role, whoever held
-    it. `not_run` says why no fault was injected. Times in seconds of the stage's
-    load."""
+    """One fault on one component.
+
+    `office` is "primary" if the component was the primary at the time. `asked` is the
+    requested component or role. `not_run` says why the fault was not injected. Times
+    are seconds since the start of the stage's load.
+    """
 
     component: str
     role: str
@@ -286,15 +290,15 @@ class Cell:
     ended_s: float = 0.0
     watched_to_s: float = 0.0
     well_again_s: float | None = None
-    """From the end of the fault; None: not while it was observed."""
+    """Seconds from the end of the fault to recovery, or None if none was observed."""
     operations: dict[str, OperationVerdict] = field(default_factory=dict)
     lost: tuple[str, ...] = ()
     duplicated: tuple[str, ...] = ()
-    seen: Seen | None = None  # by people at the shop's page, where some came
+    seen: Seen | None = None  # only with `--shopper browser`
 
     @property
     def has_wrong_orders(self) -> bool:
-        """Whether any was lost or is there twice, whoever placed it."""
+        """Whether any order was lost or duplicated, through the API or the browser."""
         seen = self.seen is not None and (
             self.seen.orders_lost or self.seen.orders_doubled
         )
@@ -325,7 +329,7 @@ class Matrix:
     missing: str | None = None
     usual_p99_ms: dict[str, float | None] = field(default_factory=dict)
     page_usual_s: dict[str, float] = field(default_factory=dict)
-    """How long each act at the page takes while nothing is broken."""
+    """The usual duration of each browser action without faults."""
 
     @property
     def single_points(self) -> list[str]:
@@ -346,7 +350,7 @@ def save(path: Path, matrices: Sequence[Matrix]) -> None:
 
 
 def as_json(matrix: Matrix) -> dict[str, Any]:
-    """One matrix as plain data, with what follows from it."""
+    """Return a matrix as JSON data, with its single points of failure."""
     data: dict[str, Any] = {**plain(matrix), "single_points": matrix.single_points}
     if not matrix.page_usual_s:
         del data["page_usual_s"]
@@ -381,7 +385,7 @@ MEANING = (
     "Loses data: an acknowledged order is not there afterwards."
 )
 PAGE = ("no buying", "no looking", "pages lost", "orders twice")
-"""What people at the shop's page saw; the first two in the order of KINDS."""
+"""The table headings for browser results. The first two follow the order of KINDS."""
 RULE = (
     "A word holds for a fault of this length: what needs longer than that to recover "
     "reads as stopped."
@@ -389,12 +393,12 @@ RULE = (
 
 
 def lines(matrix: Matrix) -> list[str]:
-    """The matrix for a terminal."""
+    """Format a matrix as lines for a terminal."""
     return [matrix.target, *(f"  {line}" for line in as_lines(_blocks(matrix)))]
 
 
 def blocks_of_run(run_folder: Path) -> list[Block]:
-    """All matrices of a run; nothing if it has none."""
+    """Return the report blocks for a run's matrices, or none if it has none."""
     path = run_folder / SPOF_FILE
     if not path.is_file():
         return []
@@ -426,7 +430,7 @@ def _blocks(matrix: Matrix) -> list[Block]:
 
 
 def _page(cell: Cell, columns: int) -> list[str]:
-    """What people at the shop's page saw."""
+    """Return the table cells for the browser results of one fault."""
     if cell.seen is None:
         return ["-"] * columns
     seen = cell.seen
@@ -463,7 +467,7 @@ def _told(cell: Cell, operation: str) -> TableCell | str:
 
 
 def _findings(matrix: Matrix) -> list[str]:
-    """The findings of the matrix in sentences, with figures."""
+    """Summarize a matrix in sentences."""
     run = [cell for cell in matrix.cells if cell.not_run is None]
     found = []
     if matrix.missing is not None:

@@ -1,21 +1,19 @@
-"""Percentiles, intervals and recovery times, independent of runs and targets.
+"""Percentiles, confidence intervals and recovery times.
 
-Latency histograms have three significant digits from a microsecond to an hour, in the
-steps of HdrHistogram. They are merged losslessly, and percentiles are computed once at
-the end, because averages of percentiles are meaningless. A percentile q needs 10/(1-q)
-samples; with fewer the result is None, since single slow requests would decide it.
+Latency histograms use HdrHistogram's buckets, with three significant digits from a
+microsecond to an hour. They are merged losslessly and percentiles are computed last,
+because averages of percentiles are meaningless. A percentile q needs 10/(1-q) samples;
+with fewer it is None, since single slow requests would decide it.
 
-Confidence intervals are of medians, from ranks, without assuming a distribution: for n
-trials, the interval from the k-th smallest to the k-th largest value covers the median
-with a probability given exactly by binomial sums; with six trials, smallest to largest
-covers it with 96.9 %.
+Confidence intervals of medians come from ranks and assume no distribution. Binomial
+sums give the exact probability that the median lies between the k-th smallest and the
+k-th largest value. With six trials, the full range covers it with 96.9 %.
 
-Recovery is told by windows of requests. A window is max(1 s, 100 requests at the
-baseline's rate) wide, and windows count from the injection. Availability recovery: from
-the injection to the first of five consecutive windows in which at least 99 % of the
-requests succeeded. Performance recovery: the same with a p99 of at most twice the
-baseline's. A request belongs to the window in which it was sent; a window without
-requests counts as not good.
+Recovery is measured in windows that start at the injection and last as long as 100
+requests take at the baseline's rate, but at least 1 s. Availability has recovered at
+the first of five consecutive windows in which at least 99 % of requests succeeded.
+Performance recovery also requires a p99 of at most twice the baseline's. A request
+belongs to the window in which it was sent, and an empty window counts as bad.
 
 Source: H. A. David, H. N. Nagaraja, Order Statistics, 3rd ed., section 7.1.
 """
@@ -33,7 +31,7 @@ from statistics import median
 LOWEST_US = 1
 HIGHEST_US = 3_600_000_000
 STEP_BITS = 11
-"""Values are told apart by so many leading bits: by one part in 1,024 at least."""
+"""Leading bits that select a histogram bucket, for a precision of 1 in 1,024."""
 SAMPLES_BEYOND = 10  # samples that must lie beyond a percentile
 QUANTILES = (0.5, 0.9, 0.95, 0.99, 0.999)
 
@@ -43,12 +41,12 @@ class LatencyHistogram:
 
     def __init__(self) -> None:
         self._samples: Counter[int] = Counter()
-        """How many fell into each step, by the step's highest value in microseconds."""
+        """The sample count of each bucket, keyed by its upper bound in microseconds."""
         self._total_us = 0
 
     @classmethod
     def of(cls, latencies_ns: Iterable[int]) -> "LatencyHistogram":
-        """A histogram of the given latencies."""
+        """Return a histogram of the given latencies."""
         histogram = cls()
         for latency_ns in latencies_ns:
             histogram.record(latency_ns)
@@ -68,17 +66,15 @@ class LatencyHistogram:
 
     @property
     def count(self) -> int:
-        """Samples recorded."""
+        """The number of recorded samples."""
         return self._samples.total()
 
     def quantile_ms(self, quantile: float) -> float | None:
-        """The latency in ms within which the share `quantile` lies; None if there are
-        too few samples."""
+        """Return the latency at a quantile in ms, or None with too few samples."""
         return self.quantiles_ms((quantile,))[quantile]
 
     def quantiles_ms(self, quantiles: Iterable[float]) -> dict[float, float | None]:
-        """Several quantiles at once: the lowest latency within which at least each
-        share lies."""
+        """Return the nearest-rank latency in ms for each of several quantiles."""
         steps_us = sorted(self._samples)
         within = list(accumulate(self._samples[step_us] for step_us in steps_us))
         count = self.count
@@ -91,16 +87,17 @@ class LatencyHistogram:
         return found
 
     def max_ms(self) -> float:
-        """The largest latency in ms."""
+        """Return the largest latency in ms."""
         return max(self._samples, default=0) / 1000
 
     def mean_ms(self) -> float:
-        """The mean in ms (for cost calculations, never reported as "the latency")."""
+        """Return the mean latency in ms. Reports use percentiles instead."""
         return self._total_us / max(self.count, 1) / 1000
 
     def curve(self) -> list[tuple[float, float]]:
-        """(quantile, latency in ms) as far as the sample size allows, for a logarithmic
-        axis."""
+        """Return (quantile, latency in ms) points for a logarithmic percentile plot, as
+        far as the sample size allows.
+        """
         quantiles = []
         quantile, step = 0.1, 0.1
         while quantile < 1 - 1e-9 and self.count >= samples_needed(quantile):
@@ -113,7 +110,7 @@ class LatencyHistogram:
 
 
 def samples_needed(quantile: float) -> int:
-    """The number of samples that a quantile needs: ten beyond it."""
+    """Return the sample size at which ten samples lie beyond a quantile."""
     return round(SAMPLES_BEYOND / (1 - quantile))
 
 
@@ -129,7 +126,7 @@ class LatencySummary:
 
 
 def summarize(histogram: LatencyHistogram) -> LatencySummary:
-    """Every figure that the number of samples supports."""
+    """Return every statistic that the histogram's sample size supports."""
     return LatencySummary(
         histogram.count,
         histogram.quantiles_ms(QUANTILES),
@@ -140,7 +137,7 @@ def summarize(histogram: LatencyHistogram) -> LatencySummary:
 
 
 CONFIDENCE = 0.95
-TRIALS_MIN = 6  # fewer cannot reach 95 % even from smallest to largest
+TRIALS_MIN = 6  # with fewer, even the full range has under 95 % confidence
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,15 +151,15 @@ class Interval:
 
 
 def rank_of(count: int) -> int:
-    """The rank at which the interval of so many values begins."""
+    """Return the rank of the confidence interval's lower end for `count` values."""
     ranks = range(1, count // 2 + 1)
     return max((r for r in ranks if coverage(count, r) >= CONFIDENCE), default=1)
 
 
 def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
-    """The ranks at which the intervals of two series begin that are one of so many
-    ratios: wide enough, as far as there are values, that chance alone would hardly call
-    any of all these ratios different."""
+    """Return the interval ranks for two series of these sizes, lowered as far as
+    possible to keep the false positive rate over all `ratios` comparisons within 5 %.
+    """
     one, other = rank_of(left), rank_of(right)
     while max(one, other) > 1:
         if ratios * chance_apart(left, right, (one, other)) <= 1 - CONFIDENCE:
@@ -172,8 +169,9 @@ def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
 
 
 def chance_apart(left: int, right: int, ranks: tuple[int, int] | None = None) -> float:
-    """How often the intervals of two series lie apart though both are of the same
-    distribution, whatever it is: every order of their values is equally likely."""
+    """Return the probability that the confidence intervals of two samples from the same
+    distribution do not overlap. Every ordering of their values is equally likely.
+    """
     one, other = ranks or (rank_of(left), rank_of(right))
     return _chance_above(left, right, one, other) + _chance_above(
         right, left, other, one
@@ -181,7 +179,7 @@ def chance_apart(left: int, right: int, ranks: tuple[int, int] | None = None) ->
 
 
 def _chance_above(lower: int, upper: int, lower_rank: int, upper_rank: int) -> float:
-    """That the low end of the second interval lies above the high end of the first."""
+    """Return the probability that the second interval lies wholly above the first."""
     high = lower + 1 - lower_rank
     ways = sum(
         comb(high - 1 + below, below)
@@ -192,8 +190,9 @@ def _chance_above(lower: int, upper: int, lower_rank: int, upper_rank: int) -> f
 
 
 def median_interval(values: Sequence[float], rank: int = 0) -> Interval | None:
-    """The narrowest symmetric rank interval of at least 95 %, or that of a given rank;
-    None for fewer than six values."""
+    """Return the median's narrowest symmetric confidence interval of at least 95 %, or
+    the one for a given rank. Returns None for fewer than six values.
+    """
     count = len(values)
     if count < TRIALS_MIN:
         return None
@@ -212,11 +211,11 @@ def coverage(count: int, rank: int) -> float:
 def ratio_interval(
     left: Sequence[float], right: Sequence[float], ratios: int = 1
 ) -> Interval | None:
-    """An interval for median(left) / median(right), from the two medians' intervals,
-    widened for the number of ratios that are compared.
+    """Return a confidence interval for median(left) / median(right), widened for the
+    number of ratios compared.
 
-    Both must hold, so its confidence is the Bonferroni bound of the two: conservative,
-    and reported as such.
+    It combines the intervals of both medians, so its confidence is their conservative
+    Bonferroni bound.
     """
     ranks = ranks_among(len(left), len(right), ratios)
     one, other = median_interval(left, ranks[0]), median_interval(right, ranks[1])
@@ -231,7 +230,7 @@ def ratio_interval(
 
 
 def distinguishes(ratio: Interval) -> bool:
-    """True if the interval of a ratio leaves out 1."""
+    """Return whether a ratio's confidence interval excludes 1."""
     return ratio.low > 1.0 or ratio.high < 1.0
 
 
@@ -256,15 +255,16 @@ class Verdict:
 
     @property
     def is_claim(self) -> bool:
-        """True if a difference may be claimed."""
+        """Whether the difference is statistically significant."""
         return self.finding in (Finding.HIGHER, Finding.LOWER)
 
 
 def compare(
     left: Sequence[float], right: Sequence[float], margin: float, ratios: int = 1
 ) -> Verdict:
-    """Judge median(left) / median(right), one of so many `ratios`; `margin` is the
-    ratio (1 or more) within which two figures are called equivalent."""
+    """Judge median(left) / median(right) as one of `ratios` comparisons. Medians within
+    the ratio `margin` (at least 1) count as equivalent.
+    """
     point = None
     if left and right and median(right) > 0:
         point = median(left) / median(right)
@@ -280,9 +280,9 @@ def compare(
 
 
 def trials_to_tell(verdict: Verdict, trials: int, margin: float) -> int:
-    """About how many trials a side it takes to say whether a ratio lies beyond the
-    margin: an interval narrows with the root of their number. At least as many as any
-    interval needs."""
+    """Estimate the trials per side needed to decide whether a ratio exceeds the margin,
+    given that intervals narrow with the square root of their number.
+    """
     if verdict.interval is None or verdict.point is None:
         return TRIALS_MIN
     point, inside = math.log(verdict.point), verdict.interval
@@ -326,8 +326,9 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Seconds from the injection; None: not recovered while the load lasted.
-    `resolution_s` is the width of a window, and the precision of these times."""
+    """Recovery times in seconds from the injection, or None if the load ended first.
+    Their precision, `resolution_s`, is the width of a window.
+    """
 
     availability_rto_s: float | None
     performance_rto_s: float | None
@@ -336,7 +337,7 @@ class Recovery:
 
 
 def window_width_s(requests_per_s: float) -> float:
-    """max(1 s, the time 100 requests take at the given rate)."""
+    """Return the time that 100 requests take at this rate, but at least 1 s."""
     if requests_per_s <= 0:
         return WINDOW_S_MIN
     return max(WINDOW_S_MIN, REQUESTS_PER_WINDOW / requests_per_s)
@@ -345,8 +346,7 @@ def window_width_s(requests_per_s: float) -> float:
 def cut_windows(
     samples: Sequence[Sample], start_s: float, end_s: float, width_s: float
 ) -> tuple[Window, ...]:
-    """Complete windows of this width from `start_s` on, none extending beyond
-    `end_s`."""
+    """Group samples into the complete windows between `start_s` and `end_s`."""
     count = max(0, math.floor((end_s - start_s) / width_s + 1e-9))
     buckets: list[list[Sample]] = [[] for _ in range(count)]
     for sample in samples:
@@ -366,7 +366,7 @@ def cut_windows(
 
 
 def rank_quantile_ms(latencies_ns: Sequence[int], quantile: float) -> float | None:
-    """The smallest latency (ms) that at least the share `quantile` stays within."""
+    """Return the nearest-rank quantile in ms, or None without latencies."""
     if not latencies_ns:
         return None
     ordered = sorted(latencies_ns)
@@ -376,7 +376,7 @@ def rank_quantile_ms(latencies_ns: Sequence[int], quantile: float) -> float | No
 def recovery(
     windows: Sequence[Window], injected_s: float, baseline_p99_ms: float | None
 ) -> Recovery:
-    """Both recovery times from windows that start at the injection."""
+    """Compute both recovery times from windows that start at the injection."""
     available = [window.share_ok >= GOOD_SHARE for window in windows]
     limit = None if baseline_p99_ms is None else SLOWDOWN_MAX * baseline_p99_ms
     fast = [
@@ -395,9 +395,9 @@ def recovery(
 
 
 def worst_share(samples: Sequence[Sample], width_s: float) -> float | None:
-    """The lowest success rate in any window of the width (aligned to its own
-    multiples); None without samples. Windows with fewer than ten samples are
-    ignored."""
+    """Return the lowest success rate of any aligned window of `width_s` that has at
+    least ten samples, or None if there is no such window.
+    """
     buckets: dict[int, list[int]] = {}
     for sample in samples:
         bucket = buckets.setdefault(int(sample.at_ns / NS_PER_S // width_s), [0, 0])

@@ -1,14 +1,13 @@
-"""All results of one trial, computed from its samples alone, and whether it is valid.
+"""Computes one trial's results and validity from its samples.
 
-Gates decide whether a trial measured the target, or the load generator and its machine:
-generator lag p99 within max(5 ms, 10 % of the reported p99), generator CPU within 80 %
-of a core, at most 0.1 % of arrivals dropped. If any gate fails, the trial is INVALID
-and the report says why; its figures are published but not compared.
+Validity gates decide whether a trial measured the target rather than the load
+generator. By default, the generator's p99 lag must be within max(5 ms, 10 % of the
+reported p99), its CPU within 80 % of a core, and its dropped arrivals within 0.1 %. A
+trial that fails a gate is INVALID: it is published with the reason, but not compared.
 
-Resource use is counted by the operating system over the undisturbed baseline and
-reported by the supervisor; that of all operations is charged to the orders among them,
-since browsing is part of selling. Other programs on the machine lengthen every latency:
-they show as CPU that neither target nor generator used, and as a generator that lagged.
+The supervisor reports resource use over the baseline. All of it is charged to the
+orders, since browsing is part of selling. Other programs on the machine add latency;
+they show as generator lag, and as CPU time that neither target nor generator used.
 """
 
 from collections import Counter
@@ -45,19 +44,19 @@ from chandlery.bench.workload.scenario import (
 )
 
 UNSENT_SHARE_MAX = 0.01
-"""A trial that could not send more of its load is invalid, whatever its scenario."""
+"""Maximum fraction of the load that may go unsent, whatever the scenario allows."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """One gate: the measured value, the allowed value, and whether it holds."""
+    """One validity gate, with its measured and allowed values."""
 
     name: str
     found: float
     allowed: float
     unit: str
     words: str = ""
-    """What it says, where the figures would not say it."""
+    """A description that replaces the generated `sentence`, if set."""
 
     @property
     def holds(self) -> bool:
@@ -66,7 +65,7 @@ class Gate:
 
     @property
     def sentence(self) -> str:
-        """The gate in words."""
+        """A one-line description of the gate's result."""
         if self.words:
             return self.words
         relation = "within" if self.holds else "ABOVE"
@@ -79,11 +78,10 @@ class Gate:
 def gates(
     raw: RawTrial, measured: Sequence[Record], phases: Phases, limits: Validity
 ) -> list[Gate]:
-    """All gates over the measured part of a trial (after warm-up, before the fault).
+    """Return the validity gates for the measured part of a trial.
 
-    The lag has two indicators: how late operations started, and how late a task that
-    only sleeps was woken. The larger one counts. Each of several generators is judged
-    on its own, and the worst counts.
+    Generator lag is the larger of two indicators: how late operations started, and how
+    late a sleeping task woke. With several generators, the worst one counts.
     """
     by_operation: dict[str, list[int]] = {}
     for record in measured:
@@ -97,9 +95,9 @@ def gates(
     loads = [one["load"] for one in generators or [raw.facts]]
     count = len(loads)
     lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
-    # A stall lengthens the second in which it happens.
+    # A stall can make a sampled second last longer, so cap the share at 1.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    # Trials that nobody touched or interrupted have the gates they always had.
+    # These extra gates appear only in trials to which they apply.
     special = []
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
@@ -137,7 +135,7 @@ def gates(
 def _lag_p99_ms(
     measured: Sequence[Record], seconds: list[dict[str, Any]], own: int, count: int
 ) -> float:
-    """One generator's lag by both indicators."""
+    """Return one generator's p99 lag, as the larger of both indicators."""
     mine = [r.lag_ns for r in measured if shard_of(r.customer, count) == own]
     woken_us = [
         lag
@@ -174,12 +172,11 @@ class Blocks:
     transactions: int
     signed_anew: int
     verifying_cpu_s: float | None = None
-    """What the shoppers' own gateway spent meanwhile, where they have one."""
+    """The CPU seconds that the clients' verifying gateway used, if there is one."""
 
 
 def blocks_of(observations: list[dict[str, Any]], load_s: float) -> Blocks | None:
-    """The blocks that became final during the load; None for a target without
-    blocks."""
+    """Summarize the blocks that became final during the load, if there are any."""
     seen = sorted(
         (line["final_ns"] / 1e9, line["transactions"])
         for line in observations
@@ -239,20 +236,21 @@ class Cost:
 
     @property
     def cpu_ms_per_order(self) -> float | None:
-        """CPU milliseconds of all components for one order; None without orders."""
+        """The CPU milliseconds per order of all components, or None without orders."""
         return self.cpu_s * 1000 / self.orders if self.orders else None
 
     @property
     def written_bytes_per_order(self) -> float | None:
-        """Bytes that all components wrote for one order; None without orders."""
+        """The bytes written per order by all components, or None without orders."""
         if not self.orders:
             return None
         return sum(c.written_bytes for c in self.components) / self.orders
 
 
 def baseline_cost(raw: RawTrial) -> Cost | None:
-    """Cost over the baseline; None if its edges were not sampled. Orders are those
-    that became final between the two samples."""
+    """Return the resource use and the completed orders between the samples at the
+    baseline's start and end, or None if either sample is missing.
+    """
     edges = baseline_edges(raw)
     if edges is None:
         return None
@@ -280,7 +278,7 @@ def baseline_cost(raw: RawTrial) -> Cost | None:
 
 
 def baseline_edges(raw: RawTrial) -> tuple[dict[str, Any], dict[str, Any]] | None:
-    """The two samples at the baseline's edges, if both contain components."""
+    """Return the resource samples at the baseline's start and end, if both exist."""
     by_label = {line["label"]: line for line in raw.components if line["components"]}
     first, last = by_label.get("baseline_start"), by_label.get("baseline_end")
     return None if first is None or last is None else (first, last)
@@ -294,13 +292,15 @@ USUAL = Validity(
     dropped_share=0.001,
     reruns_max=0,
 )
-OTHERS_SHARE = 0.2  # of the machine, from which other programs count
+# fraction of the cores at which other programs count as interference
+OTHERS_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Average cores in use, of `cores`; None where not measured. `late` lists the
-    default limits that the generator exceeded."""
+    """The average cores that target, generator and other programs used, or None if not
+    measured. `late` lists the default gates that the generator failed.
+    """
 
     cores: int | None
     target_cores: float | None
@@ -308,7 +308,7 @@ class Busy:
     late: tuple[Gate, ...]
     generator_cores: float | None = None
     full_after_fault_s: int = 0
-    """For so long from the first fault on, a generator exceeded the default CPU."""
+    """Seconds after the first fault in which a generator exceeded its CPU limit."""
 
     @property
     def has_others(self) -> bool:
@@ -324,9 +324,10 @@ class Busy:
 
 
 def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
-    """The machine load of one trial; `measured` are the operations of its baseline."""
+    """Return the machine's load in a trial. `measured` is the baseline's operations."""
     missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
-    late = tuple(gate for gate in missed if not gate.words)  # not an interruption
+    # gates with `words` are interruptions
+    late = tuple(gate for gate in missed if not gate.words)
     full = {
         line["second"]
         for line in raw.lag
@@ -358,9 +359,11 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
 
 @dataclass(frozen=True, slots=True)
 class PlaceResult:
-    """Customers of one place in the baseline; waits are medians, None if there were too
-    few. `after_fault` counts those who came from the first fault on, `served_after`
-    the ones among them for whom everything worked."""
+    """The results of one site's customers.
+
+    Latencies are from the baseline, and None with too few samples. `after_fault` counts
+    the sessions from the first fault on, and `served_after` those that fully succeeded.
+    """
 
     name: str
     orders: int
@@ -377,7 +380,7 @@ def places_of(
     scenario: Scenario,
     first_fault_s: float | None,
 ) -> list[PlaceResult]:
-    """One result for each site of the scenario."""
+    """Return one result for each site of the scenario."""
     count, look, order = len(scenario.sites), "browse", "place_order"
     waits = {
         (site, operation): LatencyHistogram()
@@ -413,9 +416,9 @@ JOURNEY = "a buyer's whole session"
 
 @dataclass(frozen=True, slots=True)
 class OperationResult:
-    """One operation in the baseline. Latency counts from the intended start. Who ran
-    out of patience counts with the full waiting time; what was refused or failed has
-    none."""
+    """The results of one operation in the baseline. Latency counts from the intended
+    start; timeouts count in full, and failed operations are excluded.
+    """
 
     operation: str
     count: int
@@ -467,7 +470,7 @@ class TrialResult:
 
     @property
     def interrupted_s(self) -> float | None:
-        """When the load was interrupted; None for a whole trial."""
+        """The time at which the load was interrupted, or None for a complete trial."""
         return self.facts.get("interrupted_s")
 
     @property
@@ -529,7 +532,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
 def in_phase(
     records: Sequence[Record], scenario: Scenario, phase: str
 ) -> Sequence[Record]:
-    """Operations whose intended start lies in the phase, and whose end was seen."""
+    """Return the uninterrupted operations whose intended start lies in a phase."""
     phases = scenario.phases
     return chosen(
         records,
@@ -545,7 +548,7 @@ def _is(operation: str, record: Record) -> bool:
 
 
 def _first_fault_s(raw: RawTrial) -> float | None:
-    """When the first part was broken; None if none was."""
+    """Return the time of the first fault, or None if there was none."""
     asked = [event["at_ns"] for event in raw.events if event["event"] == "asked"]
     return min(asked) / NS_PER_S if asked else None
 
@@ -569,7 +572,7 @@ def _operation(name: str, records: Sequence[Record]) -> OperationResult:
 
 @dataclass(slots=True)
 class _Visit:
-    """One visit so far: its waits added up, and how its last step ended."""
+    """The running totals of one session, and the outcome of its last step."""
 
     waited_ns: int = 0
     served_ns: int = 0
@@ -580,7 +583,7 @@ class _Visit:
     is_retried: bool = False
 
     def add(self, record: Record) -> None:
-        """One more operation, in any order."""
+        """Add one of the session's operations, in any order."""
         self.waited_ns += record.latency_ns
         self.served_ns += record.service_ns
         if record.step > self.last_step:
@@ -591,8 +594,9 @@ class _Visit:
 
 
 def _journey(records: Sequence[Record], baseline: Sequence[Record]) -> OperationResult:
-    """The whole visits of buyers who arrived in the baseline: all waiting times of a
-    visit added up, without think times."""
+    """Return the total latency, without think times, of the buying sessions that
+    arrived in the baseline.
+    """
     visits = {record.session: _Visit() for record in baseline if record.step == 0}
     for record in records:
         if (visit := visits.get(record.session)) is not None:
@@ -634,7 +638,7 @@ def _is_final_between(record: Record, start_ns: int, end_ns: int) -> bool:
 
 
 def _per_second(records: Sequence[Record], scenario: Scenario) -> list[tuple[int, int]]:
-    """(second, orders that became final in it) through the load."""
+    """Return (second, completed orders) for every second of the load."""
     counts = [0] * (int(scenario.phases.load_s) + 1)
     for record in records:
         if record.operation == "place_order" and record.outcome == "ok":
@@ -645,7 +649,7 @@ def _per_second(records: Sequence[Record], scenario: Scenario) -> list[tuple[int
 
 
 def _busiest_second(records: Sequence[Record]) -> float:
-    """The highest number of requests started in any second."""
+    """Return the highest number of requests that started in any one second."""
     seconds = Counter(
         attempt.sent_ns // NS_PER_S for record in records for attempt in record.attempts
     )
@@ -657,7 +661,9 @@ def _share_ok(records: Sequence[Record]) -> float:
 
 
 def _no_audit(raw: RawTrial) -> list[Check]:
-    """The orders could not be read back, which is a failed check, not a missing one."""
+    """Return the check for a missing audit, which fails unless the trial was
+    interrupted.
+    """
     reason = str(raw.facts.get("audit_error") or "no audit was kept")
-    is_torn = "interrupted_s" in raw.facts  # nobody asked yet
+    is_torn = "interrupted_s" in raw.facts  # the audit was not attempted
     return [Check("orders read back", None if is_torn else False, reason)]

@@ -109,7 +109,7 @@ def _named(result: RunResult, choice: Choice) -> str:
 
 
 def _ratios(result: RunResult, advice: Advice) -> str:
-    """The significant ratios between the two recommended targets."""
+    """Describe the significant ratios between the two recommended targets."""
     if advice.case is not Case.BY_TRUST or not result.shared_loads:
         return ""
     load = result.shared_loads[0]
@@ -128,7 +128,7 @@ def _ratios(result: RunResult, advice: Advice) -> str:
 
 
 def verdict(result: RunResult) -> str:
-    """Return how many acknowledged orders were lost."""
+    """Return a sentence that states how many acknowledged orders were lost."""
     trials = [trial for target in result.measured for trial in target.trials]
     read = [trial.orders for trial in trials if trial.orders is not None]
     lost = sum(len(orders.lost) for orders in read)
@@ -178,7 +178,7 @@ def _missed(result: RunResult, target: TargetResult) -> str:
 
 
 def plain_name(target: TargetResult) -> str:
-    """Return what the target is in words, or its name if there are none."""
+    """Return a plain-language description of a target, or else its name."""
     if target.descriptor is not None:
         return plain_name_of(target.descriptor.as_json(), target.name)
     # A target that never ran, or was published without a descriptor, has only its name.

@@ -118,7 +118,7 @@ def knee_chart(result: RunResult) -> Chart | None:
 
 
 def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float | None]:
-    """Throughput, p50 and the SLO's percentile at one rate."""
+    """Return the median throughput, p50 and tail latency of the probes at one rate."""
     p50 = [probe.order_p50_ms for probe in probes if probe.order_p50_ms]
     tail = [probe.order_quantile_ms for probe in probes if probe.order_quantile_ms]
     return (
@@ -184,8 +184,9 @@ def _shade(plot: Plot, outage: Outage, at_s: float) -> None:
 
 
 def percentile_chart(result: RunResult, operation: str, load: str, title: str) -> Chart:
-    """Latency by percentile on a logarithmic "nines" axis, up to the highest percentile
-    that each sample size supports."""
+    """Return a chart of latency by percentile on a logarithmic "nines" axis, up to the
+    highest percentile that each sample size supports.
+    """
     curves = {
         target.name: pooled(target.at(load), operation).curve
         for target in result.measured
@@ -218,7 +219,7 @@ def _nines(quantile: float) -> float:
 
 
 def cost_chart(result: RunResult) -> Chart:
-    """CPU milliseconds per order, by component."""
+    """Return a chart of the CPU milliseconds per order, by component."""
     first = result.load_names[0]
     costs = {t.name: (t.at(first) or [t.shown])[0].cost for t in result.measured}
     known = {name: cost for name, cost in costs.items() if cost is not None}
@@ -260,7 +261,7 @@ def cost_chart(result: RunResult) -> Chart:
 def timeline_chart(
     result: RunResult, target: TargetResult, trial: TrialResult
 ) -> Chart:
-    """Order latency and completed orders over the whole load, with faults marked."""
+    """Return a chart of order latency and throughput over time, with faults marked."""
     colour = colours_of(result)[target.name]
     ends = Axis("", 0, trial.load_s, ())
     counts = [count for _, count in trial.goodput_per_second]

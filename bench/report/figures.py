@@ -28,7 +28,7 @@ OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")
 
 
 def figures_of(result: RunResult) -> dict[str, Any]:
-    """All figures, by target and trial."""
+    """Return all results of a run as JSON data, by target and trial."""
     return {
         "run": result.manifest["run"],
         "scenario": result.scenario.name,
@@ -45,7 +45,7 @@ def figures_of(result: RunResult) -> dict[str, Any]:
 
 
 def medians_of(result: RunResult) -> dict[str, Any]:
-    """The figures for programs, without those of single trials."""
+    """Return the data of `figures_of` without the results of individual trials."""
     figures = figures_of(result)
     for target in figures["targets"]:
         target["trials"] = [
@@ -55,7 +55,7 @@ def medians_of(result: RunResult) -> dict[str, Any]:
 
 
 def _answer(result: RunResult) -> dict[str, str] | None:
-    """The advice, as the report words it; None if nothing was measured."""
+    """Return the report's recommendation, or None if nothing was measured."""
     if not result.measured:
         return None
     headline, reason = answer(result)
@@ -116,7 +116,7 @@ def _outage(outage: Outage) -> dict[str, Any]:
 
 
 def _some(value: object, names: str) -> dict[str, Any]:
-    """These attributes by their names."""
+    """Return an object's attributes for the space-separated `names`."""
     return {name: getattr(value, name) for name in names.split()}
 
 

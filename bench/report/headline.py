@@ -140,7 +140,7 @@ def _throughput(result: RunResult) -> list[Row]:
 
 
 def _sweep_latency(result: RunResult) -> list[Row]:
-    """Latency at the sweep's first rate, if the trials have too few orders for p99."""
+    """Return latency rows for the sweep's first rate, if the trials lack a p99."""
     knee, first = result.scenario.knee, result.load_names[0]
     p99 = BY_NAME["order_latency_ms_p99"]
     has_p99 = any(values_of(target.at(first), p99) for target in result.measured)
@@ -222,7 +222,9 @@ def _steady_state(result: RunResult) -> list[Row]:
 
 
 KEPT_UP_SHARE = 0.95
-"""Share of offered orders to complete in the baseline; some are always in progress."""
+"""Minimum fraction of the offered orders that must complete within the baseline. It is
+below 1 because some orders are always in progress.
+"""
 
 
 def kept_up(trial: TrialResult) -> bool:

@@ -1,4 +1,4 @@
-"""The limits of a run: the few that belong on the first screen, and all the others."""
+"""The caveats of a run: the main ones for the first screen, and all the others."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -141,7 +141,7 @@ def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def executors(target: TargetResult) -> list[str]:
-    """Return what executes the blocks of a chain, as reported by its nodes."""
+    """Return the names of a chain's block executors, as its nodes report them."""
     if target.descriptor is None or target.descriptor.world != "chain":
         return []
     found: dict[str, None] = {}
@@ -163,7 +163,7 @@ def _left_out(result: RunResult) -> Iterator[str]:
 
 
 def remarks(result: RunResult) -> list[str]:
-    """Return what else used the machine, and what reads and verification cost."""
+    """Describe competing machine load and the CPU cost of reads and verification."""
     lines, reads = [], []
     for target in result.measured:
         if busy := [trial.busy for trial in target.trials if _was_busy(trial)]:
@@ -204,7 +204,7 @@ def _signs(busy: Busy) -> str:
 
 
 def _of_targets(result: RunResult) -> list[str]:
-    """Limits of single targets; targets with the same limit are named together."""
+    """Return the caveats of individual targets, grouping those that share one."""
     names: dict[str, dict[str, None]] = {}
     for target in result.measured:
         shown = target.shown
@@ -280,7 +280,7 @@ def _chance(result: RunResult) -> Iterator[str]:
 
 
 def scheduling_sentence(result: RunResult) -> str:
-    """Return the generator's scheduling policy, and the clock offsets of several."""
+    """Describe the generators' scheduling policy and, for a pool, its clock offsets."""
     trials = [trial for target in result.measured for trial in target.trials]
     names = {str(t.facts.get("generator_scheduling", "unknown")) for t in trials}
     text = f"Scheduling policy of the load generator: {listed(sorted(names))}."

@@ -136,7 +136,7 @@ def write_page(result: RunResult, path: Path) -> Path:
 
 
 def _advice_attributes(result: RunResult) -> str:
-    """The advice as `data-` attributes, which do not depend on its wording."""
+    """Return the recommendation as `data-` attributes, independent of its wording."""
     if result.is_abridged or is_smoke_run(result):
         return ""
     advice = advice_of(result)
@@ -149,7 +149,7 @@ def _advice_attributes(result: RunResult) -> str:
 
 
 def _pictures(result: RunResult) -> str:
-    """What was compared, drawn as the live page does."""
+    """Return a section with each target's topology, drawn as on the live page."""
     known = [target.descriptor for target in result.measured if target.descriptor]
     drawings = [drawing_of(one.as_json()) for one in known if one.components]
     if not drawings:
@@ -166,7 +166,7 @@ def _pictures(result: RunResult) -> str:
 
 
 def _badges(result: RunResult) -> str:
-    """Whether the measurement is valid and all checks passed."""
+    """Return the badges that show the run's validity and the result of its checks."""
     badges = {}
     if not result.is_valid:
         badges["invalid"] = ("measurement INVALID or incomplete", "bad")

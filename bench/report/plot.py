@@ -1,7 +1,7 @@
-"""Draws plots as SVG, for a web page or as a file of their own.
+"""Draws plots as SVG, either inline in a web page or as standalone files.
 
 Plots fit any width and follow the reader's light or dark theme without a script. Shapes
-lie in an inner picture that is stretched; text lies in the outer one, which is not.
+are in an inner SVG that is stretched, and text is in the outer one, which is not.
 """
 
 import math
@@ -23,7 +23,7 @@ Point = tuple[float, float]
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """One axis: its ends, and where it has which words."""
+    """One axis, with its range and its labelled ticks."""
 
     title: str
     low: float
@@ -32,7 +32,7 @@ class Axis:
     is_log: bool = False
 
     def at(self, value: float) -> float:
-        """The place of a value, in percent."""
+        """Return a value's position along the axis, in percent."""
         if self.is_log:
             whole = math.log(self.high / self.low)
             return 100 * math.log(max(value, self.low) / self.low) / whole
@@ -40,7 +40,9 @@ class Axis:
 
 
 def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis:
-    """An axis with ticks at round numbers; `low` None begins with the lowest value."""
+    """Return a linear axis with round ticks. If `low` is None, it starts at the
+    minimum.
+    """
     found = [*values] or [0.0, 1.0]
     low = min(found) if low is None else low
     high = max(found)
@@ -54,7 +56,7 @@ def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis
 
 
 def logarithmic(title: str, values: Iterable[float]) -> Axis:
-    """An axis with tick labels written in full."""
+    """Return a logarithmic axis whose tick labels are written out in full."""
     found = [value for value in values if value > 0] or [1.0, 10.0]
     low, high = min(found) / 1.3, max(found) * 1.3
     digits = (1, 2, 5) if high / low < 500 else (1,)
@@ -65,7 +67,7 @@ def logarithmic(title: str, values: Iterable[float]) -> Axis:
 
 
 class Plot:
-    """One pair of axes, and what is drawn between them."""
+    """A pair of axes and the shapes drawn on them."""
 
     def __init__(self, x: Axis, y: Axis, height_px: int = 330) -> None:
         self._x, self._y = x, y
@@ -96,7 +98,7 @@ class Plot:
     def dots(
         self, points: Sequence[Point], colour: str, size: float, opacity: float = 1
     ) -> None:
-        """A dot for each point, however many there are."""
+        """Draw a dot at each point, all in one SVG path."""
         path = "".join(f"M{self._place(point)}h0" for point in points)
         look = f'stroke="{colour}" stroke-width="{size}" stroke-linecap="round"'
         if path:
@@ -110,7 +112,7 @@ class Plot:
         opacity: float = 1,
         words: str = "",
     ) -> None:
-        """A bar or a band between two corners, with words for the pointer."""
+        """Draw a rectangle between two corners, with `words` as its tooltip."""
         x0, x1 = sorted(self._x.at(point[0]) for point in (left, right))
         y0, y1 = sorted(100 - self._y.at(point[1]) for point in (left, right))
         size = f'width="{x1 - x0:.2f}" height="{y1 - y0:.2f}"'
@@ -120,7 +122,7 @@ class Plot:
         )
 
     def upright(self, at: float, low: float, high: float, colour: str) -> None:
-        """An upright line."""
+        """Draw a vertical line."""
         ends = [self._place((at, low)), self._place((at, high))]
         self._path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
 
@@ -139,7 +141,7 @@ class Plot:
         )
 
     def word(self, at: Point, text: str, anchor: str = "start", dy: float = 0) -> None:
-        """Words beside a point."""
+        """Draw a text label at a point."""
         x, y = self._x.at(at[0]), 100 - self._y.at(at[1])
         self._words.append(_text(text, x, y, anchor, dy=dy))
 
@@ -151,7 +153,7 @@ class Plot:
         )
 
     def content(self, has_x: bool) -> str:
-        """Return the SVG elements, which fill the element around them."""
+        """Return the plot's SVG elements, which scale to fill their parent."""
         grid, labels = "", list(self._words)
         for value, text in self._y.ticks:
             y = 100 - self._y.at(value)
@@ -187,7 +189,7 @@ def stacked_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
 
 
 def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
-    """Return the same as an SVG file."""
+    """Return plots that share the x axis of the last one, as a standalone SVG file."""
     parts = [
         f'<text x="12" y="22" font-size="14" font-weight="600">{escape(title)}</text>'
     ]
@@ -216,7 +218,7 @@ def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -
 
 
 def legend(colours: Mapping[str, str]) -> str:
-    """Which colour is what."""
+    """Return the HTML legend for a mapping of names to colours."""
     parts = (
         f'<span><i style="background:{colour}"></i>{escape(name)}</span>'
         for name, colour in colours.items()

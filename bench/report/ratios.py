@@ -18,7 +18,7 @@ FINDINGS = {finding: finding.value for finding in Finding} | {
     Finding.UNDISTINGUISHED: "not significant",
     Finding.TOO_FEW_TRIALS: "too few trials",
 }
-"""Findings as reports word them. Their values are part of `figures.json`."""
+"""The report's wording of each finding. `figures.json` keeps the enum's values."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,7 +67,7 @@ QUESTION = (
     "an order, and it gives that only if its validators have independent operators."
 )
 OWN = "load generator: "
-CORES = "cores"  # in a descriptor's `software`, where a topology states it
+CORES = "cores"  # the key in a descriptor's `software` for its core limit
 FEWER = {"single": "1", "database": "1 each for web and database"}
 """The cores of small topologies in runs whose descriptors do not state them."""
 
@@ -95,7 +95,7 @@ def sections_of(result: RunResult) -> list[Section]:
 
 
 def _setting(result: RunResult) -> Table:
-    """Cores available and used: medians of the valid trials at the first load."""
+    """Return a table of the cores available and used, as medians at the first load."""
     rows: list[Row] = []
     for target in result.measured:
         trials = target.at(result.load_names[0]) or [target.shown]
@@ -132,7 +132,7 @@ def _middle(values: Iterable[float | None]) -> str:
 
 
 def unserved_of(target: TargetResult) -> list[Failure]:
-    """The failures of all trials; those of invalid trials are listed separately."""
+    """Merge the failures of a target's trials, keeping those of invalid ones apart."""
     return added_up(
         failure
         if all(gate.holds for gate in trial.gates)
@@ -143,7 +143,7 @@ def unserved_of(target: TargetResult) -> list[Failure]:
 
 
 def _unserved(result: RunResult) -> Section:
-    """Failures by reason, the most frequent first."""
+    """Return the section that lists failed operations by reason."""
     rows: list[Row] = [
         [
             *(target.name, failure.operation.replace("_", " "), _why(failure)),
@@ -220,7 +220,7 @@ def _faults(result: RunResult) -> Section:
 
 
 def _fault_table(result: RunResult) -> Table:
-    """Which component each fault hit, and what became of requests and sessions."""
+    """Return a table of each fault's effect on requests and sessions."""
     rows: list[Row] = [
         _fault_row(f"{target.name}, trial {trial.number}", fault)
         for target in result.measured
@@ -263,7 +263,7 @@ def _recovered(value: float | None) -> Cell:
 
 
 def _block_table(result: RunResult) -> Table:
-    """The blocks of each chain."""
+    """Return a table of each chain's block statistics."""
     known = [(target.name, target.shown.blocks) for target in result.measured]
     header = (
         *("chain", "blocks", "median interval", "longest gap", "began"),
@@ -320,7 +320,7 @@ def _sweep(result: RunResult) -> Section:
 
 
 def _medians(result: RunResult) -> Section:
-    """Every metric at every load, and the ratios between targets."""
+    """Return the section with every metric at every load, and the targets' ratios."""
     rows: list[Row] = []
     for load in loads_of(result.scenario):
         trials = [target.at(load.name) for target in result.measured]
@@ -437,8 +437,9 @@ def _orders(result: RunResult) -> Section:
 
 
 def _check_table(result: RunResult) -> Table:
-    """Every check with its figures: of the trial that failed it, else of the last
-    trial."""
+    """Return a table of all checks, with details from the last trial that failed each,
+    or else from the last trial.
+    """
     rows: list[Row] = []
     for target in result.measured:
         for name in [check.name for check in target.shown.checks]:
@@ -486,7 +487,7 @@ def _method(result: RunResult) -> Section:
 
 
 def _trial_table(result: RunResult) -> Table:
-    """Every trial that was run, and why rejected ones were."""
+    """Return a table of all trials, with the reasons for rejecting invalid ones."""
     rows: list[Row] = []
     for target in result.measured:
         for trial in target.trials:
@@ -543,7 +544,7 @@ def _machine_table(result: RunResult) -> Table:
 
 
 def _provisioning(result: RunResult) -> Table:
-    """What was made before the load, and how long it took."""
+    """Return a table of each target's startup time and provisioning statistics."""
     rows: list[Row] = [
         [target.name, name, number(value)]
         for target in result.measured
@@ -584,7 +585,7 @@ for (const place of document.querySelectorAll("[data-map]"))
 
 
 def places_section(result: RunResult) -> Section:
-    """Nothing for a run in one place."""
+    """Return the section on latency by region, which is empty without sites."""
     if not result.scenario.sites:
         return Section(PLACES, [])
     table = places_table(result)
@@ -597,7 +598,7 @@ def places_section(result: RunResult) -> Section:
 
 
 def standing_lines(result: RunResult) -> list[str]:
-    """What stands where in each target, and why."""
+    """Return one line per target that explains its placement over the sites."""
     return [f"{target.name}: {plan.why}" for target, _, plan in _placed(result)]
 
 
@@ -614,7 +615,7 @@ def _placed(
 
 
 def places_table(result: RunResult) -> Table:
-    """People's places against architectures."""
+    """Return a table of each target's latencies in each region."""
     header = ["region"]
     for target in result.measured:
         header += [f"{target.name}: read", "order"]
@@ -633,7 +634,7 @@ def places_table(result: RunResult) -> Table:
 
 
 def place_lines(result: RunResult) -> list[str]:
-    """The table for a terminal: a line for each place."""
+    """Return one terminal line per region with each target's median order latency."""
     lines = []
     for at, site in enumerate(result.scenario.sites):
         waits = (
@@ -647,7 +648,7 @@ def place_lines(result: RunResult) -> list[str]:
 def _wait_ms(
     result: RunResult, target: TargetResult, site: int, wait: str = "order_ms"
 ) -> float | None:
-    """The median over the valid trials at the first load."""
+    """Return a site's median latency over the valid trials at the first load."""
     trials = target.at(result.load_names[0]) or [target.shown]
     waits = [getattr(trial.places[site], wait) for trial in trials if trial.places]
     known = [ms for ms in waits if ms is not None]
@@ -666,7 +667,7 @@ def _served(target: TargetResult, site: int) -> Cell:
 
 
 def _map(result: RunResult, table: Table) -> Chart:
-    """Each shop on a map, as the live page draws it."""
+    """Return a map of each target's sites, drawn as on the live page."""
     from chandlery.common.pages import one_script
 
     script = one_script(files("chandlery.bench.live") / "static", "map.js")

@@ -1,9 +1,10 @@
-"""Whom a target's users must trust, and which failures it tolerates by design.
+"""Describes whom a target's users must trust, and which failures it tolerates.
 
-A quorum is two thirds of the n validators, rounded up. Two quorums share at least
-2 * quorum - n validators, so that many can finalize conflicting blocks together.
-Nothing becomes final without a quorum, so n - quorum + 1 can halt the chain or censor
-an order. QBFT tolerates fewer than a third, which is none of three or fewer.
+A quorum is two thirds of the n validators, rounded up. Two quorums share at least 2 *
+quorum - n validators, which is how many must collude to finalize conflicting blocks.
+Nothing becomes final without a quorum, so n - quorum + 1 validators can halt the chain
+or censor an order. QBFT tolerates fewer than n / 3 Byzantine validators, so three or
+fewer validators tolerate none.
 """
 
 from collections import Counter
@@ -44,7 +45,7 @@ def trust_of(descriptor: Descriptor) -> Trust:
 
 
 def quorum(validators: int) -> int:
-    """Return the number of validators that decide: two thirds, rounded up."""
+    """Return the quorum size: two thirds of the validators, rounded up."""
     return -(-2 * validators // 3)
 
 
@@ -54,7 +55,7 @@ def colluders_needed(validators: int) -> tuple[int, int]:
 
 
 def weakness(descriptor: Descriptor, is_verified: bool) -> str:
-    """Return who can do what harm on a target."""
+    """Describe the harm that a target's operators can do."""
     count = validators_of(descriptor)
     if descriptor.world == "central" or count == 1:
         return "the operator can rewrite or drop any order"

@@ -1,8 +1,8 @@
 """Reads `descriptor.json`: a target's endpoints, control socket, components and links.
 
-The supervisors of both worlds write it; the bench defines its schema and uses no other
-source of information about a target. Unknown fields are rejected, so that a newer
-format is not misread.
+The supervisors of both backends write this file. The benchmark defines its schema and
+has no other source of information about a target. Unknown fields are rejected, so that
+a newer format is not misread.
 """
 
 import re
@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from chandlery.bench.sites import Site
 
 SCHEMA = 1
-DETECTION = "failure detection"  # in `software`: the time to detect a silent failure
-CHECKED_EVERY_S = 0.5  # how often clients ask each node whether it is there
+# The key in `software` for the time needed to detect a silent failure.
+DETECTION = "failure detection"
+CHECKED_EVERY_S = 0.5  # the interval of the clients' health checks
 WORLDS = ("chain", "central")
 PROTOCOLS = ("jsonrpc", "http")
 SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 with its terminating zero
@@ -39,7 +40,7 @@ PLAIN = {
     "redundant": "a replicated database with two load balancers",
     "multi-region": "a replicated database in two regions",
 }
-"""Rungs in words, for people who do not know the bench."""
+"""Plain-language descriptions of the topologies, for lay readers."""
 
 
 MAKES = {
@@ -48,12 +49,11 @@ MAKES = {
     r"validators-.*-proven\b": " whose customers verify it",
     r".*-detect-(\d+)s\b": r" with a detection timer of \1 s",
 }
-"""What the name of a target says of it beyond the usual, as patterns."""
+"""The phrase that each option in a target's name adds to its description."""
 
 
 def plain_name_of(descriptor: Mapping[str, Any], name: str) -> str:
-    """What a target is, by its descriptor as JSON and its name; the name alone if there
-    are no words for it."""
+    """Return a plain-language description of a target, or its name if there is none."""
     kind = _kind_of(descriptor, name)
     if kind == name:
         return name
@@ -154,8 +154,7 @@ class Descriptor:
     """The versions of the target's programs by name, which reports show. Optional."""
 
     def as_json(self) -> dict[str, Any]:
-        """The descriptor in its own schema, for the run's folder: without the secrets
-        of its URLs."""
+        """Return the descriptor as JSON for the run's folder, without URL secrets."""
         data = {"schema": SCHEMA, **asdict(self)}
         for endpoint in data["endpoints"]:
             endpoint["url"] = shown_url(endpoint["url"])
@@ -168,7 +167,7 @@ class Descriptor:
         return data
 
     def component_with(self, roles: tuple[str, ...]) -> Component | None:
-        """The first component with the earliest role in the list."""
+        """Return the first component that has the earliest matching role in `roles`."""
         for role in roles:
             for component in self.components:
                 if component.role == role:
@@ -221,8 +220,9 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
 
 
 def node_url(url: str) -> str:
-    """A node's URL as it stands, since a proxy may serve /eth/ and not /eth; only the
-    slash of an empty path says nothing."""
+    """Drop the slash of an empty URL path, but keep any other trailing slash, because a
+    proxy may serve /eth/ and not /eth.
+    """
     return url.removesuffix("/") if urlsplit(url).path == "/" else url
 
 
@@ -233,7 +233,7 @@ def _endpoint(fields: Fields) -> Endpoint:
             f"{fields.where}.url: http:// or https:// is needed, not {shown(url)}"
         )
     protocol = fields.choice("protocol", PROTOCOLS)
-    # Paths are added to that of a web API.
+    # Request paths are appended to a web API's URL, so it must not end in a slash.
     url = node_url(url) if protocol == "jsonrpc" else url.rstrip("/")
     endpoint = Endpoint(url, protocol, fields.text("component"))
     fields.finish()
@@ -280,12 +280,13 @@ def _validate_names(descriptor: Descriptor, where: str) -> None:
         raise BenchError(f"{where}: component '{unknown[0]}' is not in components")
 
 
-# The components of each rung, by role. The bench imports neither world, so they are
-# repeated here; a test compares them with the rungs themselves.
-PRIMARY = "primary"  # a role that moves: whichever database it is at the moment
+# The components and roles of each topology. The benchmark imports neither backend, so
+# they are repeated here, and a test compares them with the real topologies.
+PRIMARY = "primary"  # whichever database is currently the primary
 STANDBY = "standby"  # any database of a cluster that is not the primary
-PLACE = "place"  # the role of what a fault hits, if that is a whole site
-ComponentRoles = Mapping[str, str]  # role by component; "primary" is its own
+PLACE = "place"  # the role of a fault's target when that is a whole site
+# Maps component names to roles. "primary" is listed as a component of its own.
+ComponentRoles = Mapping[str, str]
 
 _CLUSTER = {**dict.fromkeys(("db1", "db2", "db3"), "database"), PRIMARY: PRIMARY}
 _APPS = {"app1": "web", "app2": "web", "balancer": "balancer"}
@@ -310,7 +311,7 @@ ROLES = frozenset(
 COMPONENT_ROLES = ROLES - {PRIMARY}
 
 
-# How a target is drawn, by `bench/live/static/picture.js`
+# The data from which `bench/live/static/picture.js` draws a target
 BIGGER = "vertical"
 PEOPLE = "people"
 NAMES = {"app": "Server", "db": "Database", "dns": "Name server", PEOPLE: "Shoppers"}
@@ -318,8 +319,7 @@ REGIONS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 
 
 def drawing_of(descriptor: Mapping[str, Any]) -> dict[str, Any]:
-    """A target, by its descriptor as JSON, while everything works. Links lead from
-    those who ask to those who answer."""
+    """Return the diagram of a healthy target. Links point from client to server."""
     named = defaultdict[str, list[str]](list)
     for part in descriptor["components"]:
         named[part["role"]].append(part["name"])
@@ -345,8 +345,9 @@ def drawing_of(descriptor: Mapping[str, Any]) -> dict[str, Any]:
 def drawn_places(
     descriptor: Mapping[str, Any], sites: "Sequence[Site]", site_of: Mapping[str, int]
 ) -> list[dict[str, Any]]:
-    """Where it stands, for `bench/live/static/map.js`: the position of each place, if
-    that is known, and its components."""
+    """Return each site's coordinates, if known, and its components, for
+    `bench/live/static/map.js`.
+    """
     from chandlery.bench.sites import cities
 
     def position(name: str) -> list[float] | None:
@@ -365,14 +366,14 @@ def drawn_places(
 
 
 def drawn_part(name: str, role: str, rung: str = "") -> dict[str, Any]:
-    """A part that works; a big one on the rung of bigger computers."""
+    """Return a healthy component's diagram entry, enlarged in `vertical`."""
     kind = role if role in (PEOPLE, *ROLES - {"web"}) else "server"
     part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
     return {**part, "big": True} if rung == BIGGER and role != PEOPLE else part
 
 
 def label_of(name: str) -> str:
-    """A part's name in words: db1 is Database 1."""
+    """Return a component's display label, such as "Database 1" for db1."""
     if name.startswith("edge-"):
         region = name.removeprefix("edge-")
         return f"Edge {REGIONS.get(region, region)}"

@@ -1,25 +1,24 @@
-"""The folder of one run, and what is written there.
+"""The folder of one run and the files in it.
 
-    runs/ID/manifest.json            machine, versions, seed, what was asked for
-    runs/ID/secrets.json             only if a target's URL holds a secret: the URL
+    runs/ID/manifest.json            machine, versions, seed and requested options
+    runs/ID/secrets.json             target URLs that contain secrets, if any
     runs/ID/scenario.toml            the scenario, as it was read
-    runs/ID/targets/NAME/target.json ran or missing and why; descriptor; provisioning
-    runs/ID/targets/NAME/knee-N/     raw samples of the knee's probes
+    runs/ID/targets/NAME/target.json status, descriptor and provisioning figures
+    runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's probes
     runs/ID/targets/NAME/trial-N/    raw samples: history, lag, components, events, ...
-    runs/ID/report.html              computed from the above, and from nothing else
+    runs/ID/report.html              computed only from the files above
     runs/latest -> ID
 
-Each run gets a new folder. JSON files are written atomically. Samples are lines of JSON
-that any tool can read. They are passed to the operating system as the buffer fills, so
-that a killed bench leaves complete ones except for the last; readers skip a partial
-last line and reject a broken one in the middle.
+Each run gets a new folder. JSON files are written atomically. Samples are JSON lines
+that are written as the buffer fills, so a killed benchmark can truncate only the last
+line. Readers skip a partial last line and reject a broken one in the middle.
 
     raw = read_trial(folder)  # raw.records: a Sequence[Record]
     orders = chosen(raw.records, lambda record: record.operation == "place_order")
 
-A day at 100 visits a second has 22 million operations, of a kilobyte each as objects.
-From KEPT_MAX on they lie in columns, 112 bytes each. A choice of them holds their
-places alone.
+A day at 100 sessions/s has 22 million operations, which take a kilobyte each as
+objects. Histories longer than KEPT_MAX are therefore stored in columns, at 112 bytes
+per record, and a selection from them holds only row indexes.
 """
 
 import gzip
@@ -51,28 +50,29 @@ from chandlery.common import documents
 from chandlery.common.showing import shown_error
 
 MANIFEST = "manifest.json"
-# Of one trial:
+# The files of one trial:
 HISTORY = "history.jsonl"
 LAG = "lag.jsonl"
 COMPONENTS = "components.jsonl"
 EVENTS = "events.jsonl"
 OBSERVATIONS = "observations.jsonl"
-NOW = "now.json"  # while it is under load: who waits
-BY_HAND = "by-hand.jsonl"  # what somebody broke from the live page
-PLACES = "places.json"  # what stands where, if not all together
+NOW = "now.json"  # the unanswered operations, while the load runs
+BY_HAND = "by-hand.jsonl"  # faults that were injected from the live page
+PLACES = "places.json"  # the components at each site, if there are sites
 RELAY, PACKETS = (
     "relay",
     "packets",
-)  # what holds traffic back on a link: `links` of a trial
+)  # the link emulation methods, stored in a trial's `links`
 AUDIT = "audit.json"
-STARTED = "started.json"  # what is known before the load: a torn trial has no more
+# The facts known before the load, which are all that an interrupted trial has.
+STARTED = "started.json"
 WHOLE = "trial.json"  # written last, so its presence marks a complete trial
-ELSEWHERE = "workers of a scheduler"  # in the manifest: where generators were
+ELSEWHERE = "workers of a scheduler"  # the manifest's value for remote generators
 IDLE_CORES = "idle_cores"
-SHELF_CPU_MS = "shelf_cpu_ms"  # in it: the CPU for one look at the whole shelf
+SHELF_CPU_MS = "shelf_cpu_ms"  # the manifest key for a catalogue read's CPU time
 TRIAL = "trial"
 PROBE = "knee"
-FILE_BYTES_MAX = 1024**3  # of one file: an audit holds every order of a trial
+FILE_BYTES_MAX = 1024**3  # per file; an audit holds every order of a trial
 
 
 class RunFolder:
@@ -83,7 +83,7 @@ class RunFolder:
 
     @classmethod
     def create(cls, root: Path, name: str) -> "RunFolder":
-        """A new folder below `root`, and `latest` pointing to it."""
+        """Create a run folder in `root`, and point `latest` to it."""
         path = root / f"{_stamp()}-{name}-{secrets.token_hex(2)}"
         try:
             path.mkdir(parents=True)
@@ -98,7 +98,7 @@ class RunFolder:
 
     @classmethod
     def open(cls, path: Path) -> "RunFolder":
-        """Open an existing run; BenchError if the path is none."""
+        """Open an existing run, or raise BenchError if the path is not a run."""
         if not (path / MANIFEST).is_file():
             raise BenchError(
                 f"{path} is no run: it has no {MANIFEST}; name a folder below runs/"
@@ -106,24 +106,24 @@ class RunFolder:
         return cls(path)
 
     def target(self, name: str) -> Path:
-        """The folder of one target, made if it is new."""
+        """Return a target's folder, creating it if necessary."""
         return _made(self.path / "targets" / name)
 
     def trial(self, target: str, number: int) -> Path:
-        """The folder of one trial, made if it is new."""
+        """Return a trial's folder, creating it if necessary."""
         return self._numbered(target, TRIAL, number)
 
     def probe(self, target: str, number: int) -> Path:
-        """The folder of one probe of the knee, made if it is new."""
+        """Return the folder of a load sweep's probe, creating it if necessary."""
         return self._numbered(target, PROBE, number)
 
     def finished(self, target: str, kind: str) -> list[tuple[int, Path]]:
-        """Trials (or probes) with all their samples, without partial ones."""
+        """Return the numbers and folders of the complete trials or probes."""
         found = self.numbered(target, kind)
         return [(n, path) for n, path in found if (path / WHOLE).is_file()]
 
     def torn(self, target: str) -> list[tuple[int, Path]]:
-        """Trials that were interrupted under load: what they measured is there."""
+        """Return the trials that were interrupted under load and have partial data."""
         found = self.numbered(target, TRIAL)
         return [
             (n, path)
@@ -132,7 +132,7 @@ class RunFolder:
         ]
 
     def numbered(self, target: str, kind: str) -> list[tuple[int, Path]]:
-        """All folders of a kind, by number, without copies that users made of them."""
+        """Return all trial or probe folders by number, ignoring renamed copies."""
         folders = (self.path / "targets" / target).glob(f"{kind}-*")
         numbers = [(path.name.removeprefix(f"{kind}-"), path) for path in folders]
         return sorted((int(n), p) for n, p in numbers if n.isascii() and n.isdecimal())
@@ -150,13 +150,14 @@ def _made(folder: Path) -> Path:
 
 
 def _stamp() -> str:
-    """Now, by the clock on the wall of whoever looks for the folder."""
+    """Return the current local time, formatted for a folder name."""
     return time.strftime("%Y%m%d-%H%M%S")
 
 
 def folder_for(kind: str, run: Path | None, root: Path) -> Path:
-    """The folder for results that belong to a run: inside that run, or a separate one
-    below `root` (which `latest` does not point to)."""
+    """Return the folder for additional results: the given run, or else a new folder in
+    `root` to which `latest` does not point.
+    """
     if run is not None:
         return RunFolder.open(run).path
     path = root / f"{_stamp()}-{kind}-{secrets.token_hex(2)}"
@@ -204,7 +205,7 @@ def _point_latest(root: Path, name: str) -> None:
 
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
-INTERRUPTED = "interrupted"  # error of a request that ended with the run, not by it
+INTERRUPTED = "interrupted"  # the error of a request cancelled by stopping the run
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,15 +220,15 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One operation of one session, a line of `history.jsonl`. Times are nanoseconds on
-    the generator's monotonic clock since the start of the load. Latency is not stored
-    but computed from them, so that anybody can check a figure against the same lines.
+    """One operation of one session, stored as a line of `history.jsonl`.
 
-    intended_ns: when it should have started; sent_ns: when its first request was sent;
-    accepted_ns: when the target first confirmed receipt (None: never, or the target
-    makes no such distinction); final_ns: when its outcome was known, or when the
-    customer's patience ended. visit: the kind of session, which says what the customer
-    had come for ("" in records of earlier releases).
+    Times are nanoseconds since the start of the load, on the generator's monotonic
+    clock. Latency is computed from them, so anybody can check a figure.
+
+    `intended_ns` is the scheduled start, and `sent_ns` the time of the first request.
+    `accepted_ns` is when the target first confirmed receipt, or None if it did not.
+    `final_ns` is when the outcome was known or the customer gave up. `visit` is the
+    session type, which is "" in records of earlier releases.
     """
 
     session: int
@@ -248,23 +249,22 @@ class Record:
 
     @property
     def latency_ns(self) -> int:
-        """From the intended start until the outcome was known."""
+        """The time from the intended start until the outcome was known."""
         return self.final_ns - self.intended_ns
 
     @property
     def service_ns(self) -> int:
-        """From the first request until the outcome was known."""
+        """The time from the first request until the outcome was known."""
         return self.final_ns - self.sent_ns
 
     @property
     def lag_ns(self) -> int:
-        """How late the generator itself was."""
+        """The delay with which the generator sent the first request."""
         return self.sent_ns - self.intended_ns
 
     @property
     def is_cut_short(self) -> bool:
-        """True if the run was stopped meanwhile: nobody knows how it would have
-        ended."""
+        """Whether stopping the run interrupted this operation."""
         return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED
 
 
@@ -273,7 +273,9 @@ _values_of = attrgetter(*FIELDS)
 
 
 def encode_record(record: Record) -> bytes:
-    """One line of JSON. Amounts are strings: JSON readers lose digits beyond 2**53."""
+    """Encode a record as a JSON line. Amounts are strings, because JSON readers lose
+    digits beyond 2**53.
+    """
     data = dict(zip(FIELDS, _values_of(record), strict=True))
     data["attempts"] = [  # orjson is slow with dataclasses that have slots
         {
@@ -289,7 +291,7 @@ def encode_record(record: Record) -> bytes:
 
 
 def decode_record(line: bytes, where: str) -> Record:
-    """Read one line; BenchError names the place of an invalid one."""
+    """Decode a record, or raise a BenchError that names its location `where`."""
     try:
         data: dict[str, Any] = orjson.loads(line)
         amount = data.pop("amount")
@@ -331,14 +333,14 @@ class LineWriter:
             raise StorageError(self._path, error) from None
 
     def flush(self) -> None:
-        """Let whoever follows the file see what was written."""
+        """Flush the buffer, so that readers of the file see every line."""
         try:
             self._file.flush()
         except OSError as error:
             raise StorageError(self._path, error) from None
 
     def close(self) -> None:
-        """Flush and close; a large file is compressed then, if there is room."""
+        """Close the file, and compress it if it is large and disk space allows."""
         try:
             self._file.close()
         except OSError as error:
@@ -359,13 +361,13 @@ class LineWriter:
 
 
 def iterate_records(path: Path) -> Iterator[Record]:
-    """All complete records of a history file (or of its compressed form)."""
+    """Yield the complete records of a history file, which may be compressed."""
     for number, line in enumerate(_lines(path), 1):
         yield decode_record(line, f"{path.name}, line {number}")
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
-    """All complete objects of a file; none if the file does not exist."""
+    """Return the complete JSON lines of a file, or none if it does not exist."""
     return [orjson.loads(line) for line in _lines(path)]
 
 
@@ -408,7 +410,7 @@ class OrderFact:
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """The state of one component, queried on its own, as a digest and counts."""
+    """The digest, position and order count that one node or replica reports."""
 
     component: str
     orders: int
@@ -432,7 +434,7 @@ class Audit:
 
 
 def audit_json(audit: Audit) -> dict[str, Any]:
-    """The audit as it is stored: amounts as strings, one row per order."""
+    """Return the audit as JSON for storage, with amounts as strings."""
     data = asdict(audit)
     data["held"] = None if audit.held is None else str(audit.held)
     for order in data["orders"]:
@@ -446,10 +448,12 @@ KINDS = ("buy", "look")
 
 @dataclass(frozen=True, slots=True)
 class Act:
-    """One thing that a person at the shop's page wanted, a line of `page.jsonl`, in
-    seconds of the load. `ended_s` is None if it
-    did not come while they waited, `lost_page` says that the browser showed no page of
-    the shop meanwhile, `order` is the number that the page named."""
+    """One action in the browser, stored as a line of `page.jsonl`.
+
+    Times are seconds since the start of the load. `ended_s` is None if the action timed
+    out. `lost_page` is set if the browser lost the shop's page meanwhile, and `order`
+    is the order number that the page showed.
+    """
 
     kind: str
     began_s: float
@@ -462,14 +466,15 @@ get_type_hints = cache(typing.get_type_hints)
 
 
 def plain(value: object) -> Any:
-    """As JSON would hold it. What is no data, such as a histogram, becomes null."""
+    """Convert a value to JSON types. Objects such as histograms become null."""
     option = orjson.OPT_NON_STR_KEYS
     return orjson.loads(orjson.dumps(value, default=lambda _: None, option=option))
 
 
 def restored(kind: Any, data: Any) -> Any:
-    """A value of the annotated type, from its JSON. Fields that are missing take their
-    defaults; a class that is no dataclass is made anew from null."""
+    """Rebuild a value of type `kind` from JSON. Missing fields take their defaults, and
+    null becomes a new instance of a class that is not a dataclass.
+    """
     inner = get_args(kind)
     origin = get_origin(kind)
     if origin in (Union, UnionType):
@@ -496,8 +501,7 @@ def restored(kind: Any, data: Any) -> Any:
 
 
 def read_typed(path: Path, kind: Any, what: str) -> Any:
-    """A JSON file as a value of the type; BenchError if it is not `what` it should
-    be."""
+    """Read a JSON file as type `kind`, or raise BenchError with the text `what`."""
     data = read_json(path)
     try:
         return restored(kind, data)
@@ -505,8 +509,8 @@ def read_typed(path: Path, kind: Any, what: str) -> Any:
         raise BenchError(f"{path} {what}: {shown_error(error)}", Exit.STORAGE) from None
 
 
-# The manifest's facts: the machine is described by what affects the figures, without
-# host or user names.
+# The manifest describes the machine only by what affects the results, without host or
+# user names.
 PACKAGES = (
     "chandlery",
     "aiohttp",
@@ -522,7 +526,7 @@ FSYNC_PROBES = 40
 
 
 def machine_facts(folder: Path) -> dict[str, Any]:
-    """CPU, cores, memory, kernel, and the fsync latency measured in `folder`."""
+    """Return the CPU, memory and kernel, and the fsync latency in `folder`."""
     return {
         "cpu": cpu_model(),
         "cores": len(usable_cores()),
@@ -537,14 +541,14 @@ def machine_facts(folder: Path) -> dict[str, Any]:
 
 
 def usable_cores() -> set[int]:
-    """The cores that this process may run on, by number."""
+    """Return the numbers of the cores on which this process may run."""
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
 
 
 def package_versions() -> dict[str, str]:
-    """Versions of the installed packages that affect the figures."""
+    """Return the versions of the installed packages that affect the results."""
     found = {}
     for name in PACKAGES:
         try:
@@ -555,7 +559,7 @@ def package_versions() -> dict[str, str]:
 
 
 def fsync_probe(folder: Path) -> dict[str, float]:
-    """The duration of write + fsync of 4 KiB, in ms: median and maximum of a few."""
+    """Measure the median and maximum milliseconds to write and fsync 4 KiB."""
     times_ms = []
     with tempfile.NamedTemporaryFile(dir=folder) as probe:
         for _ in range(FSYNC_PROBES):
@@ -569,7 +573,7 @@ def fsync_probe(folder: Path) -> dict[str, float]:
 
 
 def cpu_model() -> str:
-    """The CPU's model name."""
+    """Return the CPU's model name."""
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith(("model name", "Model")):
@@ -580,15 +584,15 @@ def cpu_model() -> str:
 
 
 KEPT_MAX = 200_000
-NONE = -1  # in place of a moment, or of an order's number
-ODD = -2  # an order that is no plain number
+NONE = -1  # stands for None in a column of times or order numbers
+ODD = -2  # marks an order id that is not a plain integer
 REFERENCE_BYTES = 32
 NUMBERS = ("session", "customer", "intended_ns", "sent_ns", "accepted_ns", "final_ns")
 REPEATED = ("step", "operation", "visit", "outcome", "quantity", "amount")
 
 
 def read_history(path: Path) -> Sequence[Record]:
-    """All complete records of a history file (or of its compressed form)."""
+    """Read the complete records of a history file, into columns if it is long."""
     records, first = iterate_records(path), list[Record]()
     for record in records:
         first.append(record)
@@ -600,14 +604,14 @@ def read_history(path: Path) -> Sequence[Record]:
 def chosen(
     records: Sequence[Record], keep: Callable[[Record], bool]
 ) -> Sequence[Record]:
-    """Those that `keep` says; of many without a copy of them."""
+    """Return the records that satisfy `keep`, without copying a columnar history."""
     if isinstance(records, History):
         return records.where(keep)
     return [record for record in records if keep(record)]
 
 
 class _Codes:
-    """Values that occur again and again, each stored once."""
+    """A dictionary encoder that stores each distinct value once."""
 
     def __init__(self) -> None:
         self.values: list[Any] = []
@@ -622,7 +626,9 @@ class _Codes:
 
 
 class _Columns:
-    """One array a field; what fits into none of them is in a dictionary, by place."""
+    """Records stored as one array per field. Values that do not fit their array are
+    kept in dictionaries, by row.
+    """
 
     def __init__(self) -> None:
         self.numbers = {name: array("q") for name in NUMBERS}
@@ -633,13 +639,13 @@ class _Columns:
         self.odd_orders: dict[int, str] = {}
         self.odd_references: dict[int, str] = {}
         self.attempts: dict[int, tuple[Attempt, ...]] = {}
-        """The attempts of operations that were not answered at once, by row."""
+        """The attempts of operations that had retries or errors, by row."""
 
     def __len__(self) -> int:
         return len(self.orders)
 
     def append(self, record: Record) -> None:
-        """Take one more."""
+        """Append a record as a new row."""
         place = len(self)
         order, reference = _number(record.order), _packed(record.reference)
         if order == ODD:
@@ -658,14 +664,14 @@ class _Columns:
         self.references += reference or bytes(REFERENCE_BYTES)
 
     def order(self, place: int) -> str | None:
-        """As it was given."""
+        """Return the original order id of a row."""
         order = self.orders[place]
         if order == ODD:
             return self.odd_orders[place]
         return None if order == NONE else str(order)
 
     def reference(self, place: int) -> str:
-        """As it was given."""
+        """Return the original reference of a row."""
         if place in self.odd_references:
             return self.odd_references[place]
         start = place * REFERENCE_BYTES
@@ -701,7 +707,7 @@ def _begin(row: Any, columns: _Columns, place: int) -> None:
     object.__setattr__(row, "place", place)
 
 
-# A record that reads a field when it is asked for one: most never are.
+# A view of one row that decodes each field on access, since most are never read.
 _Row: Callable[[_Columns, int], Record] = type(
     "_Row",
     (Record,),
@@ -719,7 +725,7 @@ _Row: Callable[[_Columns, int], Record] = type(
 
 
 class History(Sequence[Record]):
-    """Records in columns, or some of them."""
+    """A sequence of records, or a selection of them, backed by columns."""
 
     def __init__(self, columns: _Columns, places: Sequence[int]) -> None:
         self._columns = columns
@@ -727,14 +733,14 @@ class History(Sequence[Record]):
 
     @classmethod
     def of(cls, records: Iterator[Record]) -> "History":
-        """All of these, one after the other."""
+        """Store the records in columns, in their given order."""
         columns = _Columns()
         for record in records:
             columns.append(record)
         return cls(columns, range(len(columns)))
 
     def where(self, keep: Callable[[Record], bool]) -> "History":
-        """Those that `keep` says."""
+        """Return a view of the records that satisfy `keep`."""
         columns = self._columns
         found = (place for place in self._places if keep(_Row(columns, place)))
         return History(columns, array("I", found))
@@ -766,7 +772,7 @@ def _number(order: str | None) -> int:
 
 
 def _packed(reference: str) -> bytes | None:
-    """A reference as bytes; None for one that would come back differently."""
+    """Return a hex reference as bytes, or None if it would not round-trip."""
     try:
         packed = bytes.fromhex(reference)
     except ValueError:
@@ -787,7 +793,7 @@ class RawTrial:
     audit: Audit | None
     facts: dict[str, Any]
     by_hand: int = 0
-    """How often somebody broke or mended a part from the live page."""
+    """Number of times that a fault was injected or undone from the live page."""
 
 
 def read_trial(folder: Path) -> RawTrial:
@@ -811,8 +817,9 @@ def read_trial(folder: Path) -> RawTrial:
 def _torn_facts(
     folder: Path, records: Sequence[Record], lag: list[dict[str, Any]]
 ) -> dict[str, Any]:
-    """The facts of a trial that was interrupted, as far as they were known then;
-    `interrupted_s` is the moment."""
+    """Reconstruct the facts of an interrupted trial. `interrupted_s` is the time of its
+    last record.
+    """
     end_s = max((record.final_ns / NS_PER_S for record in records), default=0.0)
     load = {
         "sessions": len({record.session for record in records}),
@@ -830,7 +837,7 @@ def _torn_facts(
 
 
 def read_audit(path: Path) -> Audit | None:
-    """The stored audit; None if there was none."""
+    """Return the stored audit, or None if there is none."""
     if not path.exists():
         return None
     audit: Audit = read_typed(path, Audit, "is not an audit")

@@ -1,1 +1,1 @@
-"""Starts and describes the targets: central rungs, local chains, remote endpoints."""
+"""Starts and describes targets: centralized topologies, chains and remote servers."""

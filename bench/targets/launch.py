@@ -4,18 +4,17 @@
     running = await launcher.start()
     await launcher.stop()
 
-Besides, it gives a running target a shop, another one's orders, and its page.
+This module also deploys the shop, copies orders and prepares the storefront.
 
-Every target lives in a new temporary folder (control sockets need short paths), is
-started by the same commands that users type, and is deleted afterwards with its data.
-The supervisor runs in the foreground, in its own process group, so that Ctrl-C reaches
-only the bench, which then stops the target in order. If the bench is killed, the kernel
-sends the supervisor SIGTERM (Linux: PR_SET_PDEATHSIG).
+Every target is started with the commands that users type, in a new temporary folder
+(control sockets need short paths) that is deleted afterwards. The supervisor runs in
+its own process group, so Ctrl-C reaches only the benchmark, which then stops the target
+cleanly. If the benchmark is killed, Linux sends the supervisor SIGTERM
+(PR_SET_PDEATHSIG).
 
-What faults need is prepared before the start. Relays are inserted into a chain's
-peer-to-peer mesh: in each node's settings, the addresses of its peers are replaced by
-those of relays. A pair of nodes keeps one connection that either may dial, so each
-direction has its own relay.
+Fault injection is prepared before the start. Relays are inserted into a chain's mesh by
+replacing the peer addresses in each node's settings. Either node of a pair may dial, so
+each direction has its own relay.
 """
 
 import asyncio
@@ -67,7 +66,7 @@ START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
 POLL_S = 0.1
 LISTENS = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
-# A socket's path has at most 107 bytes; up to 66 (HAProxy's) follow this folder's.
+# A socket path has at most 107 bytes, and HAProxy's adds up to 66 to this folder's.
 TEMPORARY_BYTES_MAX = 40
 INIT_TIMEOUT_S = 90.0
 # An entry of [p2p] peers: "0x<address>@host:port".
@@ -86,8 +85,9 @@ _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A target that is ready: its descriptor, the folder with its clients' files, and
-    what was prepared for faults. `distances` puts it and its customers apart."""
+    """A ready target: its descriptor, the folder of its client files, and its
+    fault-injection tools. `distances` emulates the delays between its sites.
+    """
 
     name: str
     descriptor: Descriptor
@@ -131,7 +131,7 @@ class Launcher:
         self._claimed = ExitStack()
 
     async def start(self) -> Running:
-        """Start it and wait until it is ready; TargetError includes its output."""
+        """Start the target and wait until it is ready, or raise TargetError."""
         home = self._folder / "t"
         if self.spec.kind == "synthetic":
             home.mkdir()
@@ -176,7 +176,7 @@ class Launcher:
         )
 
     async def _put_apart(self) -> None:
-        """Prepare its components to stand in several places."""
+        """Assign the components to sites and set up the relays between the sites."""
         from chandlery.bench.faults.distances import Distances
         from chandlery.bench.sites import placement
 
@@ -192,8 +192,7 @@ class Launcher:
         self._environment["LD_PRELOAD"] = ":".join(preloaded)
 
     async def _settle(self, home: Path, site_of: Mapping[str, int]) -> None:
-        """Let the primary be the database that is placed as such, whichever was elected
-        first."""
+        """Switch the primary over to the database that the site placement expects."""
         locate = primary_locator(home)
         wanted = next((name for name in site_of if name.startswith("db")), "")
         if locate is None or await locate(PRIMARY) in (wanted, None):
@@ -207,8 +206,9 @@ class Launcher:
                 await asyncio.sleep(POLL_S)
 
     async def _prepare(self, home: Path) -> None:
-        """Cgroups or relays for links, small disks, and clocks that can be set, as far
-        as this machine and the target allow."""
+        """Set up the cgroups, relays, small disks and clocks that the faults need, as
+        far as this machine and the target allow.
+        """
         equipment, faults = self._equipment, self._faults
         if self._has_cgroups and no_cgroups() is None:
             equipment.cgroups = self._claimed.enter_context(Cgroups.claim())
@@ -219,7 +219,8 @@ class Launcher:
         if self._sites:
             await self._put_apart()
         has_relays = "delay" in faults or (cuts_links and equipment.cgroups is None)
-        has_relays = has_relays and not self._sites  # whose links have theirs
+        # links between sites already have relays
+        has_relays = has_relays and not self._sites
         has_disks = DISK_FULL in faults and no_disks() is None
         if self.spec.kind != "validators" or not (has_relays or has_disks):
             return
@@ -233,8 +234,8 @@ class Launcher:
                 equipment.disks[part.name] = disk
 
     async def _open_gateway(self, descriptor: Descriptor, home: Path) -> None:
-        """Start the one that shoppers ask, and leave its address for them."""
-        from chandlery.bench.clients.chain import GATEWAY  # loads slowly
+        """Start the clients' verifying gateway and write its address to a file."""
+        from chandlery.bench.clients.chain import GATEWAY  # this module loads slowly
 
         assert descriptor.chain is not None
         words = ["gateway", "--trust", descriptor.chain.genesis, "--port", "0"]
@@ -253,7 +254,7 @@ class Launcher:
         (home / GATEWAY).write_text(json.dumps(found))
 
     async def stop(self) -> None:
-        """Stop it and remove its folder, then what faults needed."""
+        """Stop the target, remove its folder and release the fault-injection tools."""
         for child in (self._gateway, self._child):
             if child is not None:
                 await child.stop()
@@ -268,8 +269,9 @@ class Launcher:
 
 
 def short_folder(prefix: str) -> Path:
-    """A new private folder whose path is short enough for sockets below it: in the
-    user's temporary folder, or in /tmp if that path is too long."""
+    """Create a private temporary folder whose path is short enough for sockets. It is
+    put in /tmp if the user's temporary folder has too long a path.
+    """
     usual = Path(tempfile.gettempdir()).absolute()
     is_deep = len(os.fsencode(usual)) > TEMPORARY_BYTES_MAX
     where = Path("/tmp") if is_deep and Path("/tmp").is_dir() else usual
@@ -290,10 +292,10 @@ def up_command(spec: TargetSpec, home: Path) -> list[str]:
 
 
 def network_words(spec: TargetSpec) -> list[str]:
-    """The target's configuration as options of `network up` and `init`."""
+    """Return the target's configuration as options of `network up` and `init`."""
     words = ["--validators", str(spec.validators), "--rpc-port", "0", "--p2p-port", "0"]
     for option in spec.options:
-        if option == PROVEN:  # the shoppers' business
+        if option == PROVEN:  # this option configures only the clients
             continue
         is_plain = option == "plain"
         words += ["--no-peer-tls"] if is_plain else ["--executor", option]
@@ -303,7 +305,7 @@ def network_words(spec: TargetSpec) -> list[str]:
 
 
 async def _serves(descriptor_path: Path) -> bool:
-    """True once every component is running and every endpoint accepts connections."""
+    """Return whether all components run and all endpoints accept connections."""
     if not descriptor_path.exists():
         return False
     descriptor = load_descriptor(descriptor_path)
@@ -321,8 +323,7 @@ async def _serves(descriptor_path: Path) -> bool:
 
 
 async def _writes(home: Path) -> bool:
-    """True once every web server of a rung reaches a primary that commits: it makes an
-    account."""
+    """Return whether every web server can commit a write, by creating an account."""
     admin = read_json(home / "admin.json")
     headers = {"Authorization": f"Bearer {admin['token']}"}
     account = {"prefix": "nobody-", "count": 1}
@@ -386,7 +387,7 @@ async def _redirect(
     path.write_text(text, encoding="utf-8")
 
 
-# Any chain, wherever it runs
+# Helpers for local and remote targets
 
 
 async def deploy_shop(
@@ -403,8 +404,9 @@ async def deploy_shop(
 
 
 async def copy_orders(source: Running, target: Running, log_folder: Path) -> int:
-    """Copy orders and customers from one rung into another that is new; returns how
-    many orders that has then. TargetError."""
+    """Copy orders and customers into a new centralized shop, and return its number of
+    orders. Raises TargetError.
+    """
     places = ["--dir", str(source.folder), "--to", str(target.folder)]
     words, log = ["central", "copy", *places, "--json"], log_folder / "copy.log"
     child = await run_command(words, log, COPY_TIMEOUT_S)
@@ -413,25 +415,27 @@ async def copy_orders(source: Running, target: Running, log_folder: Path) -> int
 
 @dataclass(frozen=True, slots=True)
 class Storefront:
-    """Where the shop's own page is. `key` is that of a customer with play money; where
-    there is none, customers register on the page."""
+    """The URL of the storefront. `key` is the private key of a customer with play
+    money, or empty if customers register on the page.
+    """
 
     url: str
     key: str = ""
 
     @property
     def fragment(self) -> str:
-        """What an address ends with that signs the customer in."""
+        """The URL fragment that signs the customer in."""
         return f"#key={self.key}" if self.key else ""
 
 
 def open_storefront(running: Running) -> Storefront:
-    """The page for people and browsers; a chain's is first given what it needs.
-    BenchError if that is refused."""
+    """Return the storefront's address. On a chain, first set the delivery key and
+    publish the shop's address. Raises BenchError if that fails.
+    """
     url = running.descriptor.endpoints[0].url.rstrip("/")
     if running.descriptor.world == "central":
         return Storefront(f"{url}/")
-    # Only a chain's owner signs, and what signs takes a while to load.
+    # Only chains need the signing libraries, which load slowly.
     from cryptography.hazmat.primitives.asymmetric import ec
 
     from chandlery.common.keystore import public_bytes
@@ -443,7 +447,7 @@ def open_storefront(running: Running) -> Storefront:
 
     try:
         owner, *others = load_demo_accounts(running.folder / ACCOUNTS)
-        # Pages ask for the shop's address and for a key to seal addresses with.
+        # The page needs the shop's address and a key to encrypt delivery addresses.
         key = public_bytes(ec.generate_private_key(ec.SECP256R1()).public_key())
         sender = Sender(JsonRpc(url), owner, PAGE_PATIENCE_S)
         shop = read_json(running.folder / SHOP)
@@ -456,7 +460,7 @@ def open_storefront(running: Running) -> Storefront:
 
 
 async def with_client_versions(descriptor: Descriptor) -> Descriptor:
-    """The descriptor with its nodes' client versions, and whether they are compiled."""
+    """Return the descriptor with the nodes' client versions, build and round timer."""
     nodes = Nodes([endpoint.url for endpoint in descriptor.endpoints])
     await nodes.open()
     versions: dict[str, None] = {}
@@ -484,8 +488,7 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
 
 
 def round_timer_s(descriptor: Descriptor) -> float | None:
-    """The time after which validators give up on a silent proposer, from the genesis
-    file; None if it is not available."""
+    """Return the round timeout from the genesis file, or None if it is unavailable."""
     if descriptor.chain is None or not descriptor.chain.genesis:
         return None
     try:
@@ -503,7 +506,7 @@ class TargetError(BenchError):
 
 
 def console_command() -> list[str]:
-    """The command `chandlery`: the script beside this Python, or the one on PATH."""
+    """Return the `chandlery` script in this Python's directory, or else on PATH."""
     beside = Path(sys.executable).parent / "chandlery"
     found = str(beside) if beside.is_file() else shutil.which("chandlery")
     if found is None:
@@ -512,7 +515,7 @@ def console_command() -> list[str]:
 
 
 class Child:
-    """One command, with its output in a file."""
+    """A child process whose output goes to a log file."""
 
     def __init__(
         self, argv: list[str], log: Path, environment: Mapping[str, str] | None = None
@@ -524,7 +527,7 @@ class Child:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        """Start it; output goes to the log file."""
+        """Start the process."""
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv,
@@ -538,17 +541,17 @@ class Child:
 
     @property
     def exit_code(self) -> int | None:
-        """Its exit code, or None while it runs."""
+        """The process's exit code, or None while it runs."""
         return None if self._process is None else self._process.returncode
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id."""
         assert self._process is not None, "start() comes first"
         return self._process.pid
 
     async def wait(self, timeout_s: float) -> int:
-        """Wait until it ends; TargetError on timeout."""
+        """Wait for the process's exit code, or stop it and raise TargetError."""
         assert self._process is not None, "start() comes first"
         try:
             async with asyncio.timeout(timeout_s):
@@ -581,7 +584,7 @@ class Child:
         return " ".join([Path(self._argv[0]).name, *self._argv[1:]])
 
     def output_json(self) -> str:
-        """The JSON object it printed; TargetError if it printed none."""
+        """Return the JSON object that the process printed, or raise TargetError."""
         text = self._log.read_text(errors="replace")
         start = text.find("{")
         try:
@@ -592,7 +595,7 @@ class Child:
             ) from None
 
     def last_words(self) -> str:
-        """The last lines of its output; all of it is in the run's folder."""
+        """Return the last lines of the process's log, for an error message."""
         text = self._log.read_text(errors="replace") if self._log.exists() else ""
         lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
         told = " | ".join(lines[-OUTPUT_LINES_SHOWN:]) or "(nothing)"

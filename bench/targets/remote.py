@@ -1,16 +1,14 @@
-"""Targets that run elsewhere: a chain by its nodes' URLs, or either world by
-descriptor.
+"""Remote targets: a chain given by URLs, or either backend given by a descriptor.
 
-The run neither starts nor stops them, so that trials do not use fresh processes; the
-report says so. By URL alone there is no supervisor: no faults, no CPU figures, and
-finality is whatever the endpoint promises.
+The run neither starts nor stops them, so trials do not get fresh processes, and the
+report says so. A target given by URL has no supervisor, and therefore no faults or CPU
+figures; its finality is whatever the endpoint promises.
 
-On a chain every trial deploys its own shop, which starts without orders. Money for it
-is looked for in this order: the file that the user names, the one beside the
-descriptor, the ten accounts that development chains fund (anvil, Hardhat, `chandlery
-dev`). If these ten are empty (geth --dev funds an account of its own), the node is
-asked to pay them from an account that it manages, but only on chain ids of development
-chains, so that no real money is spent.
+On a chain, every trial deploys a new shop. Funds come from the first of these sources:
+the file that the user names, the file next to the descriptor, or the ten accounts that
+development chains fund (anvil, Hardhat, `chandlery dev`). If those ten are empty, as
+with geth --dev, the node is asked to fund them from an account that it manages. That
+happens only on development chain ids, so no real money is spent.
 """
 
 import asyncio
@@ -72,7 +70,7 @@ class Remote:
         self._folder = Path(tempfile.mkdtemp(prefix="chandlery-remote-"))
 
     async def start(self) -> Running:
-        """Check it and, on a chain, deploy a shop; TargetError says what is missing."""
+        """Check the target and, on a chain, deploy a shop. Raises TargetError."""
         spec = self._spec
         if spec.kind == "url":
             descriptor = await describe_endpoints(spec.where.split(","))
@@ -107,8 +105,9 @@ class Remote:
 
 
 async def describe_endpoints(urls: Sequence[str]) -> Descriptor:
-    """A descriptor from a chain's endpoints alone; TargetError if one does not answer,
-    or belongs to another chain."""
+    """Build a descriptor from a chain's URLs. Raises TargetError if a node does not
+    respond or belongs to another chain.
+    """
     nodes = Nodes(urls)
     await nodes.open()
     try:
@@ -153,7 +152,7 @@ def _hash_of(block: Any) -> str:
 
 
 def with_accounts(specs: list[TargetSpec], accounts: str) -> list[TargetSpec]:
-    """The same targets, with a file of funded accounts for the remote ones."""
+    """Return the targets, with the file of funded accounts set on the remote ones."""
     return [replace(s, accounts=accounts) if s.is_remote else s for s in specs]
 
 
@@ -164,21 +163,22 @@ def make_launcher(
     has_cgroups: bool | None = None,
     sites: "Sequence[Site]" = (),
 ) -> Launcher | Remote:
-    """What starts a target here, or finds one that runs elsewhere."""
+    """Return the launcher for a local target, or the connector for a remote one."""
     if spec.is_remote:
         return Remote(spec, log_folder)
     return Launcher(spec.text, log_folder, None, faults, has_cgroups, sites)
 
 
-# Money for a shop
+# Funding a shop
 
 
 async def funded_accounts_file(
     url: str, named: str, beside: Path | None, folder: Path
 ) -> Path:
-    """A file with at least two funded accounts for the URL. `named` is the user's file,
-    "" for none; a new file is written to `folder`. TargetError if there is no
-    funding."""
+    """Return a file with at least two funded accounts, or raise TargetError.
+
+    `named` is the user's file or "". Development accounts are written to `folder`.
+    """
     path = Path(named) if named else beside
     is_development = path is None or not (path.is_file() or named)
     if path is None or is_development:
@@ -205,7 +205,7 @@ async def funded_accounts_file(
 
 
 def development_accounts() -> list[dict[str, str]]:
-    """The ten accounts of the mnemonic that development chains use."""
+    """Return the ten accounts of the mnemonic that development chains use."""
     from eth_account import Account
 
     Account.enable_unaudited_hdwallet_features()

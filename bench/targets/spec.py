@@ -1,17 +1,17 @@
-"""Parses target names, as users type them.
+"""Parses the target names that users type.
 
-    single, replicated, cdn, ...        a rung of the centralized ladder, started here
-    validators-4                        a chain of so many validators, started here
-    validators-4-pyevm, -native         the same with that executor
-    validators-4-plain                  the same without TLS between the validators
-    validators-4-proven         the same, its shoppers verify what nodes say
-    validators-4-detect-20s             the same, a dead one noticed after so long
-    replicated-detect-20s               a rung likewise; without it: as shipped
-    synthetic                           a test target with known latencies and errors
-    chain=URL                           any JSON-RPC endpoint: anvil, geth, Besu, ours
-    chain=URL,URL,...                   several nodes of one chain
-    central=FILE                        a rung that runs elsewhere, by its descriptor
-    chain=FILE                          a chain that runs elsewhere, by its descriptor
+    single, replicated, cdn, ...   a local centralized topology
+    validators-4                   a local chain with four validators
+    validators-4-pyevm, -native    the chain with that executor
+    validators-4-plain             the chain without TLS between validators
+    validators-4-proven            the chain with clients that verify responses
+    validators-4-detect-20s        the chain with a failure detection timeout of 20 s
+    replicated-detect-20s          a topology with that timeout
+    synthetic                      a test target with known latencies and errors
+    chain=URL                      any JSON-RPC endpoint: anvil, geth, Besu, chandlery
+    chain=URL,URL,...              several nodes of one chain
+    central=FILE                   a remote centralized shop, by its descriptor
+    chain=FILE                     a remote chain, by its descriptor
 
 A remote target may be given a name: `besu:chain=URL`.
 """
@@ -56,9 +56,9 @@ VALIDATORS = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
 PROVEN = "proven"
-VALIDATORS_MAX = 64  # as `chandlery init` has it
+VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
 DETECTION = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
-# Rungs with health checks, and the shortest detection time that each supports.
+# The shortest failure detection time of each topology that has health checks.
 SHORTEST_DETECTION_S = {
     "horizontal": 1,
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
@@ -89,7 +89,7 @@ class TargetSpec:
 
     @property
     def rung(self) -> str:
-        """The rung's own name, of a central target that is started here."""
+        """The name of a local centralized topology, without its detection suffix."""
         return self.text.partition("-detect-")[0]
 
     @property
@@ -102,7 +102,7 @@ class TargetSpec:
 
     @property
     def is_remote(self) -> bool:
-        """True if the run neither starts nor stops it."""
+        """Whether the target runs elsewhere, so the run neither starts nor stops it."""
         return self.kind in ("url", "descriptor")
 
 
@@ -126,14 +126,15 @@ def parse_target(text: str) -> TargetSpec:
 
 
 def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
-    """Default targets for `--sites`: the redundant shop spreads over two regions, as
-    the validators spread over the sites."""
+    """Adapt the default targets to `--sites` by replacing `redundant` with
+    `multi-region`, so that both backends span several sites.
+    """
     spread = (re.sub(r"^redundant(?=$|-detect-)", "multi-region", t) for t in texts)
     return tuple(dict.fromkeys(spread))
 
 
 def is_started_here(text: str) -> bool:
-    """True for a name by which the bench starts a target."""
+    """Return whether a text names a valid local target."""
     try:
         return not parse_target(text).is_remote
     except BenchError:
@@ -141,7 +142,7 @@ def is_started_here(text: str) -> bool:
 
 
 def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
-    """The same target with its detection timers set."""
+    """Return the target with its failure detection timeout set."""
     shortest_s = SHORTEST_DETECTION_S.get(spec.text, 1)
     is_timed = spec.kind == "validators" or spec.text in SHORTEST_DETECTION_S
     if not is_timed or spec.detection_s:
@@ -173,7 +174,7 @@ def _remote(text: str, name: str | None, world: str, where: str) -> TargetSpec:
 
 
 def _by_url(text: str, name: str | None, world: str, where: str) -> TargetSpec:
-    """Nodes by their URLs, separated by commas."""
+    """Parse a target that is given as comma-separated node URLs."""
     try:
         urls = [node_url(endpoint_url(url)) for url in where.split(",")]
     except Unreadable as error:
@@ -191,7 +192,7 @@ def _by_url(text: str, name: str | None, world: str, where: str) -> TargetSpec:
 
 
 def parse_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
-    """All targets of a run; no two may have the same name."""
+    """Parse the targets of a run, which must have distinct names."""
     specs = [parse_target(text) for text in texts]
     names = [spec.name for spec in specs]
     for name in names:
@@ -203,7 +204,7 @@ def parse_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
 
 
 def parse_local_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
-    """All targets of a measurement that must start them itself, to inject faults."""
+    """Parse targets that must be local, because faults will be injected into them."""
     specs = parse_targets(texts)
     for spec in specs:
         if spec.is_remote:
@@ -214,8 +215,9 @@ def parse_local_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
 
 
 def components_of(spec: TargetSpec) -> ComponentRoles:
-    """The target's components; none for nodes known by URL alone, where no fault can be
-    injected. BenchError for a descriptor that cannot be read."""
+    """Return a target's components and roles, or none for a target given by URL. Raises
+    BenchError if its descriptor cannot be read.
+    """
     match spec.kind:
         case "central":
             return RUNG_COMPONENTS[spec.rung]
@@ -230,8 +232,9 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
 
 
 def standing(sites: "Sequence[Site]", specs: Iterable[TargetSpec]) -> list[str]:
-    """What stands where in each target, and why; BenchError for what cannot stand in
-    several places."""
+    """Return one line per target that explains its placement over the sites. Raises
+    BenchError if a target cannot span several sites.
+    """
     from chandlery.bench.faults.devices import no_clocks
     from chandlery.bench.sites import placement
 
@@ -260,7 +263,7 @@ def _described(path: Path) -> ComponentRoles:
 
 
 def roles_of(all_parts: Iterable[ComponentRoles]) -> list[str]:
-    """The roles in several targets, each once."""
+    """Return the distinct component roles of several targets, sorted."""
     roles = {role for parts in all_parts for role in parts.values()}
     return sorted(roles | {STANDBY} if PRIMARY in roles else roles)
 

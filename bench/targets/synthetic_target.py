@@ -35,7 +35,7 @@ SERVE = "--serve"
 PRICE = 100
 DESIGNS = 12
 
-# The error for the n-th new reference, by n modulo PERIOD.
+# The n-th new order reference gets the error whose constant equals n modulo PERIOD.
 PERIOD = 40
 LOST = 7  # acknowledged, never stored
 DUPLICATED = 17  # acknowledged, stored twice
@@ -45,9 +45,11 @@ VANISHED = 37  # the connection drops and nothing is stored, at every attempt
 
 @dataclass(frozen=True, slots=True)
 class Truth:
-    """`latency_median_ms` and `latency_sigma` of a log-normal distribution; `plants`
-    enables the errors. `orders_per_s_max` is its capacity (0: unlimited); orders beyond
-    it queue."""
+    """The synthetic target's configuration.
+
+    Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` enables
+    the injected errors. Orders beyond `orders_per_s_max` queue; 0 means no limit.
+    """
 
     latency_median_ms: float = 0.0
     latency_sigma: float = 0.5
@@ -56,7 +58,7 @@ class Truth:
     orders_per_s_max: float = 0.0
 
     def plant(self, arrival: int) -> str:
-        """The error for the new reference number `arrival` (from 0); "" for none."""
+        """Return the error to inject for the new order number `arrival`, or ""."""
         if not self.plants:
             return ""
         return {
@@ -68,14 +70,14 @@ class Truth:
 
 
 class Delays:
-    """The configured latencies, in ms, in sequence."""
+    """A seeded sequence of random latencies in milliseconds."""
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
         self._random = Random(truth.seed)
 
     def next_ms(self) -> float:
-        """The next latency; 0 if none is configured."""
+        """Return the next latency, or 0 if none is configured."""
         if self._truth.latency_median_ms <= 0:
             return 0.0
         factor = self._random.lognormvariate(0.0, self._truth.latency_sigma)
@@ -101,8 +103,9 @@ class Shop:
         self._log: IO[str] = (folder / "truth.jsonl").open("a")
 
     async def delay(self, kind: str, reference: str = "") -> None:
-        """Wait for the next configured latency, and log it with the actual duration;
-        the reference is that of an order."""
+        """Sleep for the next latency, and log it with the time actually slept.
+        `reference` is set only for orders.
+        """
         began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
         if reference and self._truth.orders_per_s_max:
             start_s = max(self._free_at_s, began_ns / 1e9)
@@ -122,12 +125,12 @@ class Shop:
         )
 
     def log(self, data: dict[str, Any]) -> None:
-        """Append to the truth log."""
+        """Append to the log of what really happened, which tests compare against."""
         self._log.write(json.dumps(data) + "\n")
         self._log.flush()
 
     def plant_for(self, reference: str) -> str:
-        """The error configured for this reference, the same at every attempt."""
+        """Return the error injected for this reference, the same on every attempt."""
         if reference not in self._plants:
             self._plants[reference] = self._truth.plant(self._arrivals)
             self._arrivals += 1
@@ -161,7 +164,7 @@ class Shop:
 
 
 def make_app(shop: Shop) -> web.Application:
-    """The HTTP routes of the synthetic shop."""
+    """Return the synthetic shop's web application."""
     app = web.Application()
 
     async def catalogue(request: web.Request) -> web.Response:
@@ -220,7 +223,7 @@ def serve_shop(folder: Path, port: int, truth: Truth) -> None:
 
 
 class _Server(Program):
-    """Ready once it accepts connections."""
+    """The synthetic server's process, which is ready once it accepts connections."""
 
     def __init__(self, folder: Path, truth: Truth) -> None:
         self.port = free_ports(1)[0]

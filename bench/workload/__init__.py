@@ -1,1 +1,1 @@
-"""The workload: scenario files, and the schedule of visits generated from them."""
+"""The workload: scenario files, and the schedule of sessions generated from them."""

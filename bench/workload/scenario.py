@@ -1,20 +1,18 @@
-"""What is measured: scenario files (TOML), the scenario of each single trial, and the
-schedule of visits that follows from it.
+"""Scenario files, the scenario of each trial, and the resulting schedule of sessions.
 
     scenario = load_scenario(find_scenario("quick"))
     own = trial_scenario(scenario, "replicated", rate, with_fault=True)
 
 A scenario holds everything that could bias a comparison, and is published with the
-result: arrival rates, kinds of sessions, customers' patience and retries, faults and
-their times, and the figures that were declared primary before the measurement. Settings
-that are left out have defaults (see `settings`); unknown ones are errors. A trial is
-one target at one load, with or without a fault. The runner and the analysis both derive
-its scenario here, so that figures are computed over exactly the seconds that were run.
+result: arrival rates, session types, timeouts, retries, faults, and the metrics that
+were declared primary before the measurement. Omitted settings have defaults (see
+`settings`), and unknown ones are errors. A trial is one target at one load, with or
+without a fault. The runner and the analysis both derive its scenario here, so results
+cover exactly the seconds that were run.
 
-The workload is partly open, as in real shops: sessions arrive by a Poisson process,
-whatever the target does, and the steps within a session are closed (the next begins a
-think time after the last was answered). The same scenario, seed and catalogue size give
-the same schedule, byte for byte, for every target.
+The workload is partly open, as in real shops. Sessions arrive as a Poisson process
+whatever the target does, and each step starts a think time after the last response. The
+same scenario, seed and catalogue size give the same schedule for every target.
 
 Source: Schroeder, Wierman, Harchol-Balter, "Open Versus Closed: A Cautionary Tale",
 NSDI 2006 (partly open systems); thinning after Lewis and Shedler, 1979.
@@ -133,20 +131,20 @@ class Phases:
 
     @property
     def load_s(self) -> float:
-        """How long sessions arrive, in seconds."""
+        """The total duration of the arrivals, in seconds."""
         return self.fault_at_s + self.after_fault_s
 
     @property
     def fault_at_s(self) -> float:
-        """When the guard ends and faults count from, in seconds."""
+        """The end of the guard phase, from which fault times count, in seconds."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
     def holding(self, after_fault_s: float) -> "Phases":
-        """The same phases with another length after the fault."""
+        """Return these phases with a different `after_fault_s`."""
         return Phases(self.warmup_s, self.baseline_s, self.guard_s, after_fault_s)
 
     def until(self, end_s: float) -> "Phases":
-        """The same phases of a load that ended early."""
+        """Return these phases truncated to a load that ended at `end_s`."""
         left_s, cut = end_s, []
         for length_s in (
             self.warmup_s,
@@ -159,7 +157,7 @@ class Phases:
         return Phases(*cut)
 
     def of(self, at_s: float) -> str:
-        """The phase that a moment of the load belongs to."""
+        """Return the name of the phase that contains the time `at_s`."""
         if at_s < self.warmup_s:
             return "warmup"
         if at_s < self.warmup_s + self.baseline_s:
@@ -273,7 +271,7 @@ class Fault:
 
     @property
     def last_s(self) -> float:
-        """The latest moment at which it may begin."""
+        """The latest time at which the fault may start."""
         return self.at_s + self.within_s
 
 
@@ -289,7 +287,7 @@ class Objective:
     """The quantile to which the latency limit applies, such as 0.99 for p99."""
 
     def is_met(self, is_served: bool, waited_ns: int) -> bool:
-        """True for an order that was acknowledged in time."""
+        """Return whether an order was acknowledged within the latency limit."""
         return is_served and waited_ns <= self.order_latency_ms * NS_PER_MS
 
 
@@ -388,14 +386,16 @@ class KneeSearch:
     for a smoke run.
     """
     after_trial: bool = False
-    """Sweep the instance of the first valid trial once it is whole again, and so save
-    starting a fresh one."""
+    """Whether to run the sweep on the first valid trial's processes, once they have
+    recovered, instead of starting new ones.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A whole scenario. `source` is the text it was read from; `client` is the HTTP
-    client of the customers; `past_orders` are in the shop before the load begins."""
+    """A complete scenario. `source` is its text, `client` is the customers' HTTP
+    client, and `past_orders` is the number of orders placed before the load.
+    """
 
     name: str
     size: str
@@ -424,7 +424,7 @@ class Scenario:
     past_orders: int = 0
     sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[RatePoint, ...], ...] = ()
-    """Each site's rates by its own clock; empty unless arrivals follow a day."""
+    """Each site's arrival rates in its time zone; empty without a daily curve."""
     ends_with_load: bool = False
     """True if sessions take no further step after the load, as in a probe."""
 
@@ -464,7 +464,7 @@ DECLARED = Load("declared", None, None, with_fault=True)
 
 
 def loads_of(scenario: Scenario) -> tuple[Load, ...]:
-    """The loads of the trials; a scenario without any uses its declared arrivals."""
+    """Return the scenario's loads, or a single load with its declared arrivals."""
     return scenario.loads or (DECLARED,)
 
 
@@ -520,7 +520,7 @@ def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
 
 
 def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> Scenario:
-    """The scenario of a past trial, from the facts stored with it."""
+    """Return the scenario of a stored trial, from the facts saved with it."""
     if "load_name" not in facts:
         return scenario
     rate, with_fault = facts["sessions_per_s"], bool(facts["with_fault"])
@@ -528,7 +528,7 @@ def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> S
 
 
 def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
-    """The rate of a load on a target; None: as declared in the scenario's arrivals."""
+    """Return a load's rate on a target, or None for the declared arrivals."""
     if load.of_knee is None:
         return load.sessions_per_s
     assert knee_sessions_per_s is not None, "the knee is searched first"
@@ -536,8 +536,7 @@ def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
 
 
 def find_scenario(name: str) -> Path:
-    """The file of a shipped scenario's name, or the named file; BenchError if neither
-    exists."""
+    """Return the path of a shipped scenario or a file, or raise BenchError."""
     shipped = SHIPPED / f"{name}.toml"
     if shipped.is_file():
         return shipped
@@ -760,7 +759,7 @@ def _read_arrivals(
 
 
 def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
-    """The sum of curves that have their points at the same moments."""
+    """Sum rate curves that have their points at the same times."""
     return tuple(
         RatePoint(points[0].at_s, sum(point.sessions_per_s for point in points))
         for points in zip(*curves, strict=True)
@@ -777,7 +776,7 @@ def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
 
 
 def _read_load(fields: Fields) -> Load:
-    """In a stored run that has both, `of_knee` took precedence over the rate."""
+    """Read a load. If a stored run sets both, `of_knee` overrides the rate."""
     if fields.has("of_knee"):
         load = fields.record(Load, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
@@ -794,9 +793,11 @@ def arrivals_of(
     requests_per_session: float,
     utc_offset_h: float = 0.0,
 ) -> tuple[RatePoint, ...]:
-    """Sessions per second through one compressed day, as points of a piecewise linear
-    curve: an hour's weight applies at its middle, and the curve is periodic. The day is
-    that of UTC, and people follow their own clock."""
+    """Return the arrival rate over one compressed UTC day as a piecewise linear curve.
+
+    Each hourly weight applies at the middle of its hour, the curve is periodic, and
+    `utc_offset_h` shifts it to local time.
+    """
     ahead, part = divmod(utc_offset_h, 1)
     by_clock = CURVES[curve]
     weights = [
@@ -817,15 +818,15 @@ def arrivals_of(
 
 
 def area(points: list[tuple[float, float]]) -> float:
-    """The area under a piecewise linear curve."""
+    """Return the area under a piecewise linear curve."""
     return sum(
         (right[0] - left[0]) * (left[1] + right[1]) / 2
         for left, right in pairwise(points)
     )
 
 
-# Checks between settings. Each yields the ends of messages that begin with the file's
-# name, and runs only if the settings listed with it were read without errors.
+# Cross-checks between settings. Each yields messages to which the file's name is
+# prepended, and runs only if the settings that it needs were read without errors.
 
 
 def _check(
@@ -1023,15 +1024,16 @@ def _overridden(
                 )
 
 
-KEPT_SESSIONS_MAX = 100_000  # 800 bytes each; from there on they are made when due
+# Sessions take 800 bytes each, so longer schedules are generated on demand.
+KEPT_SESSIONS_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
     """One operation of a session.
 
-    `design` is a position in the catalogue, most wanted first; `reference` is the
-    buyer's 32-byte idempotency key as hex, the same in both worlds.
+    `design` is an index into the catalogue, most popular first. `reference` is the
+    buyer's 32-byte idempotency key in hex, which is the same for both backends.
     """
 
     operation: str
@@ -1043,7 +1045,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One visit: arrives at `start_s` and takes its steps in order as `customer`."""
+    """One session, in which `customer` arrives at `start_s` and takes the steps."""
 
     number: int
     start_s: float
@@ -1053,8 +1055,9 @@ class Session:
 
 
 class Schedule(Sequence[Session]):
-    """Sessions that are made anew whenever somebody reads them, for a run so long that
-    they would fill the memory."""
+    """A lazy sequence that regenerates its sessions on every iteration, for runs that
+    would not fit into memory.
+    """
 
     def __init__(self, make: Callable[[], Iterator[Session]]) -> None:
         self._make = make
@@ -1072,7 +1075,7 @@ class Schedule(Sequence[Session]):
     def __getitem__(self, at: slice) -> Sequence[Session]: ...
 
     def __getitem__(self, at: int | slice) -> Session | Sequence[Session]:
-        """The first ones are quick to have; negative positions are not supported."""
+        """Generate sessions up to the index, which must not be negative."""
         if isinstance(at, slice):
             return tuple(islice(self._make(), at.start, at.stop, at.step))
         for session in islice(self._make(), at, None):
@@ -1083,8 +1086,9 @@ class Schedule(Sequence[Session]):
 def schedule(
     scenario: Scenario, seed: int, designs: int, kept_max: int | None = None
 ) -> Sequence[Session]:
-    """The sessions of `make_plan`, in little memory however many they are. With
-    `kept_max` 0 the first one is there at once."""
+    """Return the sessions of `make_plan`, lazily if more than `kept_max` are expected.
+    With `kept_max` 0, the first session is available immediately.
+    """
     most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
     if expected_sessions(scenario) <= most:
         return make_plan(scenario, seed, designs)
@@ -1092,7 +1096,7 @@ def schedule(
 
 
 def expected_sessions(scenario: Scenario) -> float:
-    """How many sessions arrive on average: the area below the rates."""
+    """Return the expected number of sessions: the integral of the arrival rate."""
     points, end_s = scenario.arrivals, scenario.phases.load_s
     moments = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
     return sum(
@@ -1102,7 +1106,7 @@ def expected_sessions(scenario: Scenario) -> float:
 
 
 def make_plan(scenario: Scenario, seed: int, designs: int) -> tuple[Session, ...]:
-    """All sessions of a run in order of arrival; `designs` is the catalogue's size."""
+    """Return all sessions in order of arrival. `designs` is the catalogue's size."""
     return tuple(_sessions(scenario, seed, designs))
 
 
@@ -1125,9 +1129,9 @@ def _sessions(scenario: Scenario, seed: int, designs: int) -> Iterator[Session]:
 
 
 class Visitors:
-    """Who comes next: all customers in turn. Where there are several sites, customers
-    belong to them in turn, and first a site is drawn, by its share or its time of
-    day."""
+    """A round-robin picker of each session's customer. With several sites, it first
+    draws a site, weighted by its share or its time of day.
+    """
 
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self._scenario = scenario
@@ -1135,7 +1139,7 @@ class Visitors:
         self._came = [0] * max(1, len(scenario.sites))
 
     def next(self, at_s: float) -> int:
-        """The customer of a visit at this moment of the load."""
+        """Return the customer for a session that arrives at `at_s`."""
         scenario, site = self._scenario, 0
         if scenario.sites:
             shares = [site.share for site in scenario.sites]
@@ -1149,8 +1153,9 @@ class Visitors:
 
 
 def fault_moments(fault: Fault, seed: str) -> list[float]:
-    """When a fault begins, in seconds after the baseline, as often as it is injected:
-    the same moments for every target."""
+    """Return a fault's injection times, which are the same for every target, in seconds
+    after the guard phase.
+    """
     if not fault.within_s:
         return [fault.at_s]
     random = Random(f"{seed}/faults")
@@ -1160,8 +1165,7 @@ def fault_moments(fault: Fault, seed: str) -> list[float]:
 def arrival_times(
     random: Random, points: Sequence[RatePoint], until_s: float
 ) -> Iterator[float]:
-    """Arrival times of a Poisson process of the given rate in [0, until_s), in
-    seconds."""
+    """Yield the arrival times, in seconds, of a Poisson process in [0, until_s)."""
     rate_max = max(point.sessions_per_s for point in points)
     now_s = 0.0
     while True:
@@ -1173,7 +1177,7 @@ def arrival_times(
 
 
 def rate_at(points: Sequence[RatePoint], at_s: float) -> float:
-    """Sessions per second at a time: linear between points, constant outside them."""
+    """Return the arrival rate at a time: linear between points, constant outside."""
     after = bisect_right([point.at_s for point in points], at_s)
     if after == 0:
         return points[0].sessions_per_s
@@ -1185,7 +1189,7 @@ def rate_at(points: Sequence[RatePoint], at_s: float) -> float:
 
 
 def zipf_cumulative(count: int, exponent: float) -> tuple[float, ...]:
-    """Running sums of 1/rank**exponent for ranks 1..count."""
+    """Return the cumulative sums of 1/rank**exponent for ranks 1 to `count`."""
     return tuple(
         accumulate(1.0 / math.pow(rank, exponent) for rank in range(1, count + 1))
     )
@@ -1222,20 +1226,19 @@ def _pick(random: Random, cumulative: Sequence[float]) -> int:
     )
 
 
-# Shards: all visits of a customer belong to one load generator, because one client must
-# assign a customer's nonces and see address changes in order. Each visit is in exactly
-# one shard, with its original time and number. Within a shard, customers are numbered
-# from 0, so that its client provisions only these.
+# Shards. All sessions of a customer belong to one load generator, because one client
+# must assign the customer's nonces and see address changes in order. Each session keeps
+# its time and number. Within a shard, customers are renumbered from 0, so that its
+# client provisions only those.
 
 
 def shard_of(customer: int, shards: int) -> int:
-    """The shard of a customer."""
+    """Return the shard to which a customer belongs."""
     return customer % shards
 
 
 def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
-    """The visits of one shard, in order of arrival, with the customers' original
-    numbers."""
+    """Return one shard's sessions in order of arrival, with global customer numbers."""
 
     def mine() -> Iterator[Session]:
         return (s for s in plan if shard_of(s.customer, shards) == shard)
@@ -1244,7 +1247,7 @@ def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Ses
 
 
 def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
-    """The same visits with the customers' numbers within the shard."""
+    """Return one shard's sessions with shard-local customer numbers."""
     mine = shard_plan(plan, shard, shards)
 
     def inside() -> Iterator[Session]:
@@ -1254,17 +1257,17 @@ def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Se
 
 
 def customers_in(customers: int, shard: int, shards: int) -> int:
-    """The number of customers in one shard."""
+    """Return the number of customers in one shard."""
     return len(range(shard, customers, shards))
 
 
 def counted_inside(session: Session, shards: int) -> Session:
-    """The same visit with the customer's number within the shard."""
+    """Return the session with its customer's shard-local number."""
     return replace(session, customer=session.customer // shards)
 
 
 def customer_of(inside: int, shard: int, shards: int) -> int:
-    """The original number of the customer with number `inside` in a shard."""
+    """Convert the shard-local customer number `inside` to the global one."""
     return inside * shards + shard
 
 
@@ -1272,7 +1275,7 @@ ENVELOPE_BYTES = 125  # an ephemeral P-256 point, a nonce, a tag, and a short ad
 
 
 def sealed_address(session: int, version: int) -> bytes:
-    """The delivery address of one session, as long as an encrypted one: opaque to both
-    worlds, and the same bytes for every target. The version distinguishes its
-    changes."""
+    """Return a pseudorandom delivery address with the length of an encrypted one. It is
+    the same for every target, and `version` distinguishes address changes.
+    """
     return shake_128(f"address/{session}/{version}".encode()).digest(ENVELOPE_BYTES)
