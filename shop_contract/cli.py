@@ -74,13 +74,7 @@ def _configure_receipt(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=run_receipt)
 
 
-def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
-    deploy.add_argument(
-        "--rpc",
-        metavar="URL",
-        help="a node's JSON-RPC URL (default: the first node of --network, or "
-        "CHANDLERY_ENDPOINT)",
-    )
+def _configure_owner(deploy: argparse.ArgumentParser) -> None:
     owner = deploy.add_mutually_exclusive_group(required=True)
     owner.add_argument("--key", type=Path, metavar="FILE", help="the owner's key file")
     owner.add_argument(
@@ -98,6 +92,16 @@ def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
         help="the directory of a local network; the shop is deployed through its "
         "first node, and its first demo account becomes the owner",
     )
+
+
+def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
+    deploy.add_argument(
+        "--rpc",
+        metavar="URL",
+        help="a node's JSON-RPC URL (default: the first node of --network, or "
+        "CHANDLERY_ENDPOINT)",
+    )
+    _configure_owner(deploy)
     deploy.add_argument(
         "--moulder",
         action="append",
