@@ -1,10 +1,9 @@
-"""`chandlery arena`: both worlds at once, without an end, to look at and to break.
+"""`chandlery arena` runs both backends side by side, to be watched and broken.
 
-Everything is started first, and then the doors open everywhere at the same moment. Each
-target sells under the same light load until Ctrl-C. The live page shows them side by
-side, breaks their parts, and sets how many shoppers come: visits are planned for the
-highest rate, and of each planned one it is decided when its time has come. Nothing here
-is a measurement.
+All targets are started first, and then get the same light load from the same moment
+until Ctrl-C or the time limit. The live page shows them, injects faults and sets the
+arrival rate: sessions are planned for the maximum rate, and each is admitted or skipped
+when it is due. The arena is a demonstration, not a measurement.
 """
 
 import argparse
@@ -27,7 +26,7 @@ PERIOD_S = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Until Ctrl-C, or until the time is over."""
+    """Run the arena until Ctrl-C or the time limit."""
     targets = tuple(arguments.target or ARENA_TARGETS)
     specs = parse_targets(targets)
     if any(spec.is_remote for spec in specs):
@@ -51,8 +50,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 class Door:
-    """Lets in a share of the planned visits: the same ones at every target, since all
-    doors open together."""
+    """A filter that admits a random fraction of the planned sessions. All doors have
+    the same seed, so every target gets the same sessions.
+    """
 
     def __init__(self, share: float) -> None:
         self.share = share
@@ -69,7 +69,7 @@ async def run_arena(
     terminal: Terminal,
     sites: str = "",
 ) -> None:
-    """Start everything, then follow the page's wishes until the time is over."""
+    """Start all targets, and apply the page's arrival rate until the time is up."""
     doors = [Door(Rate.read(folder.path).share) for _ in targets]
     are_open = asyncio.Event()
     async with AsyncExitStack() as stack:

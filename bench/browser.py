@@ -1,12 +1,12 @@
-"""People at the shop's page in real browsers, while parts of the target are broken.
+"""Drives the storefront in real browsers while faults are injected into the target.
 
     async with open_page_visits(session, folder) as visits:
         await visits.succeed(since_s, within_s)
 
-Two browsers, so that one person sees whether candles can be looked at while the other
-waits for an order. A person knows one address and believes the page: goes on waiting
-while it works, presses the button that it shows, orders the same again where it says
-that this is safe, and reloads it when it is gone. The acts are the same in both worlds.
+There are two browsers, so that one user can test browsing while the other waits for an
+order. Each user knows one URL and trusts the page: they wait while it is busy, press
+the button that it shows, repeat an order if it says that this is safe, and reload it
+when it is gone. The actions are the same for both backends.
 """
 
 import asyncio
@@ -35,16 +35,18 @@ from chandlery.bench.session import BETWEEN_S, LOOKS, OrderSource, SteadySession
 from chandlery.bench.targets.launch import open_storefront
 
 BROWSERS = (
-    "chromium-headless-shell",  # the same without a window: it takes less CPU
+    "chromium-headless-shell",  # preferred, because it uses less CPU
     *("chromium", "chromium-browser", "google-chrome", "chrome"),
 )
 DRIVER = "chromedriver"
 ADDRESS_BAR = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
 CLOSES_S = 5.0
-FAILS = (WebDriverException, HTTPError)  # of the page, and of the driver itself
+FAILS = (WebDriverException, HTTPError)  # errors of the page and of the driver
 LOOK_S = 0.05
-PAUSE_S = 0.5  # before the same is tried again
-HANGS_S = 20.0  # longer than the page itself waits for an answer; then twice as long
+PAUSE_S = 0.5  # the delay before a retry
+# The wait before a hung page is reloaded. It exceeds the page's own timeout, and
+# doubles after each reload.
+HANGS_S = 20.0
 ADDRESS = "12 Tallow Lane"
 READ = """
 const at = (css) => document.querySelector(css);
@@ -84,7 +86,7 @@ OPENS_S = 120.0
 
 
 def browser_paths() -> tuple[str, str]:
-    """Browser and driver; BenchError says how to get what is missing."""
+    """Return the paths of the browser and its driver, or raise BenchError."""
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     driver = shutil.which(DRIVER)
     if browser is None or driver is None:
@@ -97,20 +99,21 @@ def browser_paths() -> tuple[str, str]:
 
 
 def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chrome:
-    """Headless, with a fresh profile, and options that are set besides. To be ended by
-    `close_chromium`."""
+    """Start headless Chromium with a fresh profile. `prepare` may set further options.
+    Close the browser with `close_chromium`.
+    """
     browser, driver = browser_paths()
     options = ChromeOptions()
     options.binary_location = browser
     for flag in ("--headless=new", "--disable-dev-shm-usage", "--lang=en"):
         options.add_argument(flag)
-    # Each window would load two pages for its address bar, which nobody sees.
+    # Otherwise each window loads two hidden pages for its address bar.
     options.add_argument(f"--disable-features={ADDRESS_BAR}")
-    # The candle's flame would be drawn sixty times a second, without a graphics card.
+    # Otherwise the candle's flame is rendered at 60 frames per second, in software.
     options.add_argument("--force-prefers-reduced-motion")
     if hasattr(os, "geteuid") and os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # the sandbox refuses to run as root
-    options.page_load_strategy = "none"  # a page that hangs would be given up
+    options.page_load_strategy = "none"  # do not block on a page that hangs
     if prepare is not None:
         prepare(options)
     try:
@@ -121,8 +124,9 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
 
 
 def close_chromium(opened: Chrome) -> None:
-    """With all its processes and its profile: the driver ends the one process that it
-    started, which on Debian is a script around the browser."""
+    """Close the browser, kill its remaining processes and delete its profile. The
+    driver ends only the process that it started, which on Debian is a wrapper script.
+    """
     driver = psutil.Process(opened.service.process.pid)
     family = driver.children(recursive=True)
     opened.quit()
@@ -136,9 +140,9 @@ def close_chromium(opened: Chrome) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """What the page shows at one moment."""
+    """A snapshot of the page's state."""
 
-    is_there: bool = False  # or the browser's own words about an error
+    is_there: bool = False  # False on the browser's own error page
     is_shop: bool = True
     is_loaded: bool = False
     is_busy: bool = False
@@ -147,9 +151,9 @@ class Page:
     said: str = ""
     reason: str = ""
     unknown: str = ""
-    """Purchases whose fate is not known."""
+    """The page's text about purchases whose outcome is unknown."""
     found: int = 0
-    """An order that the page had lost sight of."""
+    """The number of an order that the page recovered after losing track of it."""
     listed: Sequence[int] = ()
     shows_price: bool = False
     has_button: bool = False
@@ -162,7 +166,7 @@ class Page:
 
     @property
     def is_open(self) -> bool:
-        """Whether the shop lets anybody in."""
+        """Whether the page shows a view of the open shop."""
         return self.view not in ("", "closed")
 
 
@@ -170,7 +174,7 @@ Enter = Callable[["Shopper"], None]
 
 
 class Shopper:
-    """One person with one browser."""
+    """One simulated user with a browser."""
 
     def __init__(
         self,
@@ -179,7 +183,7 @@ class Shopper:
         clock: Callable[[], float] = time.monotonic,
         driver: Chrome | None = None,
     ) -> None:
-        """With a browser of their own, unless there is one, which then stays open."""
+        """Start a new browser, or use `driver`, which `close` then leaves open."""
         self.url = url
         self._enter = enter
         self._clock = clock
@@ -194,12 +198,12 @@ class Shopper:
         self._steps = {"look": self._look, "buy": self._buy}
 
     def close(self) -> None:
-        """Close the browser, and forget what it kept."""
+        """Close the browser and delete its profile, unless the caller provided it."""
         if not self._is_guest:
             close_chromium(self.driver)
 
     def act(self, kind: str) -> Act:
-        """Look or buy, however long it takes."""
+        """Perform one "look" or "buy" action, retrying until `gives_up` is set."""
         self._lost_page, self._tries, self._busy_since_s = False, 0, None
         self._patience_s = HANGS_S
         began_s, ended_s = self._clock(), None
@@ -214,32 +218,33 @@ class Shopper:
         return Act(kind, began_s, ended_s, self._lost_page, order)
 
     def read(self) -> Page:
-        """What the page shows; busy between two documents."""
+        """Return the page's current state. During navigation it reads as busy."""
         try:
             return Page(**self.driver.execute_script(READ))
         except FAILS:
             return Page(is_there=True, is_busy=True)
 
     def load(self, fragment: str = "") -> None:
-        """Open the page anew. Whether it came is told by what is shown."""
+        """Reload the page. Errors are ignored here and show in the next `read`."""
         self._busy_since_s = None
         with suppress(*FAILS):
             self.driver.get("about:blank")
             self.driver.get(self.url + fragment)
 
     def fill(self, fields: dict[str, Any], button: str) -> None:
-        """Type into fields, and press a button. It may vanish just then."""
+        """Fill in fields and press a button, ignoring elements that have just
+        vanished."""
         with suppress(*FAILS):
             self.driver.execute_script(FILL, fields, button)
 
     def visit(self, name: str) -> None:
-        """Follow one of the page's links, until it has begun to show another view."""
+        """Navigate to one of the page's views, and let the page start rendering it."""
         with suppress(*FAILS):
             self.driver.execute_script("location.hash = arguments[0]", name)
             self.driver.execute_async_script("setTimeout(arguments[0])")
 
     def _look(self, page: Page) -> bool:
-        """Candles with their prices are shown."""
+        """Take one step towards the catalogue, and return whether prices are shown."""
         if page.shows_price:
             return True
         if not self._is_delayed(page):
@@ -247,7 +252,7 @@ class Shopper:
         return False
 
     def _buy(self, page: Page) -> bool:
-        """The page names an order that it has not named before."""
+        """Take one step towards an order, and return whether a new one is confirmed."""
         if number := self.named_order(page):
             self.bought.append(number)
             return True
@@ -256,11 +261,11 @@ class Shopper:
         return False
 
     def named_order(self, page: Page) -> int:
-        """The number of a new order that the page shows, or 0."""
+        """Return the number of a new order that the page shows, or 0."""
         return 0 if page.order in self.bought else page.order
 
     def go_on(self, page: Page) -> None:
-        """The next step on the way to an order."""
+        """Take the next step towards an order: sign in, open the form or submit it."""
         if page.found and page.found not in self.bought:
             self.visit(f"order/{page.found}")
         elif page.is_stranger:
@@ -272,12 +277,13 @@ class Shopper:
             self.visit("design")
 
     def order(self) -> None:
-        """Say what is wanted, and press the button."""
+        """Fill in the order form and submit it."""
         self.fill({"#quantity": 1, "#address": ADDRESS}, "#buy")
 
     def _is_delayed(self, page: Page) -> bool:
-        """Whether there is nothing to choose yet: a person waits, presses the button to
-        try again, or reloads what is gone."""
+        """Handle a busy, failed or missing page by waiting, retrying or reloading.
+        Return False if the page is ready for use.
+        """
         now_s = time.monotonic()
         if page.is_there and (page.is_busy or not page.is_open):
             self._busy_since_s = self._busy_since_s or now_s
@@ -297,21 +303,22 @@ class Shopper:
         return not page.is_there or page.can_retry
 
     def _pause(self) -> None:
-        """Between tries, not before the first."""
+        """Wait before each attempt except the first."""
         if self._tries:
             self.gives_up.wait(PAUSE_S)
         self._tries += 1
 
 
 def with_key(key: str) -> Enter:
-    """Sign by a key, as the chain's page lets demonstrations do."""
+    """Return a sign-in function that passes a demo key to the chain's page."""
     return lambda shopper: shopper.load(f"#key={key}")
 
 
 def with_account(name: str = "") -> Enter:
-    """Register, then sign in with the same name."""
+    """Return a sign-in function that alternates between registering and signing in."""
     name, password = name or f"page-{secrets.token_hex(4)}", secrets.token_hex(12)
-    buttons = cycle(("#register", "#sign-in"))  # the first may have worked unheard
+    # A registration may have succeeded even though its response was lost.
+    buttons = cycle(("#register", "#sign-in"))
 
     def enter(shopper: Shopper) -> None:
         shopper.visit("account")
@@ -322,7 +329,7 @@ def with_account(name: str = "") -> Enter:
 
 
 class PageVisits:
-    """One person looks, another buys, again and again."""
+    """Two simulated users, of whom one browses and the other buys repeatedly."""
 
     def __init__(self, people: Sequence[Shopper], writer: LineWriter) -> None:
         self._people = dict(zip(KINDS, people, strict=True))
@@ -333,7 +340,7 @@ class PageVisits:
         self.acts: list[Act] = []
 
     async def act(self, kind: str) -> None:
-        """Until this person gives up."""
+        """Repeat one kind of action until its user gives up."""
         person = self._people[kind]
         while not person.gives_up.is_set():
             async with self._turns[kind]:
@@ -344,7 +351,9 @@ class PageVisits:
             await asyncio.sleep(THINK_S)
 
     async def succeed(self, since_s: float, within_s: float) -> bool:
-        """Wait until everybody has what they wanted after a moment."""
+        """Wait until each user has finished an action that began after `since_s`.
+        Return False on timeout.
+        """
         try:
             async with asyncio.timeout(within_s):
                 while {a.kind for a in self.acts if a.began_s > since_s} != {*KINDS}:
@@ -355,8 +364,9 @@ class PageVisits:
         return True
 
     async def count_orders(self, source: OrderSource) -> tuple[int, int]:
-        """Orders newly doubled or lost, of those that the page named. Nobody buys
-        meanwhile, if the purchase under way ends at all."""
+        """Return the numbers of browser orders newly duplicated and lost. Buying is
+        paused for the audit, unless the current purchase hangs.
+        """
         turn, is_open = self._turns["buy"], False
         try:
             async with asyncio.timeout(OPENS_S):
@@ -381,7 +391,7 @@ class PageVisits:
         return max(0, found[0] - before[0]), max(0, found[1] - before[1])
 
     def leave(self) -> None:
-        """Everybody ends what they do."""
+        """Make both users stop."""
         for person in self._people.values():
             person.gives_up.set()
 
@@ -390,7 +400,7 @@ class PageVisits:
 async def open_page_visits(
     session: SteadySession, folder: Path
 ) -> AsyncIterator[PageVisits]:
-    """Open the browsers; BenchError if the page does not work even undisturbed."""
+    """Start both users. Raises BenchError if the page fails even without a fault."""
     url, enter = await asyncio.to_thread(open_page, session)
 
     def clock() -> float:
@@ -416,7 +426,7 @@ async def open_page_visits(
 
 
 def open_page(session: SteadySession) -> tuple[str, Enter]:
-    """The address that people know, and how they say who they are."""
+    """Return the storefront's URL and the function that signs a user in."""
     storefront = open_storefront(session.running)
     enter = with_key(storefront.key) if storefront.key else with_account()
     return storefront.url, enter

@@ -1,22 +1,22 @@
-"""What a shop still sells when more people come than it can serve.
+"""Measures a shop's throughput when it is offered more load than it can serve.
 
     python -m tools.overload [VISITS] [--target NAME] [--times 1.5 2 3] [--seconds 30]
     make overload [VISITS=800]
 
-VISITS a second are the most that the target sustains on this machine. If they are not
-given, they are searched by the rules of `standard`, in some five minutes. That
-scenario's shoppers come at this rate, then so many times as often, and last as often as
-at first, among a crowd that only looks. Each load meets a freshly started target, and
-takes about a minute.
+VISITS is the target's maximum sustained rate on this machine, in sessions per second.
+If it is omitted, the load sweep of the `standard` scenario finds it in about five
+minutes. That scenario's sessions are offered at this rate, then at each multiple in
+`--times`, and finally at the original rate with read-only sessions that fill it up to
+the highest multiple. Each load gets a freshly started target and takes about a minute.
 
-It fails when an accepted order is missing afterwards, when a chain shows no block for
-SILENCE_MAX_S, and when a component grows by more than GROWTH_MAX_MIB over the first
-load. Throughput and latency are printed as ratios to that load and fail nothing.
+The tool fails if an accepted order is missing afterwards, if a chain produces no block
+for SILENCE_MAX_S, or if a component's memory exceeds that of the first load by more
+than GROWTH_MAX_MIB. Throughput and latency are only printed, as ratios to that load.
 
 The generator is one process and shares the cores with the target; the column `came`
-shows how much of the load it delivered. Where it cannot bring three times what the
-target serves, give the target less: `--cgroup FOLDER` puts its processes into a cgroup
-with a CPU quota, which you have made and may write to.
+shows how much of the load it delivered. If it cannot deliver three times the target's
+maximum, throttle the target: `--cgroup FOLDER` moves its processes into a writable
+cgroup that you have given a CPU quota.
 """
 
 import argparse
@@ -49,11 +49,15 @@ from chandlery.bench.workload.scenario import (
 )
 
 SILENCE_MAX_S = 5.0
-"""A stall: more than two rounds at the default timeout, or one missed empty block."""
+"""Longest allowed gap between blocks. A longer one means more than two rounds at the
+default timeout, or a missed empty block.
+"""
 GROWTH_MAX_MIB = 512.0
-"""The limits of a node's pool, requests and responses add up to about half of this."""
+"""Maximum memory growth of a component. The limits of a node's pool, requests and
+responses add up to about half of this.
+"""
 LATE_MAX_S = 1.0
-"""A shopper whom the generator lets in later than this was no part of the crowd."""
+"""A session that the generator starts later than this does not count as delivered."""
 CAME_MIN = 0.99
 MEMBERS = "cgroup.procs"
 HEAD = (
@@ -64,18 +68,18 @@ HEAD = (
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What one load showed after its warm-up."""
+    """The results of one load, after its warm-up."""
 
     name: str
     visits_per_s: float
     came: float
-    """The share of the planned visits that began in time."""
+    """The fraction of the planned sessions that started on time."""
     orders_per_s: float
     wait_ms_p50: float
     silence_s: float | None
-    """The longest time in which shoppers learnt of no block; None for servers."""
+    """The longest time without a new block, or None for a centralized shop."""
     lost: int
-    """Orders that were accepted or acknowledged, and are not there."""
+    """The number of accepted or acknowledged orders that are missing."""
     failed_checks: tuple[str, ...]
     cores: tuple[float, float]
     peak_mib: float = 0.0
@@ -85,7 +89,7 @@ class Row:
 def loads(
     target: str, visits_per_s: float, times: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
-    """By name; the first is what the others are held against."""
+    """Return the scenarios by name. The first is the reference for the others."""
     standard = load_scenario(find_scenario("standard"))
     usual = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
     found = {
@@ -100,7 +104,7 @@ def loads(
 
 
 async def confine(running: Running, cgroup: Path) -> None:
-    """Move the processes of all components; those that they start later follow."""
+    """Move all of a target's processes into a cgroup, which their children inherit."""
     control = Control(str(running.descriptor.control))
     try:
         pids = [state.pid for state in await control.components() if state.pid]
@@ -120,7 +124,7 @@ async def started(
     terminal: Terminal,
     cgroup: Path | None,
 ) -> AsyncIterator[Running]:
-    """The target with its past orders; its logs go into the folder."""
+    """Start a target with preloaded orders, writing its logs to `folder`."""
     launcher = Launcher(target, folder)
     try:
         running = await launcher.start()
@@ -139,7 +143,7 @@ async def measure(
     terminal: Terminal,
     cgroup: Path | None = None,
 ) -> None:
-    """One trial, whose samples stay in the folder."""
+    """Run one trial and leave its samples in `folder`."""
     async with started(target, scenario, folder, terminal, cgroup) as running:
         await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
 
@@ -151,7 +155,7 @@ async def highest_rate(
     terminal: Terminal,
     cgroup: Path | None = None,
 ) -> float | None:
-    """The knee in visits a second, as a comparison finds it; None if there is none."""
+    """Run a load sweep, and return the maximum sustained sessions/s or None."""
     probes: list[ProbeResult] = []
     async with started(target, scenario, folder, terminal, cgroup) as running:
         while rate := rate_after(scenario, probes):
@@ -165,7 +169,7 @@ async def highest_rate(
 
 
 def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
-    """The figures of a trial."""
+    """Compute one table row from a trial's samples."""
     result, load = analyse_trial(raw, scenario, 1), raw.facts["load"]
     came = sum(not r.step and r.lag_ns <= LATE_MAX_S * NS_PER_S for r in raw.records)
     accepted = {
@@ -200,12 +204,12 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
 
 
 def kept(row: Row, usual: Row) -> float:
-    """The share of the usual orders a second."""
+    """Return a row's throughput as a fraction of the reference load's."""
     return row.orders_per_s / usual.orders_per_s if usual.orders_per_s else 0.0
 
 
 def line(row: Row, usual: Row) -> str:
-    """A row below HEAD."""
+    """Format a row to match the columns of HEAD."""
     silence = "" if row.silence_s is None else f"{row.silence_s:.2f} s"
     ratio = row.wait_ms_p50 / usual.wait_ms_p50 if usual.wait_ms_p50 else 0.0
     return (
@@ -216,7 +220,7 @@ def line(row: Row, usual: Row) -> str:
 
 
 def complaints(row: Row, usual: Row) -> Iterator[str]:
-    """What does not hold under a load."""
+    """Yield a message for each condition that a load violated."""
     if row.peak_mib - usual.peak_mib > GROWTH_MAX_MIB:
         yield f"a component grew by {row.peak_mib - usual.peak_mib:.0f} MiB"
     if row.silence_s is not None and row.silence_s > SILENCE_MAX_S:
@@ -228,7 +232,7 @@ def complaints(row: Row, usual: Row) -> Iterator[str]:
 
 
 def searched(target: str, folder: Path, cgroup: Path | None) -> float:
-    """The visits a second that the target sustains; exits if there are none."""
+    """Find the target's maximum sustained sessions/s, or exit if there is none."""
     terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
     terminal.prefix = "the highest rate: "
     folder.mkdir(parents=True)
@@ -239,7 +243,7 @@ def searched(target: str, folder: Path, cgroup: Path | None) -> float:
 def main(
     target: str, planned: dict[str, Scenario], out: Path, cgroup: Path | None = None
 ) -> int:
-    """Print a row for each load; 1 if one was not borne."""
+    """Run each load and print its row. Return 1 if any violated a condition."""
     terminal, rows = Terminal(), []
     for number, (name, scenario) in enumerate(planned.items(), 1):
         terminal.prefix = f"{number}/{len(planned)} {name}: "

@@ -33,7 +33,7 @@ REMEDIES = {"kill": "restart", "cut": "join"}
 
 
 class Teller:
-    """Goes through all chapters, as a presenter does."""
+    """A client that plays through all chapters as a presenter would."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -90,7 +90,7 @@ class Teller:
         self._until(lambda _: time.monotonic() > end)
 
     def _until(self, wanted: Any) -> Any:
-        """The first true result of `wanted` for one of the next states."""
+        """Wait for a state for which `wanted` returns a true value, and return it."""
         return wait_until(lambda: wanted(self._next()), "the story", PATIENCE_S, 0.0)
 
     def _next(self) -> dict[str, Any]:
@@ -116,7 +116,7 @@ def _leader(shop: dict[str, Any]) -> str | None:
 
 
 def record() -> None:
-    """Run `chandlery story --record` for as long as its telling takes."""
+    """Run `chandlery story --record` and play through the whole story."""
     with tempfile.TemporaryDirectory() as folder:
         words = ["story", "--out", folder, "--record", str(RECORDING)]
         command = [sys.executable, "-P", "-m", "chandlery", *words]
@@ -131,7 +131,8 @@ def record() -> None:
 
 
 def take_picture(browser: Chrome) -> None:
-    """The last chapter, after a node of the chain was killed."""
+    """Take a screenshot of the last chapter after one of the chain's nodes is
+    killed."""
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", SIZE)
     browser.get(RECORDING.as_uri())
     marks = (By.CSS_SELECTOR, "#chapters button")

@@ -1,14 +1,13 @@
-"""Draws sequence diagrams as text, Mermaid and SVG, and what they show of servers.
+"""Builds sequence diagrams from logs, and draws them as text, Mermaid and SVG.
 
-Each step is an entry from a log. A step without receivers is an event within one
-participant. Of the requests to servers there are far too many to draw them all: for
-each operation and act, the diagram shows the first failure, and the first success
-afterwards.
+Each step is a log entry, and a step without receivers is an event within one
+participant. Requests to servers are too numerous to draw, so for each operation and
+fault the diagram shows only the first failure and the first success afterwards.
 
-Consensus messages are read from validators' event logs. A node that runs with
-`log.events` writes every event and effect of its consensus as a line of JSON, with
-messages in their wire format: RLP of [code, [height, round, digest], signature, ...].
-Only these three numbers and the sending peer are read; signatures are not verified,
+Consensus messages are read from the validators' event logs. A node that runs with
+`log.events` writes every consensus event and effect as a line of JSON, with messages in
+their wire format: RLP of [code, [height, round, digest], signature, ...]. Only the
+code, these three fields and the sending peer are read. Signatures are not verified,
 since this is only for drawing.
 """
 
@@ -45,8 +44,9 @@ class Step:
 
 
 def as_text(lanes: Sequence[str], steps: Sequence[Step]) -> list[str]:
-    """Participants from left to right, time from top to bottom: `o` sends, `>` and `<`
-    receive, `*` is an event within a participant."""
+    """Draw the diagram as text, with time running downwards. `o` sends, `>` and `<`
+    receive, and `*` is an event within a participant.
+    """
     names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
     lines = [(" " * 10 + "".join(names)).rstrip()]
     for step in steps[:STEPS_MAX]:
@@ -57,7 +57,7 @@ def as_text(lanes: Sequence[str], steps: Sequence[Step]) -> list[str]:
 
 
 def _arrow(lanes: Sequence[str], step: Step) -> str:
-    """One row of the text diagram."""
+    """Draw one row of the text diagram."""
     at = {name: number * LANE_WIDTH for number, name in enumerate(lanes)}
     row = [" "] * (LANE_WIDTH * len(lanes))
     for column in at.values():
@@ -76,7 +76,7 @@ def _arrow(lanes: Sequence[str], step: Step) -> str:
 
 
 def as_mermaid(lanes: Sequence[str], steps: Sequence[Step]) -> str:
-    """The diagram in Mermaid syntax, for editors and web pages."""
+    """Return the diagram in Mermaid syntax, for editors and web pages."""
     lines = ["sequenceDiagram"]
     lines += [f"    participant {_word(name)} as {name}" for name in lanes]
     for step in steps[:STEPS_MAX]:
@@ -90,7 +90,7 @@ def as_mermaid(lanes: Sequence[str], steps: Sequence[Step]) -> str:
 
 
 def as_svg(lanes: Sequence[str], steps: Sequence[Step]) -> str:
-    """The diagram as a standalone image, dark on light."""
+    """Return the diagram as a standalone SVG image, dark on light."""
     shown = steps[:STEPS_MAX]
     at = {name: SVG_LEFT + SVG_LANE // 2 + n * SVG_LANE for n, name in enumerate(lanes)}
     bottom = SVG_TOP + (len(shown) + 1) * SVG_ROW
@@ -122,7 +122,7 @@ def as_svg(lanes: Sequence[str], steps: Sequence[Step]) -> str:
 
 
 def _word(name: str) -> str:
-    """A name as a valid Mermaid identifier."""
+    """Convert a name to a valid Mermaid identifier."""
     return "".join(c if c.isalnum() else "_" for c in name)
 
 
@@ -149,7 +149,7 @@ def write_diagram(
     return lines
 
 
-# Lessons on servers
+# Diagrams of centralized shops
 
 
 def steps_of_shop(
@@ -158,7 +158,9 @@ def steps_of_shop(
     spans: Sequence[tuple[float, float]],
     entrance: str,
 ) -> list[Step]:
-    """The steps of all acts; `spans` are (begun, undone) in seconds of the load."""
+    """Return the diagram steps of a centralized shop. `spans` holds the start and end
+    of each fault, in seconds of the load.
+    """
     steps = [step for line in happened if (step := _step(line)) is not None]
     for operation in SHOWN:
         for span in spans:
@@ -167,8 +169,7 @@ def steps_of_shop(
 
 
 def lanes_of_shop(components: Sequence[str], entrance: str) -> list[str]:
-    """The participants: teacher and shoppers first, then the entrance, then the
-    rest."""
+    """Return the participants: teacher, customers, entry point, other components."""
     rest = [name for name in components if name != entrance]
     return [TEACHER, SHOPPERS, entrance, *rest]
 
@@ -192,7 +193,9 @@ def _step(line: dict[str, Any]) -> Step | None:
 def _around(
     records: Sequence[Record], operation: str, entrance: str, span: tuple[float, float]
 ) -> list[Step]:
-    """The requests that show how one fault affected this operation."""
+    """Return the steps for an operation's first failure during a fault, and for its
+    first success afterwards.
+    """
     begun_ns, ended_ns = (int(at_s * NS_PER_S) for at_s in span)
     attempts = sorted(
         (a for r in records if r.operation == operation for a in r.attempts),
@@ -230,7 +233,7 @@ class LogEntry:
     height: int
     round: int
     digest: str = ""
-    peer: str | None = None  # None: not a received message
+    peer: str | None = None  # the sender, or None for a local event
 
 
 def read_node_log(
@@ -240,8 +243,11 @@ def read_node_log(
     zero_s: float,
     newest_bytes: int | None = None,
 ) -> list[LogEntry]:
-    """The log of one node, or its end. `names` maps addresses (lower-case hex) to
-    names; times are seconds since `zero_s` on the same monotonic clock."""
+    """Read a node's event log, or only its last `newest_bytes`.
+
+    `names` maps lower-case hex addresses to names. Times are seconds since `zero_s` on
+    the same monotonic clock.
+    """
     found: list[LogEntry] = []
     if not path.is_file():
         return found
@@ -255,7 +261,7 @@ def read_node_log(
                 # nested input.
                 entry = orjson.loads(line)
             except orjson.JSONDecodeError:
-                continue  # a partial line: the first, or the last of a killed node
+                continue  # skip a line truncated by the seek or by a kill
             if "at_ms" in entry:
                 now_s = entry["at_ms"] / 1000 - zero_s
             heard = log_entry(entry, node, names, now_s)
@@ -265,7 +271,7 @@ def read_node_log(
 
 
 def read_simulation(lines: Iterable[str], names: Mapping[str, str]) -> list[LogEntry]:
-    """The log of `chandlery simulate --log`, in virtual seconds."""
+    """Parse the log of `chandlery simulate --log`. Times are virtual seconds."""
     found = []
     now_s: dict[str, float] = {}
     for line in lines:
@@ -284,7 +290,7 @@ def read_simulation(lines: Iterable[str], names: Mapping[str, str]) -> list[LogE
 def log_entry(
     entry: Mapping[str, Any], node: str, names: Mapping[str, str], at_s: float
 ) -> LogEntry | None:
-    """One line of a log, if it is worth drawing."""
+    """Convert a log line to an entry, or return None if diagrams do not show it."""
     match entry["type"]:
         case "MessageReceived" if entry["peer"] is not None:
             read = _wire(entry["message"].get("wire", ""))
@@ -310,8 +316,7 @@ def log_entry(
 
 
 def _wire(wire: str) -> tuple[str, int, int, str] | None:
-    """(kind, height, round, digest) of a message in wire format; None if it is
-    invalid."""
+    """Decode a wire message to (kind, height, round, digest), or None if invalid."""
     try:
         parts: Any = rlp.decode(bytes.fromhex(wire))
         code = int.from_bytes(parts[0], "big")
@@ -324,8 +329,9 @@ def _wire(wire: str) -> tuple[str, int, int, str] | None:
 
 
 def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
-    """The steps of these heights; a message to several receivers is one step, at the
-    time the first received it."""
+    """Return the diagram steps for these heights. A message to several receivers is one
+    step, at the time of its first arrival.
+    """
     messages: dict[tuple[str, str, int, int, str], list[LogEntry]] = {}
     steps = []
     for item in heard:
@@ -357,7 +363,7 @@ class FinalHeight:
 
 
 def finals(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
-    """Every final height in the logs."""
+    """Return every height that the logs show as final."""
     found: dict[int, FinalHeight] = {}
     for item in heard:
         if item.what == FINAL:
@@ -371,7 +377,7 @@ def finals(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
 
 
 def finals_json(found: Mapping[int, FinalHeight]) -> dict[str, Any]:
-    """Final heights as plain data."""
+    """Return the final heights as JSON data."""
     return {
         str(height): {
             "at_s": final.at_s,

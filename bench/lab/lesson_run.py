@@ -1,13 +1,12 @@
-"""Gives a lesson: runs it, and draws conclusions from its raw data.
+"""Runs a lesson and draws conclusions from its raw data.
 
-On real processes these are records, events, the nodes' logs and an audit at the end,
-from which the figures and sentences follow alone, not from what was expected.
+On real processes, the data are the operations, events, node logs and a final audit. All
+figures and sentences follow from them, never from what was expected.
 
-The lesson about a validator that equivocates runs in the simulator: `chandlery
-simulate` runs whole nodes, the same code, in virtual time, with faults derived from a
-seed. The lesson needs a seed whose faults include a validator that proposes two blocks
-per round, and keeps only this fault. SEED is such a seed; if the simulator's schedule
-changes, further seeds are tried.
+The lesson on equivocation uses `chandlery simulate`, which runs the real node code in
+virtual time with faults derived from a seed. It needs a seed whose faults include a
+validator that proposes two blocks per round, and keeps only that fault. SEED is such a
+seed; if the simulator's schedule changes, further seeds are tried.
 """
 
 import asyncio
@@ -56,7 +55,7 @@ HEADER = ["act", "operation", "did", "served", "of", "p99", "usual p99", "longes
 
 @dataclass(frozen=True, slots=True)
 class LessonRun:
-    """The data of a whole lesson; `acts` are its faults, not judged yet."""
+    """The raw data of a lesson. `acts` are its faults, without verdicts."""
 
     descriptor: Descriptor
     operations: tuple[str, ...]
@@ -70,7 +69,7 @@ class LessonRun:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """Figures of a lesson."""
+    """The results that are computed from a lesson's raw data."""
 
     usual_p99_ms: dict[str, float | None]
     acts: tuple[Cell, ...]
@@ -84,12 +83,12 @@ class Findings:
 
     @property
     def went_well(self) -> bool:
-        """True if no invariant was violated, whatever was broken."""
+        """Whether no order was lost or altered, and the chain did not fork."""
         return self.orders.passes and not self.forked
 
 
 async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
-    """Run the lesson and tell of it."""
+    """Run a lesson on real processes and return its results for presentation."""
     course = await run_lesson(lesson, folder, progress)
     found = findings_of(course)
     figures = {"lesson": lesson.name, **as_json(course, found)}
@@ -106,7 +105,7 @@ async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
 
 
 async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> LessonRun:
-    """Start the target, run every act, read everything back, stop the target."""
+    """Start the target, inject each fault, audit the orders and stop the target."""
     faults = {act.fault for act in lesson.acts}
     load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
     with event_logs():
@@ -152,7 +151,7 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
 
 @contextmanager
 def event_logs() -> Iterator[None]:
-    """Nodes started meanwhile record every consensus event (`log.events`)."""
+    """Enable consensus event logs (`log.events`) for nodes started in the block."""
     before = os.environ.get(EVENTS_SETTING)
     os.environ[EVENTS_SETTING] = "true"
     try:
@@ -184,7 +183,7 @@ def _read_logs(descriptor: Descriptor, folder: Path, zero_s: float) -> list[LogE
 
 
 def findings_of(course: LessonRun) -> Findings:
-    """All figures of a lesson, computed from its raw samples."""
+    """Compute a lesson's results from its raw data."""
     records, operations = course.records, course.operations
     usual = usual_p99s(records, operations, [course.quiet])
     acts = tuple(judge(cell, records, operations, usual) for cell in course.acts)
@@ -193,7 +192,7 @@ def findings_of(course: LessonRun) -> Findings:
 
 
 def table_of(found: Findings) -> list[str]:
-    """One row per act and operation."""
+    """Return a table with one row per fault and operation."""
     rows: list[Sequence[object]] = [HEADER]
     for number, act in enumerate(found.acts, 1):
         for name, verdict in act.operations.items():
@@ -213,7 +212,7 @@ def table_of(found: Findings) -> list[str]:
 
 
 def sentences(found: Findings) -> list[str]:
-    """Conclusions from the figures."""
+    """Describe a lesson's results in sentences."""
     lines = []
     for number, act in enumerate(found.acts, 1):
         lines.append(f"Act {number}, {_act_sentence(act)}")
@@ -269,7 +268,7 @@ def _orders_sentence(orders: OrderVerdict) -> str:
 
 
 def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
-    """All figures as plain data."""
+    """Return a lesson's results as JSON data."""
     return {
         "target": course.descriptor.rung,
         "durability": course.descriptor.durability,
@@ -292,7 +291,7 @@ def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
 
 
 def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step]]:
-    """(participants, steps) of a lesson on real processes."""
+    """Return the diagram's participants and steps for a lesson on real processes."""
     names = [component.name for component in course.descriptor.components]
     if course.descriptor.world == "chain":
         heights = drawn_heights(course, found)
@@ -304,8 +303,9 @@ def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step
 
 
 def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
-    """The two heights to draw: the last one before the faults, and the first after the
-    first fault that needed a round change (else the first)."""
+    """Return the heights to draw: the last before the first fault, and the first after
+    it that needed a round change (or else simply the first).
+    """
     begun_s = course.acts[0].begun_s
     peaceful = [h for h, f in found.finals.items() if f.at_s < begun_s]
     later = {h: f for h, f in found.finals.items() if f.at_s >= begun_s}
@@ -317,7 +317,7 @@ def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
 
 
 def messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
-    """How many messages of each kind were heard."""
+    """Count the received consensus messages of each kind."""
     counts: dict[str, int] = {}
     for item in heard:
         if item.peer is not None:
@@ -339,8 +339,8 @@ class EquivocationFindings:
 
     clean: bool
     heights: dict[int, FinalHeight]
-    double: dict[int, tuple[str, ...]]  # by height: digests that B proposed
-    evidence_by: dict[str, int]  # by node: how often it kept evidence
+    double: dict[int, tuple[str, ...]]  # the digests that B proposed, by height
+    evidence_by: dict[str, int]  # the number of evidence records, by node
     heard: tuple[LogEntry, ...]
     told: dict[str, Any]
 
@@ -348,7 +348,9 @@ class EquivocationFindings:
 async def give_in_simulator(
     lesson: Lesson, folder: Path, progress: Progress
 ) -> Account:
-    """Run the lesson and tell of it; drawn is the first height with two proposals."""
+    """Run the equivocation lesson and return its results for presentation. The diagram
+    shows the first height with two proposals.
+    """
     found = await asyncio.to_thread(run_equivocation, folder)
     forked = any(len(final.digests) > 1 for final in found.heights.values())
     return Account(
@@ -385,7 +387,9 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
 
 
 def find_seed() -> tuple[int, int]:
-    """(seed, position of the fault in its schedule); BenchError if there is none."""
+    """Return a seed that schedules the equivocation, and the fault's position in that
+    schedule. Raises BenchError if there is none.
+    """
     for seed in (SEED, *range(SEEDS_MAX)):
         schedule = _simulate("--seed", str(seed))[0]["schedule"]
         if LIE in schedule:
@@ -397,7 +401,7 @@ def find_seed() -> tuple[int, int]:
 
 
 def _simulate(*words: str) -> list[dict[str, Any]]:
-    """The output of `chandlery simulate --json`."""
+    """Run `chandlery simulate --json` and return its parsed output."""
     done = subprocess.run(
         [*console_command(), "simulate", "--size", str(SIZE), "--json", *words],
         capture_output=True,
@@ -413,8 +417,9 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
 
 
 def _double(heard: list[LogEntry]) -> dict[int, tuple[str, ...]]:
-    """Heights at which the faulty validator proposed more than one block in one
-    round."""
+    """Return the digests at each height where the faulty validator proposed several
+    blocks in one round.
+    """
     proposed: dict[tuple[int, int], dict[str, None]] = {}
     for item in heard:
         if item.what == "PROPOSAL" and item.peer == LIAR:
@@ -435,7 +440,7 @@ def _evidence(heard: list[LogEntry]) -> dict[str, int]:
 
 
 def equivocation_sentences(found: EquivocationFindings) -> list[str]:
-    """Conclusions from the figures."""
+    """Describe the results of the equivocation lesson in sentences."""
     forked = [height for height, f in found.heights.items() if len(f.digests) > 1]
     heights = sorted(found.double)
     lines = [
@@ -466,7 +471,7 @@ def equivocation_sentences(found: EquivocationFindings) -> list[str]:
 
 
 def equivocation_json(found: EquivocationFindings) -> dict[str, Any]:
-    """All figures as plain data."""
+    """Return the results of the equivocation lesson as JSON data."""
     return {
         "target": "simulator",
         "seed": found.told["seed"],

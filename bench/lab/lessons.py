@@ -74,7 +74,8 @@ def _entry(lesson: Lesson) -> dict[str, Any]:
 
 def _give(lesson: Lesson, folder: Path, as_json: bool) -> int:
     """Run a lesson, on real processes or in the simulator, and present it."""
-    from chandlery.bench.lab import lesson_run  # the list needs no extras
+    # listing the lessons must work without the extras
+    from chandlery.bench.lab import lesson_run
     from chandlery.bench.session import run_loop
 
     if not as_json:
@@ -93,7 +94,7 @@ def _give(lesson: Lesson, folder: Path, as_json: bool) -> int:
 
 
 def before(lesson: Lesson) -> list[str]:
-    """The title, and what is about to happen."""
+    """Return the lines shown before a lesson: its title and introduction."""
     lines = [f"LESSON {lesson.name}: {lesson.title}", ""]
     for paragraph in lesson.before:
         lines += [*textwrap.wrap(paragraph, WIDTH), ""]
@@ -101,7 +102,7 @@ def before(lesson: Lesson) -> list[str]:
 
 
 def after(lesson: Lesson, account: Account, diagram: Sequence[str]) -> list[str]:
-    """The measurements, the diagram and the questions."""
+    """Return the lines shown after a lesson: measurements, diagram and questions."""
     lines = ["", "WHAT WAS MEASURED", ""]
     if account.table:
         lines += [*account.table, ""]

@@ -1,4 +1,4 @@
-"""A lesson as `lessons.toml` describes it, and the account of one that was given."""
+"""The data types for a lesson in `lessons.toml` and for its results."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -42,9 +42,9 @@ class Lesson:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What a lesson that was given tells: its figures, a table and sentences, and the
-    participants and steps of its diagram. `went_well` is True if no invariant was
-    violated, whatever was broken; `files` says what was written down."""
+    """A lesson's results for presentation: figures, table, sentences and diagram.
+    `went_well` is True if no invariant was violated, and `files` describes the output.
+    """
 
     figures: dict[str, Any]
     table: Sequence[str]

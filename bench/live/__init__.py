@@ -1,1 +1,1 @@
-"""A run while it happens: one page for a browser, beside the load."""
+"""The live page, which shows a run in a browser while it is in progress."""

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class Failures:
-    """The current failure of each kind of work."""
+    """The latest error message for each kind of background work."""
 
     def __init__(self, folder: Path | None = None) -> None:
         self._folder = folder
@@ -67,6 +67,6 @@ class Failures:
 
 
 def failures_in(folder: Path) -> str:
-    """What another process reported in this folder."""
+    """Return the failure messages that another process wrote to this folder."""
     path = folder / FILE
     return path.read_text(encoding="utf-8") if path.exists() else ""

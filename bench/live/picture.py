@@ -1,15 +1,14 @@
-"""What a running target looks like at this moment, as `static/picture.js` draws it, and
-what a click on a part does.
+"""Observes a running target for `static/picture.js`, and applies clicks on components.
 
     async with Observer(descriptor) as observer:  # the content of `descriptor.json`
-        state = await observer.state()  # every second or so
+        state = await observer.state()  # about once a second
         state["shoppers"] = shoppers.drawn()
         await observer.act("db1", "kill")
 
-Parts are as the target's supervisor lists them, and links carry what the kernel
-counted. The primary is whom its Patroni agents name; in a chain, who made the newest
-block leads. Links of a part can be cut if it has a cgroup (`CHANDLERY_CGROUP`), or if
-somebody splits the target.
+Component states come from the target's supervisor, and link traffic from the kernel's
+counters. The leader is the primary that Patroni reports or, on a chain, the proposer of
+the latest block. A component can be partitioned if it has a cgroup
+(`CHANDLERY_CGROUP`), or if the caller provides a `split` function.
 """
 
 import asyncio
@@ -42,7 +41,7 @@ ASK_TIMEOUT_S = 1.0
 START_TIMEOUT_S = 60.0
 REFUSED_WITHIN_S = 0.3
 STANDING_EVERY_S = 1.0
-IDLE_AFTER_S = 2.5  # without a new figure of its CPU
+IDLE_AFTER_S = 2.5  # a component whose CPU time has not changed for this long is idle
 BEHIND_BLOCKS = 5
 STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
 CAN = {
@@ -61,19 +60,21 @@ NEWEST_BLOCK = {
 
 
 Split = Callable[[Collection[str]], Awaitable[None]]
-"""Cuts the links between these parts and all others, and joins whoever was cut off."""
+"""A function that partitions these components from all others, after healing any
+earlier partition.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Who leads, and who has not yet what the others have."""
+    """The current leader, and the nodes that lag behind the others."""
 
     leader: str | None = None
     behind: frozenset[str] = frozenset()
 
 
 class Observer:
-    """One running target, whose parts may be killed, restarted or gone at any time."""
+    """An observer of one target, whose components may fail or restart at any time."""
 
     def __init__(
         self,
@@ -82,9 +83,10 @@ class Observer:
         split: Split | None = None,
         failures: Failures | None = None,
     ) -> None:
-        """`cgroups` is the folder in which each part has its own: who is cut off there
-        reaches nobody. People still reach whoever a `split` cuts off. `failures`
-        receives errors of actions that outlast their request."""
+        """`cgroups` is the folder of the components' cgroups, through which a component
+        is isolated completely. With `split`, customers still reach it. `failures`
+        receives the errors of actions that outlast their request.
+        """
         self._failures = failures or Failures()
         self._descriptor, self._drawing = descriptor, drawing_of(descriptor)
         self._control = Control(descriptor["control"], START_TIMEOUT_S)
@@ -99,7 +101,7 @@ class Observer:
         self._standing, self._standing_s = Standing(), float("-inf")
         self._acting: set[asyncio.Task[None]] = set()
         self.components: list[ComponentState] = []
-        """As the supervisor listed them last."""
+        """The components' states, as the supervisor last reported them."""
 
     async def __aenter__(self) -> "Observer":
         return self
@@ -108,7 +110,7 @@ class Observer:
         await self.close()
 
     async def close(self) -> None:
-        """Join what was cut, and hang up."""
+        """Remove cgroup partitions and close all connections."""
         if self._cgroups is not None:
             self._cgroups.close()
         for task in self._acting:
@@ -118,12 +120,14 @@ class Observer:
         await self._control.close()
 
     async def state(self) -> dict[str, Any]:
-        """All but what shoppers met; without parts while the target starts or stops."""
+        """Return the target's diagram without customer counts. It has no components
+        while the target starts or stops.
+        """
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 self.components = await self._control.components(sampled=False)
         except TimeoutError:
-            pass  # the machine is busy: its parts are as they were last seen
+            pass  # the machine is busy, so keep the last known states
         except ControlError:
             self.components = []
         components = self.components
@@ -139,8 +143,9 @@ class Observer:
         }
 
     async def act(self, part: str, action: str) -> None:
-        """Kill, pause, resume, restart, cut or join a part. What takes long goes on by
-        itself. Raises BenchError."""
+        """Kill, pause, resume, restart, cut or join a component. A slow action
+        continues in the background. Raises BenchError.
+        """
         if action in ("cut", "join"):
             await self._set_cut(part, action == "cut")
             return
@@ -155,7 +160,7 @@ class Observer:
 
     async def _command(self, part: str, action: str) -> None:
         control = Control(self._control.path, START_TIMEOUT_S)
-        # Whoever was killed stays down until somebody starts it.
+        # A killed component stays down until it is restarted explicitly.
         stays = {"restart_after_s": -1} if action == "kill" else {}
         try:
             await control.request(action, component=part, **stays)
@@ -200,7 +205,9 @@ class Observer:
         }
 
     def _busy(self, component: ComponentState) -> float:
-        """Cores that it uses, at most one; the supervisor looks every two seconds."""
+        """Return a component's CPU use in cores, capped at 1. The supervisor samples it
+        every two seconds.
+        """
         now_s, used_s = time.monotonic(), component.cpu_seconds
         then_s, before_s, busy = self._cpu.get(component.name, (now_s, used_s, 0.0))
         passed_s = now_s - then_s
@@ -236,7 +243,7 @@ class Observer:
         return Standing(next(leaders, None), behind)
 
     async def _newest_block(self, url: str) -> dict[str, Any]:
-        """Without its transactions; empty if the node does not tell."""
+        """Return a node's latest block, or an empty dictionary if the request fails."""
         if self._http is None:
             timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
             self._http = aiohttp.ClientSession(timeout=timeout)
@@ -247,8 +254,9 @@ class Observer:
             return {}
 
     def _links(self, components: Sequence[ComponentState]) -> list[dict[str, Any]]:
-        """With what flows, and from the primary to its copies. `per_s` is None where
-        nobody counts: Unix sockets, UDP, other systems than Linux."""
+        """Return the diagram's links, including replication links, with their message
+        rates. `per_s` is None for Unix sockets, UDP and systems other than Linux.
+        """
         leader = self._standing.leader
         databases = [one.name for one in components if one.role == "database"]
         copies = [{"from": leader, "to": name} for name in databases if name != leader]
@@ -265,7 +273,7 @@ class Observer:
 
 
 def listeners_of(descriptor: Mapping[str, Any]) -> dict[Address, str]:
-    """Which part answers at each address that others dial."""
+    """Return the component that listens on each address of a descriptor."""
     found = {link["address"]: link["to"] for link in descriptor["links"]}
     for endpoint in descriptor["endpoints"]:
         found[urlsplit(endpoint["url"]).netloc] = endpoint["component"]

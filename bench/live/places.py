@@ -1,12 +1,11 @@
-"""A run's places on its live page: what people wait there, and clicks that cut one off.
+"""Shows each site's order latency on the live page, and partitions sites on a click.
 
-    places_now(trial, shoppers, picture)  # what `static/map.js` draws: for the page
-
-    async with breaking_places(trial, injector, show):  # in the process that measures
+    places_now(trial, shoppers, picture)  # the data for `static/map.js`
+    async with breaking_places(trial, injector, show):  # in the benchmark's process
         ...
 
-Only the process that measures holds the links between places, so it follows what the
-page writes down as done by hand.
+Only the benchmark's process owns the relays between sites, so it polls the file in
+which the page's server records clicks.
 """
 
 import asyncio
@@ -34,7 +33,7 @@ from chandlery.bench.workload.scenario import shard_of
 
 POLL_S = 0.2
 LATELY_S = 20.0
-NEWEST = 5  # orders of a place, of which the median is told
+NEWEST = 5  # the latest orders per site from which the median is taken
 CUT = "partition"
 CLICKS = ("cut", "join")
 
@@ -42,11 +41,12 @@ CLICKS = ("cut", "join")
 def places_now(
     trial: Path, shoppers: Shoppers, picture: dict[str, Any]
 ) -> list[dict[str, Any]]:
-    """Each place with what is broken there, and what its customers wait for an order.
-    In the picture, whoever stands where the links are cut is cut off."""
+    """Return each site with its active fault and order latency, and mark the components
+    of partitioned sites in `picture`.
+    """
     places: list[dict[str, Any]] = read_json(trial / PLACES)
     now: dict[str, Any] = {}
-    with suppress(BenchError):  # there is none before the load, nor after it
+    with suppress(BenchError):  # the file exists only during the load
         now = read_json(trial / NOW)
     faults = {place: kind for kind, place in now.get("faults", ())}
     told = _waits(shoppers, now.get("buying", ()), len(places))
@@ -59,8 +59,9 @@ def places_now(
 def _waits(
     shoppers: Shoppers, buying: Sequence[tuple[int, int]], count: int
 ) -> Iterator[dict[str, Any]]:
-    """For each of so many places: the median of its newest orders, or how long somebody
-    waits there who has none yet, if that is longer."""
+    """Yield each site's median latency of its latest orders, or the age of its oldest
+    pending order if that is noticeably longer.
+    """
     got_s: list[list[float]] = [[] for _ in range(count)]
     for one in shoppers.orders_since(shoppers.now_s - LATELY_S):
         if one.is_served:
@@ -78,7 +79,8 @@ def _waits(
 
 
 def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
-    """Nothing goes to or from a place whose links are cut; within it all goes on."""
+    """Mark the components of partitioned sites, and their links to other sites, as
+    cut."""
     at = {part["id"]: place["name"] for place in places for part in place["holds"]}
     dark = {place["name"] for place in places if place["fault"] == CUT}
     for part in picture["parts"]:
@@ -90,7 +92,7 @@ def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
 
 
 def check_click(trial: Path, place: str, action: str) -> None:
-    """BenchError for what a click on a place cannot do."""
+    """Raise BenchError if an action cannot be applied to a site."""
     if action not in CLICKS:
         raise BenchError(f"{place} is a place: it can be told to {' or '.join(CLICKS)}")
     if (trial / WHOLE).exists():
@@ -100,7 +102,7 @@ def check_click(trial: Path, place: str, action: str) -> None:
 
 
 def _cut_by_hand(trial: Path) -> set[str]:
-    """Whose newest click has cut them off."""
+    """Return the components and sites whose latest click was "cut"."""
     last = {line["part"]: line["action"] for line in read_lines(trial / BY_HAND)}
     return {part for part, action in last.items() if action == "cut"}
 
@@ -109,8 +111,9 @@ def _cut_by_hand(trial: Path) -> set[str]:
 async def breaking_places(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
-    """Cut places off, and bring them back, as the live page asks, and `show` it; at the
-    end all are back."""
+    """Partition and rejoin sites as the live page requests, calling `show` after each
+    change. All partitions are healed when the block ends.
+    """
     following = asyncio.create_task(_follow(trial, injector, show))
     Failures(trial).watch(following, "Cutting off a site")
     try:

@@ -1,12 +1,12 @@
 """Serves a run's live page: `python -m chandlery.bench.live.server FOLDER`.
 
-It prints its address and ends when its standard input does, so that it never
+The server prints its address and exits when its standard input closes, so it never
 outlives the run that started it (`shown_live`).
 
-The page shows what shoppers meet, second by second. The samples are read as they are
-appended, the targets' supervisors tell of their components, and are told what somebody
-clicked. That is written down in the trial's folder, so that the trial never counts as a
-measurement.
+The page shows the customers' experience second by second. The server reads samples as
+they are appended, gets component states from the targets' supervisors, and forwards
+clicks to them. Each click is recorded in the trial's folder, which invalidates the
+trial as a measurement.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ SHOWN_S = 60
 ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 WITHOUT_SHOPPERS = {"waiting": "Comes later.", "done": "Measured."}
 BROKEN = ("down", "frozen", "cut")
-LOOKED_EVERY_S = 1.0  # at least, while somebody watches
+LOOKED_EVERY_S = 1.0  # the longest polling interval of an open page
 NO_PAGE = "the live page did not start; the run continues without it"
 RATE = "rate.json"
 HOST = "127.0.0.1"
@@ -62,7 +62,7 @@ TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 
 
 class WatchedTarget:
-    """One target, from its newest trial."""
+    """The live view of one target's latest trial."""
 
     def __init__(self, run: RunFolder, name: str) -> None:
         self.name = name
@@ -76,10 +76,11 @@ class WatchedTarget:
         self._broken_s: float | None = None
         self._facts: dict[str, Any] = {}
         self._failures = Failures()
-        self._places: list[dict[str, Any]] = []  # none if all stands together
+        # empty unless the target has several sites
+        self._places: list[dict[str, Any]] = []
 
     async def refresh(self) -> None:
-        """Read what was written since the last time."""
+        """Read new samples, and connect to the target's current supervisor."""
         trials = self._run.numbered(self.name, TRIAL)
         newest = trials[-1][1] if trials else None
         if newest is not None and newest != self._trial:
@@ -102,20 +103,20 @@ class WatchedTarget:
             )
 
     async def close(self) -> None:
-        """Let go of the running target."""
+        """Disconnect from the running target."""
         if self._observer is not None:
             await self._observer.close()
             self._observer = None
 
     @property
     def phase(self) -> str:
-        """waiting, running or done."""
+        """The target's phase: "waiting", "running" or "done"."""
         if self._trial is None:
             return "waiting"
         return "done" if (self._trial / WHOLE).exists() else "running"
 
     async def state(self) -> dict[str, Any]:
-        """What the page shows of it."""
+        """Return the data that the page shows for this target."""
         await self.refresh()
         shoppers, descriptor = self._shoppers, self._facts.get("descriptor") or {}
         now_s = shoppers.now_s
@@ -155,24 +156,25 @@ class WatchedTarget:
         }
 
     def _failure(self) -> str:
-        """Background work that failed here, or in the process that runs the load."""
+        """Return the failure messages of this process and of the load's process."""
         elsewhere = "" if self._trial is None else failures_in(self._trial)
         return f"{self._failures.shown} {elsewhere}".strip()
 
     def _look_at_places(self, picture: dict[str, Any]) -> None:
-        """Who is in a place that is cut off is so in the picture, too."""
+        """Update the sites, and mark the components of partitioned ones in
+        `picture`."""
         if self._trial is not None and (self._trial / PLACES).exists():
             from chandlery.bench.live.places import places_now
 
             self._places = places_now(self._trial, self._shoppers, picture)
 
     def _parts(self) -> list[dict[str, str]]:
-        """As the supervisor calls them."""
+        """Return the components' names, roles and states from the supervisor."""
         listed = [] if self._observer is None else self._observer.components
         return [{"name": c.name, "role": c.role, "state": c.state} for c in listed]
 
     def _notice(self, parts: Sequence[dict[str, Any]], now_s: float) -> None:
-        """Mark who broke or was mended since the last look, whoever did it."""
+        """Record the components that failed or recovered since the last poll."""
         for part in parts:
             state, before = part["state"], self._states.get(part["id"], part["state"])
             is_broken = state in BROKEN
@@ -180,20 +182,20 @@ class WatchedTarget:
                 continue
             change = {"second": int(now_s), "part": part["label"], "state": state}
             self._changes.append(change)
-            # Who breaks one more while nobody can buy makes it worse: the same story.
+            # A further failure during an outage counts as part of that outage.
             if is_broken and not (self._broken_s and self._shoppers.is_stuck):
                 self._broken_s = now_s - LOOKED_EVERY_S
         self._states |= {part["id"]: part["state"] for part in parts}
 
     def by_hand(self) -> list[str]:
-        """What was done to this trial from the page."""
+        """Return the actions that were applied to this trial from the page."""
         if self._trial is None or not (self._trial / BY_HAND).exists():
             return []
         lines = (self._trial / BY_HAND).read_bytes().splitlines()
         return [f"{line['action']} {line['part']}" for line in map(orjson.loads, lines)]
 
     async def act(self, part: str, action: str) -> None:
-        """Do it, and write it down first. Raises BenchError."""
+        """Record an action from the page and then apply it. Raises BenchError."""
         if self._observer is None:
             await self.state()
         is_place = part in {place["name"] for place in self._places}
@@ -210,19 +212,19 @@ class WatchedTarget:
             line = {"at": time.time(), "part": part, "action": action}
             with (self._trial / BY_HAND).open("ab") as file:
                 file.write(orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE))
-        if not is_place:  # else the run does it, which holds the links
+        if not is_place:  # site actions are applied by the benchmark's process
             await self._observer.act(part, action)
 
 
 class WatchedRun:
-    """All targets of a run, in the order in which they were asked for."""
+    """The live view of all targets of a run."""
 
     def __init__(self, folder: Path) -> None:
         self._run = RunFolder(folder)
         self._targets: dict[str, WatchedTarget] = {}
 
     async def state(self) -> dict[str, Any]:
-        """One JSON document."""
+        """Return the state of every target as one JSON document."""
         self._find_targets()
         looks = [target.state() for target in self._targets.values()]
         targets = await asyncio.gather(*looks)
@@ -234,7 +236,7 @@ class WatchedRun:
         return state
 
     def let_in(self, per_s: float) -> None:
-        """Set how many shoppers come to an arena."""
+        """Set an arena's arrival rate in sessions per second."""
         if (self._run.path / RATE).exists():
             Rate(min(Rate.most, max(0.0, per_s))).write(self._run.path)
 
@@ -244,43 +246,44 @@ class WatchedRun:
             self._targets.setdefault(name, WatchedTarget(self._run, name))
 
     async def act(self, target: str, part: str, action: str) -> None:
-        """Break or mend a part. Raises BenchError."""
+        """Break or repair a target's component. Raises BenchError."""
         self._find_targets()
         if target not in self._targets:
             raise BenchError(f"this run has no target {target}")
         await self._targets[target].act(part, action)
 
     async def close(self) -> None:
-        """Join what was cut."""
+        """Disconnect from all targets and remove their cgroup partitions."""
         for target in self._targets.values():
             await target.close()
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """How many shoppers come to an arena, in visits a second: set on the live page,
-    read by the load. At most `most`, for which the visits are planned."""
+    """An arena's arrival rate in sessions per second, which the live page sets and the
+    load reads. Sessions are planned for the maximum rate, `most`.
+    """
 
     per_s: float
     most: ClassVar[float] = 20.0
 
     @property
     def share(self) -> float:
-        """The part of the planned visits that come."""
+        """The fraction of the planned sessions to admit."""
         return min(1.0, max(0.0, self.per_s / self.most))
 
     def write(self, folder: Path) -> None:
-        """Atomically, for whoever reads it at the same time."""
+        """Write the rate atomically, because another process reads it."""
         write_json(folder / RATE, {"per_s": self.per_s})
 
     @classmethod
     def read(cls, folder: Path) -> "Rate":
-        """What was set last."""
+        """Read the current rate from a run's folder."""
         return cls(float(read_json(folder / RATE)["per_s"]))
 
 
 def make_app(folder: Path) -> web.Application:
-    """The page, the state as JSON, and what a click asks for."""
+    """Return the application that serves the page, its state and its actions."""
     watched, failures = WatchedRun(folder), Failures()
 
     async def page(request: web.Request) -> web.Response:
@@ -329,7 +332,7 @@ def make_app(folder: Path) -> web.Application:
 
 @web.middleware
 async def only_from_here(request: web.Request, handler: Any) -> web.StreamResponse:
-    """No page of another origin may break anything, or read under another name."""
+    """Refuse cross-origin actions, and requests for any host name but loopback."""
     own = f"http://{request.host}"
     if not request.host.startswith((f"{HOST}:", "localhost:")):
         raise web.HTTPForbidden
@@ -340,7 +343,7 @@ async def only_from_here(request: web.Request, handler: Any) -> web.StreamRespon
 
 
 def json_answer(document: dict[str, Any], status: int = 200) -> web.Response:
-    """As JSON, with the headers of the page."""
+    """Return a JSON response with the page's security headers."""
     body = orjson.dumps(document)
     kind = "application/json"
     return web.Response(body=body, status=status, content_type=kind, headers=HEADERS)
@@ -357,15 +360,16 @@ async def serve(folder: Path) -> None:
 
 
 def main() -> None:
-    """The load on the same machine comes first."""
+    """Serve the page at a low priority, so that it does not disturb the load."""
     os.nice(NICENESS)
     asyncio.run(serve(Path(sys.argv[1])))
 
 
 @asynccontextmanager
 async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
-    """Serve the page from a process of its own, and say where; a run goes on without
-    one if it cannot be served."""
+    """Serve the live page from a separate process and print its address. If the server
+    does not start, the run continues without it.
+    """
     process = await asyncio.create_subprocess_exec(
         *(*PYTHON_MODULE, "chandlery.bench.live.server", str(folder)),
         stdin=asyncio.subprocess.PIPE,
@@ -375,7 +379,7 @@ async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        # Before anything is measured: starting takes a moment of a core.
+        # Wait for the server first, because its startup would disturb a measurement.
         line = b""
         with suppress(TimeoutError):
             line = await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)

@@ -1,13 +1,13 @@
-"""What the people at one target have met, read from its trial's folder as that grows.
+"""Summarizes the experience of one target's customers from its growing sample files.
 
     shoppers = Shoppers(folder)
     shoppers.read()
     shoppers.counts()  # {"came": 120, "served": 118, "waiting": 2, "left": 0}
     shoppers.told(broken_s=61.0)  # "Nobody could buy for 20 s, and 85 gave up."
-    shoppers.drawn(broken_s=61.0)  # the same people, as the picture counts them
+    shoppers.drawn(broken_s=61.0)  # the same counts, for the diagram
 
-Only those count whom the shop kept waiting: whoever the load generator sent late never
-came. Times are seconds of the load.
+Failed operations that the load generator itself sent late are ignored. Times are
+seconds since the start of the load.
 """
 
 import time
@@ -32,16 +32,17 @@ from chandlery.bench.results.folder import (
 )
 
 BUY = "place_order"
-ON_TIME_S, LATE_S = 0.01, 0.25  # of the generator
-NOTICED_S = 1.0  # nobody minds a shorter wait
-OUTAGE_S = 3.0  # whoever is alone with a dead part is sent to another one before
-CERTAIN_S = 2.0  # after a death: whoever asks then meets a shop without that part
+# Generator lag counts as latency up to ON_TIME_S. Beyond LATE_S, failures are ignored.
+ON_TIME_S, LATE_S = 0.01, 0.25
+NOTICED_S = 1.0  # customers do not notice a shorter wait
+OUTAGE_S = 3.0  # a shorter gap may be just one customer's failover
+CERTAIN_S = 2.0  # requests this long after a failure were certainly affected
 RECENT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one shopper got for one request, or for the last of its repetitions."""
+    """The final result of one operation, after all retries."""
 
     asked_s: float
     ended_s: float
@@ -51,12 +52,12 @@ class Answer:
 
     @property
     def wait_s(self) -> float:
-        """From the click to the answer, or until they left."""
+        """The time from the request until the response or the timeout."""
         return self.ended_s - self.asked_s
 
 
 class Shoppers:
-    """Everybody who came during one trial."""
+    """The running statistics of one trial's customers."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -70,7 +71,7 @@ class Shoppers:
         self.left_in = Counter[int]()
 
     def read(self) -> None:
-        """What was written since the last time."""
+        """Read the samples that were written since the last call."""
         path = self._folder / HISTORY
         if path.exists():
             with path.open("rb") as file:
@@ -81,7 +82,7 @@ class Shoppers:
             for line in whole.splitlines():
                 self._take(orjson.loads(line))
         now = dict[str, Any]()
-        with suppress(BenchError):  # there is none before the load, nor after it
+        with suppress(BenchError):  # the file exists only during the load
             now = read_json(self._folder / NOW)
         self._began_at = now.get("began_at")
         self._waiting = now.get("waiting", 0)
@@ -108,25 +109,28 @@ class Shoppers:
 
     @property
     def now_s(self) -> float:
-        """It goes on while nobody is served."""
+        """The current time of the load, which advances even during an outage."""
         newest = max(self.sold_in.keys() | self.left_in.keys(), default=0)
         return newest if self._began_at is None else time.time() - self._began_at
 
     def counts(self) -> dict[str, int]:
-        """Visits that got what they asked for so far, that have waited for a second and
-        more, and that gave up; `came` is the sum."""
+        """Return the numbers of sessions that were served, have waited over a second,
+        or gave up. `came` is their sum.
+        """
         served, waiting = self._came - self.left, self._waiting
         came = self._came + waiting
         return {"came": came, "served": served, "waiting": waiting, "left": self.left}
 
     def drawn(self, broken_s: float | None = None) -> dict[str, int]:
-        """`counts`, how many bought, and how many had given up `earlier`: before the
-        time of which `told` speaks."""
+        """Return `counts` with two additions: the number of orders `bought`, and the
+        customers who gave up `earlier` than the period that `told` describes.
+        """
         lately = sum(not one.is_served for one in self._told_of(broken_s))
         return {**self.counts(), "bought": self.sold, "earlier": self.left - lately}
 
     def sells_since(self, broken_s: float) -> bool:
-        """Whether somebody bought a candle who certainly came after a part broke."""
+        """Return whether an order succeeded that was certainly sent after the
+        failure."""
         return any(
             one.is_purchase and one.is_served
             for one in self._since(broken_s)
@@ -134,8 +138,9 @@ class Shoppers:
         )
 
     def outcome(self, broken_s: float) -> str:
-        """What `told` describes, as one word: "closed", "recovered", "harmed" (some
-        gave up), "unharmed", or "" while that is not known."""
+        """Classify the effect of a failure as "closed", "recovered", "harmed" (some
+        customers gave up) or "unharmed". Return "" while it is not yet known.
+        """
         answers, sells = self._since(broken_s), self.sells_since(broken_s)
         longest_s, lasting_s = self._without_candles(answers, broken_s)
         if longest_s >= OUTAGE_S:
@@ -147,18 +152,19 @@ class Shoppers:
         return "" if self._waiting else "unharmed"
 
     def orders_since(self, moment_s: float) -> list[Answer]:
-        """Orders that ended since then, the newest first."""
+        """Return the orders that ended since `moment_s`, newest first."""
         return [one for one in self._since(moment_s) if one.is_purchase]
 
     def wait_s(self) -> float | None:
-        """The median wait for a candle lately; None if nobody got one."""
+        """Return the median latency of recent orders, or None if there were none."""
         lately = self._since(self.now_s - RECENT_S)
         waits = [one.wait_s for one in lately if one.is_served and one.is_purchase]
         return median(waits) if waits else None
 
     def told(self, broken_s: float | None = None) -> str:
-        """In one sentence, what they noticed since a part was broken (None: nothing
-        was), or how they fare now."""
+        """Return a sentence about the customers' experience since the failure at
+        `broken_s`, or about the last few seconds if that is None.
+        """
         if not self._came + self._waiting:
             return "Nobody has come yet."
         answers = self._told_of(broken_s)
@@ -183,7 +189,7 @@ class Shoppers:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether somebody waits for a candle, and nobody gets one."""
+        """Whether there is an outage: a buyer is waiting and no order succeeds."""
         answers = self._since(self.now_s - RECENT_S)
         return self._without_candles(answers, 0.0)[1] >= OUTAGE_S
 
@@ -191,25 +197,26 @@ class Shoppers:
         return self._since(self.now_s - RECENT_S if broken_s is None else broken_s)
 
     def _since(self, moment_s: float) -> list[Answer]:
-        """Answers since then, the newest first."""
+        """Return the operations that ended since `moment_s`, newest first."""
         newest = reversed(self._answers)
         return list(takewhile(lambda one: one.ended_s >= moment_s, newest))
 
     def _without_candles(
         self, answers: Sequence[Answer], since_s: float
     ) -> tuple[float, float]:
-        """How long, without a break, somebody tried to buy and nobody could: the worst
-        time, and the one that lasts."""
+        """Return the lengths of the longest and of the ongoing outage. An outage is an
+        unbroken period in which orders were pending and none succeeded.
+        """
         tries = [one for one in answers if one.is_purchase]
         if self._buying_since_ns is not None:
             asked_s = self._buying_since_ns / NS_PER_S
             tries.insert(0, Answer(asked_s, self.now_s, False, True))
-        # Of those who had no answer before each one's: the first who asked.
+        # For each order, find the earliest start among it and those that ended later.
         first_s = accumulate((one.asked_s for one in tries), min)
         longest_s = lasting_s = 0.0
         begun_s = last_s = since_s
         for one, asked_s in reversed([*zip(tries, first_s, strict=True)]):
-            if asked_s > last_s:  # nobody tried in between
+            if asked_s > last_s:  # no order was pending in between
                 begun_s = asked_s
             lasting_s, last_s = one.ended_s - begun_s, one.ended_s
             longest_s = max(longest_s, lasting_s)

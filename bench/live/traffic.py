@@ -1,12 +1,11 @@
-"""Messages a second between the parts of a target, as the kernel counts them.
+"""Measures the message rates between a target's components from kernel counters.
 
     traffic = Traffic({("127.0.0.1", 5432): "db1"})
     traffic.look({"app1": (4711,)})  # {("app1", "db1"): 31.5}
 
-Linux keeps, for every TCP connection, how many segments with data were sent: one for
-each message of up to 64 KB on the loopback interface. It is asked over netlink, which
-takes no privilege and costs the connections nothing. Elsewhere nothing is known, and
-the answer is None.
+Linux counts the data segments of every TCP connection, and on loopback each message of
+up to 64 KB is one segment. The counters are read over netlink, which needs no
+privileges and does not slow the connections. On other systems the result is None.
 
 Source: sock_diag(7); Linux include/uapi/linux/inet_diag.h and tcp.h (`tcp_info`).
 """
@@ -25,25 +24,26 @@ Address = tuple[str, int]
 Link = tuple[str, str]
 
 NETLINK_SOCK_DIAG, BY_FAMILY = 4, 20
-ASKED, DUMPED = 1, 0x300  # flags of a question: about one, about all
+ASKED, DUMPED = 1, 0x300  # NLM_F_REQUEST and NLM_F_DUMP
 ESTABLISHED = 1
-TCP_INFO = 2  # what is wanted of each connection, and the attribute that holds it
+TCP_INFO = 2  # INET_DIAG_INFO, the attribute that holds tcp_info
 HEADER = struct.Struct("=IHHII")
-QUESTION = struct.Struct("=BBBBI")  # and the connection's key
+QUESTION = struct.Struct("=BBBBI")  # inet_diag_req_v2, without the socket id
 ATTRIBUTE = struct.Struct("=HH")
 ID_AT, ID_BYTES, INODE_AT, ATTRIBUTES_AT = 4, 48, 68, 72
-MESSAGES_AT = 152  # in tcp_info: segments with data that came, and that were sent
+MESSAGES_AT = 152  # the offset of data_segs_in and data_segs_out in tcp_info
 ANSWER_BYTES = 1 << 18
-TOGETHER = 64  # questions at once: their answers wait in a buffer
+TOGETHER = 64  # requests per batch, so that the responses fit the socket buffer
 ANSWER_TIMEOUT_S = 1.0
-LOOK_EVERY_S = 0.4  # at most, or what is counted is chance
-SEARCH_EVERY_S = 3.0  # for new connections: the kernel goes through all it has
+LOOK_EVERY_S = 0.4  # shorter intervals would give noisy rates
+SEARCH_EVERY_S = 3.0  # finding new connections scans all of the kernel's sockets
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The end that dialled `target`, with the messages that it `sent` and `got`. The
-    kernel finds it by its `key` without looking through all others."""
+    """The client end of a TCP connection to `target`, with its segments `sent` and
+    `got`. `key` is the socket id by which the kernel looks it up directly.
+    """
 
     key: bytes
     target: Address
@@ -53,10 +53,10 @@ class Connection:
 
 
 class Traffic:
-    """Follows the connections to the given addresses."""
+    """A monitor of the connections to the given addresses."""
 
     def __init__(self, listeners: Mapping[Address, str], others: str = "") -> None:
-        """`others` is the name of whoever dials and is no part."""
+        """`others` is the name given to clients that are not components."""
         self._listeners = listeners
         self._others = others
         self._owners: dict[int, str] = {}
@@ -65,8 +65,9 @@ class Traffic:
         self._looked_s = self._searched_s = float("-inf")
 
     def look(self, pids: Mapping[str, Iterable[int]]) -> dict[Link, float] | None:
-        """Messages a second since the last look, by who sent and who got them. `pids`
-        are those of each part."""
+        """Return the messages per second since the last call, by (sender, receiver).
+        `pids` holds each component's process ids.
+        """
         now_s = time.monotonic()
         if now_s - self._looked_s < LOOK_EVERY_S:
             return self._flows
@@ -98,8 +99,9 @@ class Traffic:
 
 
 def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[Connection]:
-    """These TCP connections over IPv4, without those that have ended; with the flag
-    DUMPED all of the machine. Raises OSError."""
+    """Yield the established IPv4 TCP connections with these keys or, with the flag
+    DUMPED, all of them. Raises OSError.
+    """
     if sys.platform != "linux":
         raise OSError("only Linux tells")
     size, wanted = HEADER.size + QUESTION.size + ID_BYTES, 1 << (TCP_INFO - 1)
@@ -142,11 +144,11 @@ def _connection(message: bytes) -> Connection:
 
 
 def owners(pids: Mapping[str, Iterable[int]]) -> dict[int, str]:
-    """Which part holds each socket, by the socket's inode."""
+    """Return the component that owns each socket, by the socket's inode."""
     found: dict[int, str] = {}
     for name, each in pids.items():
         for pid in each:
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # the process has exited
                 for file in os.scandir(f"/proc/{pid}/fd"):
                     with suppress(OSError):
                         words = os.readlink(file.path)

@@ -1,1 +1,1 @@
-"""The architectures of the shop as a story in a browser, each really running."""
+"""The story: a browser tour of the shop's architectures, each of which really runs."""

@@ -1,4 +1,4 @@
-"""Reads the chapters of the story from `chapters.toml`, where they are written."""
+"""Reads the story's chapters from `chapters.toml`."""
 
 from dataclasses import dataclass
 from importlib.resources import files
@@ -26,7 +26,7 @@ class Trial:
     also: tuple[str, ...] = ()
     shuts: bool = True
     expect: str = ""
-    """By default "repaired", or "unharmed" if `shuts` is false."""
+    """The expected outcome: by default "repaired", or "unharmed" if not `shuts`."""
 
     def __post_init__(self) -> None:
         default = "repaired" if self.shuts else "unharmed"
@@ -35,10 +35,12 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class Chapter:
-    """One architecture, or several side by side. `kept` says how orders and customers
-    came along from the one before, or why not, `next` why the shop grows on. `shops`
-    names them where there are several. A chapter `beside` the way is for those who want
-    to know more: it is told in the shop of the one before, and can be left out."""
+    """One chapter, which shows one architecture or several side by side.
+
+    `kept` says whether orders were carried over from the previous chapter, and `next`
+    why the shop must grow. `shops` names the architectures if there are several. A
+    `beside` chapter is optional and reuses the previous chapter's shop.
+    """
 
     name: str
     title: str
@@ -53,7 +55,7 @@ class Chapter:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One answer to the question at the end, and what follows from it."""
+    """One answer to the closing question, with the advice that follows from it."""
 
     text: str
     advice: str
@@ -61,23 +63,25 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Book:
-    """All chapters in their order, and the question at the end."""
+    """All chapters in order, and the closing question."""
 
     chapter: tuple[Chapter, ...]
     question: str
     choice: tuple[Choice, ...]
 
     def home_of(self, number: int) -> int:
-        """The chapter in whose shop this one is told: itself, on the way."""
+        """Return the chapter whose shop this one uses: itself, unless it is
+        optional."""
         return next(n for n in range(number, -1, -1) if not self.chapter[n].beside)
 
     def after(self, number: int) -> int:
-        """The next chapter on the way; after the last one there is none."""
+        """Return the next non-optional chapter, or the number of chapters at the
+        end."""
         on_the_way = (n for n, chapter in enumerate(self.chapter) if not chapter.beside)
         return next((n for n in on_the_way if n > number), len(self.chapter))
 
 
 def load_book() -> Book:
-    """The story as it is written."""
+    """Load the shipped story."""
     text = (files("chandlery.bench.story") / FILE).read_text(encoding="utf-8")
     return Fields(parse_toml(text, FILE), FILE).record(Book)

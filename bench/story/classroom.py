@@ -32,7 +32,7 @@ from cryptography.x509.oid import NameOID
 from chandlery.bench.errors import BenchError
 
 OpenShops = Callable[[], Mapping[str, Sequence[str]]]
-"""Returns the endpoint URLs of the shops that are open now, by "central" or "chain"."""
+"""A function that returns the open shops' endpoint URLs, by "central" or "chain"."""
 
 PATHS = {
     "central": re.compile(r"/(worker\.js|(static|api)(/\w[\w.-]*)+)?"),
@@ -99,8 +99,9 @@ class Classroom:
 
 
 def _backend_for(method: str, path: str, body: bytes) -> str:
-    """Which kind of shop a request is for. Raises 403 or 404 unless the storefront
-    could have sent it."""
+    """Return the backend that a request is for. Raises 403 or 404 unless the storefront
+    could have sent it.
+    """
     if (method, path) == ("POST", "/"):
         if not _is_storefront_rpc(body):
             raise web.HTTPForbidden
@@ -137,7 +138,7 @@ async def _response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
 
 
 def _public_config(body: bytes) -> bytes:
-    """The page's configuration without the addresses that only loopback can reach."""
+    """Remove the addresses that only loopback can reach from the page's settings."""
     config = orjson.loads(body)
     for name in ("entrances", "explorer"):
         config.pop(name, None)
@@ -175,7 +176,7 @@ async def serving_classroom(
 
 
 def _reachable(host: str) -> str:
-    """The host as pupils type it: for a wildcard, this machine's first IPv4 address."""
+    """Return the host for pupils to type, resolving a wildcard to an IPv4 address."""
     if host not in ("0.0.0.0", "::"):
         return f"[{host}]" if ":" in host else host
     addresses = (
@@ -188,7 +189,7 @@ def _reachable(host: str) -> str:
 
 
 def _tls() -> ssl.SSLContext:
-    """A context with a new self-signed certificate, whose key is not kept."""
+    """Return a TLS context with a new self-signed certificate and a temporary key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "chandlery story")])
     now = datetime.now(UTC)

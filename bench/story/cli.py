@@ -1,7 +1,7 @@
-"""`chandlery story`: how a shop grows, told in a browser by shops that really run.
+"""`chandlery story` shows in a browser how a shop grows, using real running shops.
 
-Exit codes: 0 it was told, to its end or until somebody closed it; 2 it was not
-understood; 4 its folder cannot be written.
+The exit code is 0 when the story ends or is closed, 2 for a usage error, and 4 if its
+folder cannot be written.
 """
 
 import argparse
@@ -13,7 +13,7 @@ PORT_MAX = 65_535
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Arguments of `chandlery story`."""
+    """Define the arguments of `chandlery story`."""
     parser.description = (
         "How a candle shop grows: a story in the browser, told by servers that run."
     )
@@ -45,7 +45,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Tell it until Ctrl-C, or until its page was closed."""
+    """Serve the story until Ctrl-C, or until its page is closed."""
     within("--port", arguments.port, 0, PORT_MAX)
     within("--shop-port", arguments.shop_port, 0, PORT_MAX)
     if arguments.shop_port and not arguments.host:

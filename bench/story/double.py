@@ -1,6 +1,6 @@
-"""Somebody who has money for one candle orders two, at two nodes at the same moment.
+"""Attempts a double spend: two orders with the same funds, sent to two nodes together.
 
-spend_twice(running, "node1")  # {"node1": 0, "node3": 4}: on 4 nodes one counts
+spend_twice(running, "node1")  # {"node1": 0, "node3": 4}: one order is on all 4 nodes
 """
 
 import secrets
@@ -21,12 +21,14 @@ from chandlery.shop_contract.rules.catalogue import default_catalogue
 
 PATIENCE_S = 20.0
 ORDER_GAS, TRANSFER_GAS = 400_000, 21_000
-FEES_RISE = 4  # at most so many times, until both orders are sent
+FEES_RISE = 4  # headroom for a rising gas price until both orders are sent
 
 
 def spend_twice(running: Running, first: str) -> dict[str, int]:
-    """On how many nodes each of two orders counts, by the node that was asked for it:
-    `first`, and the one across. ShopError or TimeoutError if a node is away."""
+    """Send conflicting orders to `first` and to another node. Return, by receiving
+    node, how many nodes finalized its order. Raises ShopError or TimeoutError if one is
+    down.
+    """
     nodes = {e.component: JsonRpc(e.url) for e in running.descriptor.endpoints}
     names = [*nodes]
     second = names[(names.index(first) + len(names) // 2) % len(names)]
@@ -45,7 +47,7 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
         )
 
     wait_until(lambda: all_tell("eth_getBalance"), "the money", PATIENCE_S)
-    # Each sender asks its own node how often the buyer has paid: never, say both.
+    # Both senders read the buyer's nonce from their own node, and both get 0.
     senders = [Sender(nodes[name], buyer, PATIENCE_S) for name in (first, second)]
 
     def order(sender: Sender) -> str | None:
@@ -54,7 +56,7 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
         call = encode_call("place", *choice, reference, delivery)
         try:
             return sender.send(shop, call, ORDER_GAS, sku.price)
-        except RpcRefusal:  # its node has heard of the other order just now
+        except RpcRefusal:  # the node has already received the other order
             return None
 
     with ThreadPoolExecutor() as at_once:
@@ -67,7 +69,7 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
 
 
 def counts(node: JsonRpc, sent: str | None) -> bool:
-    """Whether a node has this order in a final block."""
+    """Return whether a node has this order in a final block."""
     if sent is None:
         return False
     receipt = node.call("eth_getTransactionReceipt", sent)

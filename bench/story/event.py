@@ -27,8 +27,9 @@ EXPECTED = ("unharmed", "recovered", "repaired", "one-order", "caught")
 
 @dataclass(slots=True)
 class Event:
-    """`happened` opens the headline, `noun` names the event in other sentences, and
-    `began_s` is in seconds of the load."""
+    """One action by the presenter. `happened` opens the headline, `noun` names the
+    event in other sentences, and `began_s` is in seconds of the load.
+    """
 
     happened: str
     noun: str
@@ -49,7 +50,7 @@ class Event:
             self.conclude(self._unaided, shoppers.told(self.began_s))
 
     def conclude(self, outcome: str, sentence: str) -> None:
-        """End the measurement: what shoppers meet later is not due to this event."""
+        """Fix the outcome, so that later problems are not attributed to this event."""
         self._settled = outcome, sentence
 
     def record_count(self, lost: int, sentence: str, shoppers: Shoppers) -> None:
@@ -59,7 +60,7 @@ class Event:
             self.conclude("repaired", shoppers.told(self.began_s))
 
     def outcome(self, shoppers: Shoppers) -> str:
-        """One of the words in the module's docstring."""
+        """Return the event's outcome, one of those listed in the module's docstring."""
         if self.lost:
             return "lost"
         if self._settled is not None:
@@ -72,6 +73,6 @@ class Event:
         return "repaired" if self.lost == 0 and now != "closed" else "closed"
 
     def headline(self, shoppers: Shoppers) -> str:
-        """What happened, and what the shoppers noticed."""
+        """Return a headline that says what happened and what customers noticed."""
         since = self._settled[1] if self._settled else shoppers.told(self.began_s)
         return f"{self.happened} {since}".strip()

@@ -26,7 +26,7 @@ FAILED = "The simulation could not be run."
 
 
 class Simulation:
-    """Takes the place of a `Shop` in a chapter without targets."""
+    """The simulated network that replaces a `Shop` in a chapter without targets."""
 
     def __init__(self, folder: Path, failures: Failures) -> None:
         self._folder = folder
@@ -37,7 +37,9 @@ class Simulation:
         self._steps: list[str] = []
 
     async def act(self, part: str, action: str) -> int:
-        """Make the liar lie; returns the event's number. BenchError for all else."""
+        """Start the equivocation and return the event's number. Any other action raises
+        BenchError.
+        """
         if (part, action) != (LIAR, LIE):
             raise BenchError(f"in the simulator, only node {LIAR} can be made to lie")
         if self._task is None or self._task.done():
@@ -47,7 +49,7 @@ class Simulation:
         return self._events
 
     async def state(self) -> dict[str, Any]:
-        """What a page shows of it now."""
+        """Return the simulation's current state for the page."""
         return {
             "picture": picture_of_a_liar(is_lying=self._events > 0),
             "event": self._events,
@@ -80,7 +82,7 @@ def is_caught(found: EquivocationFindings) -> bool:
 
 
 def told_of_a_liar(found: EquivocationFindings) -> list[str]:
-    """The findings in everyday words; the last sentence is the headline."""
+    """Describe the findings in plain language. The last sentence is the headline."""
     twice = len(found.double)
     took = sum(found.heights[h].round == 0 for h in found.double if h in found.heights)
     forked = sum(len(final.digests) > 1 for final in found.heights.values())
@@ -103,12 +105,12 @@ def told_of_a_liar(found: EquivocationFindings) -> list[str]:
 
 
 def times(count: int) -> str:
-    """How often, in words."""
+    """Format a count as "Once", "Twice" or "N times"."""
     return {1: "Once", 2: "Twice"}.get(count, f"{count:,} times")
 
 
 def picture_of_a_liar(is_lying: bool = True) -> dict[str, Any]:
-    """The simulator's four nodes, as `picture.js` draws them."""
+    """Return the diagram of the simulator's four nodes, for `picture.js`."""
     parts = [
         {
             "id": name,

@@ -1,7 +1,7 @@
-"""Writes a story as one web page that plays it again anywhere, without servers.
+"""Records the story as a single web page that replays it without servers.
 
-It is the story's own page with its scripts and styles within it, and every state that
-was shown, packed. Whoever opens it turns the chapters and kills the same parts.
+The file is the story's own page with inlined scripts and styles, plus every recorded
+state in compressed form. Viewers can change chapters and repeat the recorded failures.
 """
 
 import asyncio
@@ -29,8 +29,9 @@ POLICY = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title
 async def recording(
     story: Story, file: Path | None, page: Mapping[str, Traversable]
 ) -> AsyncIterator[None]:
-    """Keep every state meanwhile, and write the file at the end. StorageError at once
-    if that is not possible."""
+    """Record every state during the block, and write the file afterwards. Raises
+    StorageError on entry if the file cannot be written.
+    """
     if file is None:
         yield
         return
@@ -52,14 +53,14 @@ async def recording(
 async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:
     while True:
         state = await story.next_state()
-        if state.get("is_open"):  # nobody wants to wait for servers again
-            # The address of a shop is gone by then, and may hold a customer's key.
+        if state.get("is_open"):  # omit the time in which servers are starting
+            # A shop's URL is useless in a replay, and may contain a customer's key.
             shops = [{**shop, "page": ""} for shop in state["shops"]]
             frames.append(orjson.Fragment(orjson.dumps({**state, "shops": shops})))
 
 
 def as_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> str:
-    """One HTML document: the page's files, and what they are to show."""
+    """Return one HTML document with the page's files and the recorded story."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "static").mkdir()

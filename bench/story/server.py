@@ -1,7 +1,7 @@
-"""Serves the story's page, tells it what happens, and does what people click.
+"""Serves the story's page, streams the state to it, and applies its actions.
 
-A page keeps one stream of events open, by which the server knows that somebody is
-there: once the last page has been closed for a while, the story ends.
+Each open page holds an event stream. Once no stream has been open for GONE_S, the story
+ends.
 """
 
 import asyncio
@@ -30,12 +30,12 @@ from chandlery.bench.story.chapters import load_book
 from chandlery.bench.story.recording import recording
 from chandlery.bench.story.story import Story, telling
 
-GONE_S = 180.0  # somebody who opened another page in the same tab comes back
+GONE_S = 180.0  # long enough to visit another page in the same tab and return
 BODY_MAX = 4_096
 
 
 def page_files() -> dict[str, Traversable]:
-    """The files of the page by their place below its address."""
+    """Return the page's files by URL path."""
     page = files("chandlery.bench.story") / "page"
     drawing = files("chandlery.bench.live") / "static" / "picture.js"
     static = [*(page / "static").iterdir(), drawing]
@@ -43,7 +43,7 @@ def page_files() -> dict[str, Traversable]:
 
 
 class PageServer:
-    """The page of one story."""
+    """The HTTP server of one story's page."""
 
     def __init__(self, story: Story, classroom: str = "") -> None:
         """`classroom` is the URL at which pupils buy, if they can."""
@@ -55,7 +55,7 @@ class PageServer:
         self._leaving: asyncio.TimerHandle | None = None
 
     def app(self) -> web.Application:
-        """All routes."""
+        """Return the web application with all routes."""
         app = web.Application(middlewares=[only_from_here], client_max_size=BODY_MAX)
         app.router.add_get("/book.json", self._book)
         app.router.add_get("/events", self._events)
@@ -64,7 +64,7 @@ class PageServer:
         return app
 
     async def until_left(self) -> None:
-        """Return once a page was open and none has been for a while."""
+        """Wait until the last open page has been closed for GONE_S."""
         await self._is_left.wait()
 
     async def _file(self, request: web.Request) -> web.Response:
@@ -81,7 +81,7 @@ class PageServer:
         return json_answer({**asdict(self._story.book), "classroom": self._classroom})
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        """The state, whenever it is renewed (server-sent events)."""
+        """Stream every new state as a server-sent event."""
         stream = web.StreamResponse(headers=HEADERS)
         stream.content_type = "text/event-stream"
         await stream.prepare(request)
@@ -120,9 +120,9 @@ class PageServer:
 async def serving(
     story: Story, port: int, classroom: str = ""
 ) -> AsyncIterator[tuple[PageServer, str]]:
-    """The server and its address."""
+    """Serve the story's page, and yield the server and its URL."""
     server = PageServer(story, classroom)
-    # A browser keeps its stream open: nobody waits for it at the end.
+    # A browser never closes its event stream, so shutdown must not wait for it.
     runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
     await runner.setup()
     try:
@@ -135,8 +135,9 @@ async def serving(
 async def tell(
     folder: Path, port: int, record: Path | None, host: str = "", shop_port: int = 0
 ) -> None:
-    """Tell the story until its page is closed, and `record` it if a file is given. With
-    `host`, pupils can buy at that address and `shop_port`."""
+    """Serve the story until its page is closed, and `record` it if a file is given.
+    With `host`, pupils can buy at that address and `shop_port`.
+    """
     terminal, classroom = Terminal(), ""
     async with AsyncExitStack() as stack:
         # The nodes' event logs show the path of a purchase.

@@ -1,12 +1,12 @@
-"""The shops of the story: started while one reads, shown, broken, and stopped again.
+"""Starts, shows, breaks and stops the shops of the story's chapters.
 
     chapter = OpenChapter(load_book().chapter[3], folder, progress)
     await chapter.open()
     await chapter.state()
     await chapter.close()  # no process is left
 
-Each is a target of the bench under a light load (`session.py`), so whatever the page
-shows is what the run's folder holds.
+Each shop is a benchmark target under a light load (`session.py`), so the page shows the
+same data that the run's folder holds.
 """
 
 import asyncio
@@ -50,25 +50,25 @@ from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
 
 VISITS_PER_S = 4.0
 LOAD_S = 365 * 86_400.0  # Visits are generated lazily, so a long load costs nothing.
-WAY_EVERY_S = 10.0  # or nobody could read it
-COMPARED = 3  # newest orders, of which the middle one has its way told
-CALM_S = 2.0  # after a death, before orders are counted
+WAY_EVERY_S = 10.0  # a traced order stays on screen long enough to be read
+COMPARED = 3  # of this many recent orders, the median one is traced
+CALM_S = 2.0  # the delay between an action and the audit
 BROKEN = {
     "kill": ("died", "the crash"),
     "pause": ("froze", "the freeze"),
     "cut": ("was cut off", "the cut"),
 }
-DOUBLE = "double"  # somebody spends the same money twice, once at this part
+DOUBLE = "double"  # the action that attempts a double spend at a node
 ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
-RECENT = 200  # operations, among which there is an order
-SIGNED = 50  # orders before a shop opens; the next ones when they are due
+RECENT = 200  # the latest operations that are searched for orders
+SIGNED = 50  # sessions whose orders are signed before a shop opens
 SIGNING = "chandlery.bench.clients.chain"
 NEW = "This shop is new, so it started without orders."
 ONE_ORDER = ("one-order", "Only one counts.")
 
 
 class Shop:
-    """One running architecture with its shoppers."""
+    """One running architecture with its simulated customers."""
 
     def __init__(
         self,
@@ -91,8 +91,9 @@ class Shop:
         self._counting: asyncio.Task[None] | None = None
 
     async def move(self, target: Running) -> int:
-        """Shut the shop and copy its orders and customers into a new one; returns how
-        many orders that has then. BenchError."""
+        """Stop the load, copy the orders and customers into a new shop, and return that
+        shop's number of orders. Raises BenchError.
+        """
         await self._session.send_home()
         parts = await self._session.supervisor.components(sampled=False)
         primary = await self._session.holder(PRIMARY)
@@ -106,14 +107,15 @@ class Shop:
         return await copy_orders(self._session.running, target, self._session.folder)
 
     async def close(self) -> None:
-        """Count no longer; the shop itself is stopped by who started it."""
+        """Cancel any background audit. The target is stopped by `open_shop`."""
         if self._counting is not None:
             self._counting.cancel()
             await asyncio.wait({self._counting})
 
     async def state(self) -> dict[str, Any]:
-        """What a page shows of it now. `said`, `outcome` and `counted` describe the
-        event numbered `event`; `said_now` describes the last few seconds."""
+        """Return the shop's current state for the page. `said`, `outcome` and `counted`
+        describe the event numbered `event`; `said_now` describes the last few seconds.
+        """
         session, shoppers = self._session, self._shoppers
         if session.failure is not None:
             self._failures.report("Simulating the shoppers", session.failure)
@@ -142,7 +144,8 @@ class Shop:
         }
 
     def _fate(self) -> str:
-        """Whether the shop is "shut" or "open" after the event; "" if not known yet."""
+        """Return "shut" or "open" for the shop after the event, or "" if not yet
+        known."""
         if self._event is None:
             return ""
         if self._shoppers.is_stuck:
@@ -150,13 +153,14 @@ class Shop:
         return "open" if self._shoppers.sells_since(self._event.began_s) else ""
 
     def _orders(self) -> Iterator[Record]:
-        """The newest that were acknowledged, newest first."""
+        """Yield the recently acknowledged orders, newest first."""
         newest = reversed(self._session.records[-RECENT:])
         return (r for r in newest if r.order and r.outcome == "ok")
 
     async def _follow(self, leader: str | None) -> None:
-        """Tell the way of a newer order, now and then: of a usual one, not of a shop's
-        first, which finds everything cold."""
+        """Trace a recent order every WAY_EVERY_S. The median one is chosen, because a
+        shop's first order meets cold caches.
+        """
         if self._session.now_s - self._way_at_s < WAY_EVERY_S:
             return
         newest = [*islice(self._orders(), COMPARED)]
@@ -176,14 +180,14 @@ class Shop:
             self._find_out(self._count(self._event))
 
     def _find_out(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run it in the background, instead of the previous one."""
+        """Run a check in the background, cancelling the previous one."""
         if self._counting is not None:
             self._counting.cancel()
         self._counting = asyncio.create_task(work)
         self._failures.watch(self._counting, "Checking the orders")
 
     async def _count(self, event: Event) -> None:
-        """Read every order back, and look for those confirmed before the event."""
+        """Audit the shop for the orders that were confirmed before the event."""
         before_ns = event.began_s * NS_PER_S
         told = [r for r in self._session.records if r.final_ns <= before_ns]
         found = check_orders(told, (await self._session.audit()).orders)
@@ -191,7 +195,7 @@ class Shop:
         event.record_count(len(found.lost), sentence, self._shoppers)
 
     async def _spend_twice(self, part: str, event: Event) -> None:
-        """Find out which of the two orders counts."""
+        """Attempt a double spend, and record which order became final."""
         # Imported here because the signing libraries load slowly.
         from chandlery.bench.story.double import spend_twice
 
@@ -231,7 +235,7 @@ class Shop:
         return self._events
 
     def _begin(self, happened: str, noun: str) -> Event:
-        """Start a new event. A count of the previous one must not be shown for it."""
+        """Start a new event, cancelling the previous event's audit."""
         if self._counting is not None:
             self._counting.cancel()
         self._event = Event(happened, noun, self._session.now_s)
@@ -240,7 +244,7 @@ class Shop:
 
 
 def _subject(part: str) -> str:
-    """A component's name at the start of a sentence."""
+    """Return a component's name as the subject of a sentence."""
     label = label_of(part)
     return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
 
@@ -249,7 +253,7 @@ def _subject(part: str) -> str:
 async def open_shop(
     load: SteadyLoad, progress: Progress, failures: Failures | None = None
 ) -> AsyncIterator[Shop]:
-    """Start a shop, whose shoppers come once its doors open, and stop it afterwards."""
+    """Start a shop, whose load waits for `load.doors`, and stop it afterwards."""
     async with (
         steady_load(load, progress) as session,
         Observer(
@@ -278,7 +282,7 @@ def _offer_play_money(running: Running) -> None:
 
 
 class OpenChapter:
-    """The shops of one chapter, from their start to their end."""
+    """The running shops of one chapter."""
 
     def __init__(
         self,
@@ -288,8 +292,9 @@ class OpenChapter:
         cuts: bool = False,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """`cuts`: the links between its parts can be cut. `on_change` is called when a
-        part has died or come back."""
+        """`cuts` enables partitions between components. `on_change` is called when a
+        component fails or recovers.
+        """
         self._on_change = on_change
         self.chapter = chapter
         self.error = ""
@@ -302,27 +307,28 @@ class OpenChapter:
         self._is_ready, self._doors = asyncio.Event(), asyncio.Event()
         self._is_open = asyncio.Event()
         self._before: OpenChapter | None = None
-        self._came = 0  # orders from the shop before
+        self._came = 0  # the number of orders copied from the previous shop
         kinds = [parse_target(target).kind for target in chapter.targets]
         self.keeps_orders = kinds == ["central"]
-        """Whether the next shop can take them over."""
+        """Whether the next chapter's shop can take over this one's orders."""
         self._task = asyncio.create_task(self._run())
 
     @property
     def shops(self) -> list[Shop]:
-        """Those that are ready, in the chapter's order."""
+        """The shops that are ready, in the chapter's order."""
         return [self._shops[t] for t in self.chapter.targets if t in self._shops]
 
     @property
     def shown(self) -> Sequence[Shop | Simulation]:
-        """What the page draws: nothing until all shops are open."""
+        """The shops that the page draws, which is none until all are open."""
         if not self._is_open.is_set() or self.error:
             return ()
         return self.shops if self.chapter.targets else (self._simulation,)
 
     async def open(self, before: "OpenChapter | None" = None) -> None:
-        """Open all doors at the same moment, once every shop is ready, with the orders
-        of the shop before; nothing opens if one could not be started."""
+        """Wait until every shop is ready, then open them together, with the orders of
+        the chapter `before`. None opens if one could not be started.
+        """
         await self._is_ready.wait()
         if not self._doors.is_set():
             self._before = before
@@ -331,11 +337,11 @@ class OpenChapter:
 
     @property
     def is_ready(self) -> bool:
-        """Whether it would open at once."""
+        """Whether the chapter's shops have started and can be opened."""
         return self._is_ready.is_set()
 
     async def state(self) -> dict[str, Any]:
-        """What a page shows of it now; no shops until all are open."""
+        """Return the chapter's state for the page, without shops until all are open."""
         is_open = self._is_open.is_set()
         shops = [await shop.state() for shop in self.shown]
         return {
@@ -346,14 +352,14 @@ class OpenChapter:
         }
 
     def _kept(self) -> str:
-        """Which orders came along."""
+        """Return a sentence about the orders carried over from the previous shop."""
         if self._came:
             orders = plural(self._came, "order")
             return f"The old shop's {orders} were carried over. {self.chapter.kept}"
         return NEW if self.keeps_orders else self.chapter.kept
 
     async def close(self) -> None:
-        """Stop every process of it."""
+        """Stop all of the chapter's processes."""
         self._task.cancel()
         with suppress(asyncio.CancelledError):
             await self._task
@@ -372,9 +378,12 @@ class OpenChapter:
         self._is_open.set()
 
     async def _furnish(self, running: Running) -> None:
-        """Let the new shop wait for its orders until the one before can be shut."""
+        """Prepare a started target. A centralized shop waits until the chapter opens,
+        and then copies the previous shop's orders.
+        """
         if running.descriptor.world == "chain":
-            # What signs for its customers takes a while to load: others sell meanwhile.
+            # The signing libraries load slowly, so a thread keeps other shops
+            # responsive.
             await asyncio.to_thread(import_module, SIGNING)
         if self.keeps_orders:
             self._is_ready.set()
@@ -390,7 +399,7 @@ class OpenChapter:
             doors=self._doors,
             furnish=self._furnish,
             faults=self._faults,
-            has_cgroups=False,  # links lead through relays, on every machine
+            has_cgroups=False,  # use relays, which work on every machine
             signed=SIGNED,
             on_change=self._on_change,
         )
@@ -400,11 +409,11 @@ class OpenChapter:
                 self._is_ready.set()
                 await self._doors.wait()
                 self._is_open.set()
-            await asyncio.Event().wait()  # until it is cancelled
+            await asyncio.Event().wait()  # run until cancelled
 
 
 def told_of_orders(confirmed: int, lost: int, event: str) -> str:
-    """Whether the orders from before `event` are still there."""
+    """Return a sentence that says whether the orders from before `event` survived."""
     orders = f"{plural(confirmed, 'order')} from before {event}"
     if lost:
         return f"{lost:,} of {orders} {'is' if lost == 1 else 'are'} missing."
@@ -414,7 +423,7 @@ def told_of_orders(confirmed: int, lost: int, event: str) -> str:
 
 
 def told_of_two(found: Mapping[str, int], nodes: int) -> str:
-    """On how many nodes each order counts, by the node that was asked for it."""
+    """Return a sentence that says how many nodes finalized each of the two orders."""
     words = {0: "none", nodes: f"all {nodes} nodes"}
     ends = [
         f"at {label_of(name)} counts on {words.get(count, f'{count} of {nodes} nodes')}"

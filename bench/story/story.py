@@ -1,12 +1,10 @@
-"""Where the story is: the chapter that is shown, and the next one, which starts while
-people read.
+"""Tracks the story's current chapter, and starts the next one in the background.
 
     async with telling(load_book(), folder, progress) as story:
         await story.go(3)
-        story.state  # renewed every second, and when a part dies or comes back
+        story.state  # updated every second, and when a component fails or recovers
 
-A chapter beside the way is told in the shop of the one that it belongs to, which goes
-on selling.
+An optional chapter reuses the running shop of the chapter that it belongs to.
 """
 
 import asyncio
@@ -21,12 +19,12 @@ from chandlery.bench.live.failures import Failures
 from chandlery.bench.story.chapters import Book
 from chandlery.bench.story.shops import OpenChapter
 
-EVERY_S, SOON_S = 1.0, 0.25  # the latter until the first candle is sold
-READ_S = 3.0  # before the next chapter takes the machine's time
+EVERY_S, SOON_S = 1.0, 0.25  # update intervals; SOON_S applies until the first sale
+READ_S = 3.0  # the delay before the next chapter's shops start
 
 
 class Story:
-    """All chapters, of which two run at most; others are just being stopped."""
+    """The running story, with the current chapter's shops and those of the next."""
 
     def __init__(self, book: Book, folder: Path, progress: Progress) -> None:
         self.book = book
@@ -47,7 +45,7 @@ class Story:
         self._acting = asyncio.Lock()
 
     async def go(self, number: int) -> None:
-        """Show this chapter; BenchError if there is none."""
+        """Switch to a chapter, or raise BenchError if it does not exist."""
         if not 0 <= number < len(self.book.chapter):
             raise BenchError(f"there are chapters 0 to {len(self.book.chapter) - 1}")
         self.at = number
@@ -77,19 +75,19 @@ class Story:
         return event
 
     def open_shops(self) -> dict[str, list[str]]:
-        """The endpoint URLs of the shops that are shown, by "central" or "chain"."""
+        """Return the endpoint URLs of the shops on screen, by "central" or "chain"."""
         chapter = self._running.get(self.book.home_of(self.at))
         shops = chapter.shops if chapter is not None and chapter.shown else ()
         descriptors = [shop.descriptor for shop in shops]
         return {one.world: [e.url for e in one.endpoints] for one in descriptors}
 
     async def next_state(self) -> dict[str, Any]:
-        """The state once it has been renewed."""
+        """Wait for the next update and return the new state."""
         await self._told.wait()
         return self.state
 
     async def keep_telling(self) -> None:
-        """Renew the state until cancelled."""
+        """Update the state periodically until cancelled."""
         while True:
             self._hurry.clear()
             async with self._acting:
@@ -100,7 +98,7 @@ class Story:
                     await self._hurry.wait()
 
     async def _publish(self) -> None:
-        """Renew the state. If that fails, publish the last one with the failure."""
+        """Update the state. If that fails, publish the last one with the failure."""
         state = self.state if self.state.get("at") == self.at else {"at": self.at}
         with self.failures.caught("Updating the page"):
             state = await self._look()
@@ -120,7 +118,7 @@ class Story:
             await asyncio.wait(self._closing)
 
     async def _turn(self, number: int) -> None:
-        """Open the doors when a chapter is seen, then prepare the next."""
+        """Open a chapter's shops, and then start those of the next chapter."""
         chapter = self._running[number]
         before = None if self._keeper is None else self._running[self._keeper]
         await chapter.open(before)
@@ -165,7 +163,7 @@ class Story:
 
 @asynccontextmanager
 async def telling(book: Book, folder: Path, progress: Progress) -> AsyncIterator[Story]:
-    """Begin with the first chapter; at the end nothing is left running."""
+    """Run a story from its first chapter, and stop all its shops afterwards."""
     story = Story(book, folder, progress)
     await story.go(0)
     task = asyncio.create_task(story.keep_telling())

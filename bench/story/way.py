@@ -1,8 +1,8 @@
-"""The path of one real purchase through the components, with the time that each took.
+"""Traces one real purchase through the components, with the time that each took.
 
-Servers write a line for each request, with the time until the order was on disk.
-Nodes log what their consensus heard (`log.events`). The purchase is found in these by
-when the shopper sent it and had the answer: all run on one machine, with one clock.
+Servers log each request with the time until the order was on disk, and nodes log their
+consensus events (`log.events`). A purchase is matched to these logs by the times of its
+request and response, which works because all processes share one clock.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.session import SteadySession
 
-NEWEST_BYTES = 100_000  # of a log: the last seconds
+NEWEST_BYTES = 100_000  # the tail of each log that is read
 CLOCKS_DIFFER_S = 0.003
 SERVERS = ("server", "web")
 ENTRANCES = ("dns", "edge", "balancer")
@@ -27,7 +27,7 @@ KEEPERS = ("database", "server")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What one part did, and how long it took."""
+    """One component's step in a purchase, and its duration."""
 
     who: str
     does: str
@@ -36,19 +36,19 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """One purchase, from the click to the answer."""
+    """The trace of one purchase, from the request to the response."""
 
     order: str
     total_ms: float
     steps: tuple[Step, ...]
 
     def as_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the trace as JSON data."""
         return asdict(self)
 
 
 def way_of(session: SteadySession, record: Record, primary: str | None) -> Way | None:
-    """The way of this order; None where the logs do not tell it for certain."""
+    """Trace an order, or return None if the logs do not identify it for certain."""
     if len(record.attempts) != 1 or record.order is None:
         return None
     folder, descriptor = session.running.folder, session.descriptor
@@ -78,8 +78,9 @@ def steps_on_servers(
     wall_s: float,
     primary: str | None,
 ) -> list[Step]:
-    """From the line of the server that took the order; none if two lines fit. `wall_s`
-    is the time of day at which the load began."""
+    """Return an order's steps from the one server log line that matches it, or none if
+    the match is not unique. `wall_s` is the Unix time of the load's start.
+    """
     sent_s, final_s = (
         wall_s + ns / NS_PER_S for ns in (record.sent_ns, record.final_ns)
     )
@@ -121,14 +122,15 @@ def steps_on_servers(
 
 
 def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
-    """From what nodes logged of the order's block: its proposal, and when the first
-    node had it final."""
+    """Return an order's steps from the nodes' log entries for its block: the proposal
+    and the first commit.
+    """
     final_s = min((e.at_s for e in heard if e.what == FINAL), default=None)
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
     proposals = [e for e in heard if e.what == "PROPOSAL" and e.at_s <= final_s]
-    checks = "checks the shopper's signature"  # a single node hears no proposals
+    checks = "checks the shopper's signature"  # a lone validator receives no proposals
     checked_ms = _ms(record.accepted_ns - record.sent_ns)
     steps = (
         [Step("A node", f"{checks} and tells the others", checked_ms)]
@@ -165,7 +167,7 @@ def _ms(nanoseconds: int) -> float:
 
 
 def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
-    """The newest lines about purchases that succeeded."""
+    """Yield the servers' latest log lines about successful purchases."""
     for part in descriptor.components:
         path = logs / f"{part.name}.log"
         if part.role not in SERVERS or not path.is_file():
@@ -185,7 +187,7 @@ def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
 
 
 def _heard(folder: Path, descriptor: Descriptor, zero_s: float) -> list[LogEntry]:
-    """The newest entries of all nodes."""
+    """Return the latest event log entries of all nodes."""
     names = {
         (part.address or "").lower().removeprefix("0x"): part.name
         for part in descriptor.components
