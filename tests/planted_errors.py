@@ -6,7 +6,7 @@
 
     [consensus and seeds]
     a forbidden height is signed
-          def permits(self, height: int) -> bool:
+      def permits(self, height: int) -> bool:
     -     if height <= self._sign_above:
     +     if height < self._sign_above:
 

@@ -72,7 +72,9 @@ class Reader:
         self._environment = {**os.environ, "PATH": path}
 
     def types(self, text: str, promise: Promise) -> str:
-        """Run it, and hold it to what its page says; what it said."""
+        """Run the command, check it against the page's claims, and return
+        its output.
+        """
         exec_ = "" if text.endswith("&") else "exec "
         command = ("bash", "-c", f"{exec_}{text}")
         if "\n" in text:
@@ -104,15 +106,16 @@ class Reader:
         return said
 
     def in_folder(self, name: str) -> "Reader":
-        """Another person on the same machine."""
+        """Return another user on the same machine, working in a subfolder."""
         (self.folder / name).mkdir(exist_ok=True)
         return Reader(self.folder / name, self._machine)
 
 
 @pytest.fixture
 def reader() -> Iterator[Reader]:
-    """On a machine of its own. The folder's name is short, as a reader's is: a Unix
-    socket's path has 107 bytes."""
+    """Yield a user in a new network namespace. The folder name is short, because Unix
+    socket paths are limited to 107 bytes.
+    """
     inside = "ip link set lo up && echo ready && exec sleep infinity"
     command = ("unshare", "--net", "sh", "-c", inside)
     with (
@@ -146,7 +149,7 @@ def test_the_guide_to_tests_measures_what_an_example_used(
 
 
 def founded(reader: Reader) -> list[Reader]:
-    """Four friends who did what the guide says before the first start."""
+    """Return four users who have followed the guide up to the first start."""
     new = command_of("docs/together.md", "chandlery node new")
     agree = command_of("docs/together.md", "chandlery genesis agree")
     names = ("anna", "ben", "carla", "dan")
@@ -174,7 +177,7 @@ def test_four_friends_found_a_chain_as_the_guide_says(reader: Reader) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_fifth_joins_and_settings_change_as_the_guide_says(reader: Reader) -> None:
-    """On one machine, where each friend's node is one of a local network."""
+    """All nodes run on one machine, as members of a local network."""
     accept, propose, vote = (
         command_of("docs/together.md", f"chandlery {words}")
         for words in ("validators accept", "changes propose", "changes vote")
@@ -194,7 +197,7 @@ def test_a_fifth_joins_and_settings_change_as_the_guide_says(reader: Reader) -> 
         word for word in said.split() if word[:2] == "0x" and len(word) == 42
     )
     friends[0].types(f"chandlery peers allow me {address}", Promise(""))
-    node = fifth.folder / "my-node"  # whole, so that it is found if it is left
+    node = fifth.folder / "my-node"  # An absolute path lets clean-up find the process.
     fifth.types(f"chandlery start {node} > log 2>&1 &", Promise(""))
     for friend, verb in zip(friends, ("propose", "vote", "vote"), strict=True):
         friend.types(f"chandlery validators {verb} {address} --node me", Promise(""))

@@ -1,4 +1,4 @@
-"""Every usual way to install gives the whole package, and the package works."""
+"""Tests that each common installation method gives a complete, working package."""
 
 import json
 import re
@@ -54,7 +54,7 @@ def git(folder, *words):
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory):
-    """The working tree in each form that users install from, by name."""
+    """Provide the working tree in each form that users install from, keyed by name."""
     top = tmp_path_factory.mktemp("sources")
     repository = copy_sources(top / "repository")
     shutil.copy(ROOT / ".gitattributes", repository)

@@ -1,5 +1,6 @@
-"""A wheel that is built from the sdist holds all files and documents, every command
-loads from it without extras, and a missing extra is reported with an install hint."""
+"""Tests that a wheel built from the sdist is complete, that every command loads without
+extras, and that a missing extra gives an install hint.
+"""
 
 import os
 import re
@@ -16,7 +17,7 @@ from chandlery.central_baseline.manifests.image import dockerfile, image
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
-NATIVE = ROOT / "node/execution/rust"  # a distribution of its own
+NATIVE = ROOT / "node/execution/rust"  # a separate distribution
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 
 WITHOUT_EXTRAS = """
@@ -34,7 +35,7 @@ print("without", len(optional), file=sys.stderr)
 
 
 def copy_sources(folder: Path) -> Path:
-    """Copy the part of the working tree that Docker is shown, which has no git data."""
+    """Copy the part of the working tree in Docker's build context, without git data."""
     folder.mkdir()
     ignored = shutil.ignore_patterns("__pycache__", NATIVE.name)
     shown = re.findall(r"(?m)^!(.+)", (ROOT / ".dockerignore").read_text())
@@ -61,7 +62,7 @@ def build(kind: str, source: Path, folder: Path, **variables: str) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from the sdist, which gets its version as in the container image."""
+    """Build a wheel from the sdist, with the version set as in the container image."""
     top = tmp_path_factory.mktemp("packaging")
     arguments = dict(re.findall(r"(?m)^ARG (\w+)=(.+)", dockerfile()))
     sdist = build("sdist", copy_sources(top / "source"), top / "sdist", **arguments)
@@ -71,7 +72,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder that Python finds the wheel's packages in, and no others of ours."""
+    """Unpack the wheel into a folder that holds no other chandlery packages."""
     folder = tmp_path_factory.mktemp("installed")
     with ZipFile(wheel) as archive:
         archive.extractall(folder)
@@ -79,7 +80,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def shipped() -> set[str]:
-    """What a wheel holds of the packages, by its name there."""
+    """Return the paths of the package files that a wheel must contain."""
     packages = {folder: folder.removeprefix("chandlery_") for folder in PACKAGES}
     below = (name.split("/", 1) for name in files_of(*PACKAGES))
     own = [path.name for path in (ROOT / "src/chandlery").glob("*.py")]
@@ -108,7 +109,7 @@ def test_a_wheel_holds_the_packages_whole_but_for_benchmarks(wheel: Path) -> Non
 
 
 def test_what_runs_in_an_image_has_the_number_of_the_image(wheel: Path) -> None:
-    """By it `chandlery doctor` tells who has upgraded."""
+    """`chandlery doctor` uses the version to report which nodes have upgraded."""
     assert ":".join(wheel.name.split("-")[:2]) == image()
 
 
@@ -120,7 +121,7 @@ def test_documents_have_the_names_that_messages_call_them_by(wheel: Path) -> Non
 
 
 def test_no_link_of_an_installed_document_leads_nowhere(installed: Path) -> None:
-    """A page writes the path of a source file as code, without a link."""
+    """Pages must name source files in code spans, not in links."""
     (folder,) = installed.glob("*.data/data/share/doc/chandlery")
     pages = list(folder.rglob("*.md"))
     assert len(pages) > 20
@@ -134,7 +135,7 @@ def test_no_link_of_an_installed_document_leads_nowhere(installed: Path) -> None
 
 
 def run(installed: Path, program: str) -> subprocess.CompletedProcess[str]:
-    """From another folder, where nothing of the checkout is found."""
+    """Run a program from a folder in which the checkout cannot be imported."""
     return subprocess.run(
         [sys.executable, "-c", WITHOUT_EXTRAS + program],
         cwd=installed.parent,

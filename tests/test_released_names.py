@@ -1,8 +1,8 @@
-"""Everything that was ever released under a module's path still imports from it.
+"""Tests that every released name can still be imported from its original module.
 
-`released_names.txt` has a module a line with its public names, of every release;
-`python -m tests.released_names COMMIT` adds one. Modules that moved are found by
-`chandlery.common.former`. A name leaves the list only with its idea, and if no
+`released_names.txt` lists one module per line with its public names from all releases.
+`python -m tests.released_names COMMIT` adds a release, and `chandlery.common.former`
+resolves moved modules. A name may leave the list only if its feature is gone and no
 document, message or example ever showed it.
 """
 
@@ -25,7 +25,7 @@ def test_a_released_name_still_imports_from_where_it_was(room: str) -> None:
             try:
                 module = import_module(path)
             except ModuleNotFoundError as error:
-                # Without Rust nobody has these modules; CI always builds them.
+                # These modules need Rust to build. CI always builds them.
                 if error.name == "chandlery_native" and "native" in path:
                     continue
                 raise

@@ -1,4 +1,4 @@
-"""What a run of the tests does around them."""
+"""Tests of the set-up and clean-up of a test run."""
 
 import asyncio
 import os
@@ -48,7 +48,7 @@ def test_only_processes_of_the_folder_are_ended(tmp_path: Path) -> None:
         for folder in folders
     )
     with ours, other:
-        # What a process was called with can be read some moments after its start.
+        # A process's command line becomes readable shortly after it starts.
         wait_until(lambda: len(named(tmp_path)) == 2, "both can be told apart", 10)
         assert end_leftovers(tmp_path / "run-1") == 1
         assert ours.poll() is not None

@@ -1,8 +1,8 @@
-"""The house rules that can be checked: import directions, purity, functions that fit a
-screen.
+"""Checks of the project's structural rules: import direction, purity and function
+length.
 
-Each rule is a fact about the tree that a reader may rely on; ARCHITECTURE.md says why.
-`pytest tests/test_tidy.py -k FOLDER` checks one folder.
+ARCHITECTURE.md gives the reasons for the rules. `pytest tests/test_tidy.py -k FOLDER`
+checks one folder.
 """
 
 import ast
@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("node", "shop_contract", "central_baseline", "bench", "chandlery_common")
 MAX_FUNCTION_LINES = 60
 
-# A module may import rooms of a smaller number, and its own room.
+# A module may import from its own subpackage and from those with a lower layer number.
 NODE_ROOMS = {
     "primitives": 0,
     "compiled": 0,
@@ -46,7 +46,7 @@ NODE_ROOMS = {
     "cli": 9,
     "__main__": 10,
 }
-# The bench is a pipeline: what is measured flows from the first to the last.
+# The benchmark is a pipeline in which data flows from lower to higher layers.
 BENCH_ROOMS = {
     "former": 0,
     "errors": 0,
@@ -121,7 +121,7 @@ CONFIG_ROOMS = ("config", "metrics")
 PURE = ("node/consensus/", "node/txpool/", "node/gossip/")
 PURE_FILES = ("node/transport/frames.py", "node/transport/handshake.py")
 IMPURE = {"asyncio", "time", "random", "os", "socket", "logging", "threading"}
-COMMON = "chandlery_common"  # the one package that every room may import
+COMMON = "chandlery_common"  # Every package may import this one.
 SIBLINGS_ALLOWED = {
     COMMON: set(),
     "node": {COMMON},
@@ -143,8 +143,9 @@ class Source:
 
 
 def statements_of(tree: ast.AST, with_types: bool = True) -> Iterator[ast.AST]:
-    """Every statement, also within others, without what expressions are made of, which
-    is most of a tree; on request without what is imported for types alone."""
+    """Yield every statement, including nested ones, without descending into
+    expressions. Skip TYPE_CHECKING blocks unless `with_types` is set.
+    """
     for part in ("body", "orelse", "finalbody", "handlers", "cases"):
         inner = getattr(tree, part, None)
         for item in inner if isinstance(inner, list) else ():
@@ -159,7 +160,9 @@ def is_for_types(item: ast.AST) -> bool:
 
 
 def imports_of(statements: list[ast.AST]) -> Iterator[str]:
-    """Of our own modules the paths below the top of the repository."""
+    """Yield the imported modules, with the project's own relative to the repository
+    root.
+    """
     for item in statements:
         if isinstance(item, ast.Import):
             yield from (within(alias.name) for alias in item.names)
@@ -170,8 +173,9 @@ def imports_of(statements: list[ast.AST]) -> Iterator[str]:
 
 
 def within(module: str) -> str:
-    """`node.chain` of `chandlery.node.chain`, and `former node.chain` of the name that
-    programs of earlier releases use."""
+    """Map `chandlery.node.chain` to `node.chain`, and the legacy import path
+    `node.chain` to `former node.chain`.
+    """
     if module.partition(".")[0] in PACKAGES:
         return f"former {module}"
     path = module.removeprefix("chandlery.")
@@ -276,8 +280,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
 
 
 def circle(graph: dict[str, set[str]]) -> list[str]:
-    """Names that need each other in a circle, one after the other; none if all have an
-    order."""
+    """Return the names along a dependency cycle, or an empty list if there is none."""
     done: set[str] = set()
 
     def search(name: str, way: list[str]) -> list[str]:
@@ -295,7 +298,7 @@ def circle(graph: dict[str, set[str]]) -> list[str]:
 
 
 def modules_used(path: Path, modules: set[str]) -> set[str]:
-    """The modules that a file imports, also within functions or for types alone."""
+    """Return the modules that a file imports, including local and type-only imports."""
     used: set[str] = set()
     for item in statements_of(ast.parse(path.read_text())):
         if isinstance(item, ast.Import):
@@ -308,13 +311,13 @@ def modules_used(path: Path, modules: set[str]) -> set[str]:
 
 
 def breaches(name: str, text: str) -> list[str]:
-    """What of the house rules a file breaks."""
+    """Return the file's rule violations."""
     source = Source(name, text)
     return [breach for rule in RULES for breach in rule(source)]
 
 
 def sources(*folders: str) -> list[Path]:
-    """Python files below the folders, the Rust distribution left out."""
+    """Return the Python files below the folders, excluding the Rust distribution."""
     found: list[Path] = []
     for folder in folders:
         found += [
@@ -330,7 +333,7 @@ def name_of(path: Path) -> str:
 
 
 FOLDERS = sorted({path.parent for path in sources(*PACKAGES)})
-"""One test each: one a file would cost four times as much."""
+"""The folders to check. One test per file would take four times as long."""
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=name_of)

@@ -1,1 +1,1 @@
-"""Tests of the comparison."""
+"""Tests of the benchmark."""

@@ -1,4 +1,4 @@
-"""The HTTP clients that can be tested here, as parameters of a test."""
+"""The installed HTTP clients, as test parameters."""
 
 from importlib.util import find_spec
 

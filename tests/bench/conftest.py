@@ -1,4 +1,4 @@
-"""Measurements whose figures no test looks at are short."""
+"""Fixtures that shorten measurements whose results no test checks."""
 
 import pytest
 
@@ -12,7 +12,6 @@ SHORT = {
 
 @pytest.fixture(autouse=True)
 def short_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of the generator's client and of the price of a page, before the load of every
-    run in this process."""
+    """Shorten the client calibration and the page cost measurement before each run."""
     for name, value in SHORT.items():
         monkeypatch.setattr(name, value)

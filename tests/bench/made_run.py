@@ -1,4 +1,4 @@
-"""A run folder made by hand: every figure in it is known, nothing was measured."""
+"""Builders for synthetic run folders in which every figure is known."""
 
 import dataclasses
 from pathlib import Path
@@ -22,13 +22,12 @@ MS = 1_000_000
 QUICK = Path(__file__).with_name("complete.toml").read_text()
 
 
-# The gates of a measurement; the quick size has none that a busy machine could miss.
+# These are strict validity gates. The quick scenario's own gates always pass.
 GATES = {"lag_p99_ms = 10000": 5, "lag_share_of_p99 = 1.0": 0.1}
 
 
 def _made_scenario() -> Scenario:
-    """The quick scenario with phases that are this run's own, and a measurement's
-    gates."""
+    """Return the quick scenario with this run's phases and with strict gates."""
     phases = {"warmup_s = 4": 8, "guard_s = 1": 2, "after_fault_s = 16": 36}
     text = QUICK
     for line, value in {**phases, **GATES}.items():
@@ -95,7 +94,7 @@ def attempted(
     error: str | None = None,
     **fields: Any,
 ) -> Record:
-    """An operation of one request, in seconds of the load."""
+    """Return an operation with one request. Times are seconds since the load began."""
     sent_ns, ended_ns = int(sent_s * 1e9), int(ended_s * 1e9)
     plain = Record(
         session=0,
@@ -124,8 +123,7 @@ def add_target(
     number: int = 1,
     facts_of_trial: dict[str, Any] | None = None,
 ) -> None:
-    """One trial of a target whose orders all take `latency_ms`, and fail during its
-    outage."""
+    """Add a trial whose orders all take `latency_ms`, and fail during its outage."""
     folder = run.trial(data["rung"], number)
     history = LineWriter(folder / "history.jsonl")
     facts = []
@@ -229,8 +227,9 @@ def add_target(
 
 
 def make_series(root: Path, waits_ms: dict[str, list[float]]) -> RunFolder:
-    """A run of several trials a target at one load: `waits_ms` holds, by rung, what
-    every order of each trial took. Rungs that begin with "validators" are chains."""
+    """Create a run with several trials per target. `waits_ms` maps each topology to the
+    order latency of each trial. Names starting with "validators" are chains.
+    """
     trials = max(len(waits) for waits in waits_ms.values())
     text = SCENARIO.source.replace('size = "quick"', 'size = "standard"')
     text = text[: text.index("[[fault]]")] + text[text.index("[objective]") :]
@@ -276,8 +275,9 @@ def manifest_of(run: RunFolder, targets: list[str], text: str) -> dict[str, Any]
 
 
 def make_run(root: Path) -> RunFolder:
-    """`single` (10 ms, down 6 s), `validators-4` (900 ms, never down), and one that
-    could not be started."""
+    """Create a run with `single` (10 ms, down for 6 s), `validators-4` (900 ms, never
+    down) and a target that failed to start.
+    """
     run = RunFolder.create(root, "made")
     (run.path / "scenario.toml").write_text(SCENARIO.source)
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 6.0)

@@ -1,8 +1,8 @@
-"""Any node killed, paused or cut while an order is in flight at the shop's page.
+"""Tests that kill, pause or partition a random node during a browser purchase.
 
     pytest -m long tests/bench/test_any_node_dies.py
 
-`DRILL_FAULTS` takes another number than 50, `DRILL_SEED` repeats a run.
+`DRILL_FAULTS` sets the number of faults (default 50), and `DRILL_SEED` repeats a run.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3_600)]
 
 @pytest.fixture
 def say(capsys: pytest.CaptureFixture[str]) -> Say:
-    """Progress is shown at once, whatever pytest captures."""
+    """Return a function that prints progress, bypassing pytest's capture."""
 
     def shown(line: str) -> None:
         with capsys.disabled():
@@ -40,7 +40,7 @@ def say(capsys: pytest.CaptureFixture[str]) -> Say:
 
 
 class Drill:
-    """One person who buys, and what breaks meanwhile."""
+    """One customer who keeps buying while faults are injected."""
 
     def __init__(self, session: SteadySession, shopper: Shopper, say: Say) -> None:
         self._session = session
@@ -50,13 +50,13 @@ class Drill:
         self.again_s: list[float] = []
 
     async def want(self, kind: str) -> float:
-        """Look or buy: how long it took."""
+        """Browse or buy, and return the duration in seconds."""
         act = await asyncio.to_thread(self._shopper.act, kind)
         assert act.ended_s is not None
         return act.ended_s - act.began_s
 
     async def suffer(self, number: int) -> None:
-        """One fault with an order in flight; then another order, and a reload."""
+        """Inject one fault during an order, then order again and reload."""
         nodes = [part.name for part in self._session.descriptor.components]
         node, fault = self._dice.choice(nodes), self._dice.choice(FAULTS)
         buying = asyncio.create_task(self.want("buy"))
@@ -70,7 +70,9 @@ class Drill:
         await self.check_orders()
 
     async def check_orders(self) -> None:
-        """Also waits until every node has caught up: one may be missing, not two."""
+        """Check the orders. This waits for all nodes to catch up, so faults never
+        overlap.
+        """
         there = {o.order for o in (await self._session.audit()).orders}
         named = {str(number) for number in self._shopper.bought}
         assert compare_orders(named, there, is_open=False) == (0, 0), (named, there)
@@ -80,7 +82,7 @@ def test_every_order_is_there_once_whichever_node_dies(
     tmp_path: Path, say: Say
 ) -> None:
     async def drill() -> None:
-        # Nobody of the plan comes: what is there was bought at the page.
+        # No simulated clients are admitted, so every order comes from the browser.
         plan = SteadyLoad(
             "validators-4", tmp_path, LOAD_S, 0.02, FAULTS, admit=lambda _: []
         )

@@ -1,4 +1,4 @@
-"""A whole campaign on the synthetic target: measured, stopped, gone on with."""
+"""Tests of running, stopping and resuming a campaign on the synthetic target."""
 
 import asyncio
 import io
@@ -67,14 +67,15 @@ warmup_s = 0.2
 measured_s = 0.8
 probes_max = 4
 """
-# An order that follows a page is due when that has come: a pause would move it out of a
-# probe, which then has too few.
+# The order comes first, because a pause could otherwise delay it past the end of a
+# probe and leave the probe with too few orders.
 ORDER_FIRST = '["place_order", "browse"]'
 
 
 def tiny(extra: str = "", **changes: str) -> Scenario:
-    """The quick scenario in a second or two, without think time and faults; gates wide
-    open, for this is about what a campaign does, not about this machine."""
+    """Return a very short scenario without think time or faults. Its gates always pass,
+    so that the tests do not depend on the machine's speed.
+    """
     text = made_run.QUICK
     text = text[: text.index("[[fault]]")] + text[text.index("[objective]") :] + extra
     settings = {
@@ -188,7 +189,7 @@ def test_an_interrupted_trial_is_reported_and_kept_when_the_run_goes_on(
     history = folder.trial("synthetic", 1) / "history.jsonl"
     kept = history.read_bytes()
 
-    # The same run, as if its trials were short.
+    # Resume the same run with shorter trials.
     (folder.path / "scenario.toml").write_text(tiny(baseline_s="0.8").source)
     run_loop(resume(folder.path, Terminal(io.StringIO())))
     (whole,) = analyse_run(folder).targets[0].trials
@@ -232,7 +233,7 @@ def test_a_run_of_an_earlier_release_goes_on_and_says_so(tmp_path: Path) -> None
 def test_an_invalid_trial_is_run_again_so_often_and_stays_with_its_reason(
     tmp_path: Path,
 ) -> None:
-    # No generator is never late: every trial is rejected.
+    # No generator can meet this lag limit, so every trial is rejected.
     scenario = tiny(
         baseline_s="0.3", lag_p99_ms="0.1", lag_share_of_p99="0", reruns_max="2"
     )
@@ -282,7 +283,7 @@ def test_a_target_that_cannot_be_reached_is_missing_and_the_others_go_on(
 
 
 class StopAt(Terminal):
-    """Ctrl-C at the first line of progress that begins with the words."""
+    """A terminal that simulates Ctrl-C at the first progress line with this prefix."""
 
     def __init__(self, words: str, stream: io.StringIO) -> None:
         super().__init__(stream)
@@ -298,19 +299,21 @@ class StopAt(Terminal):
 
 
 class StopUnderLoad(Terminal):
-    """Ctrl-C once some shoppers have been served after the warm-up."""
+    """A terminal that simulates Ctrl-C once some clients are served after
+    the warm-up.
+    """
 
     stop: "Callable[[], object] | None" = None
 
     def __call__(self, text: str) -> None:
         done = re.match(r"baseline .* ([0-9]+) done", text)
-        # Twice what all visits of the warm-up ask for.
+        # This is twice the number of operations in the warm-up.
         if done and int(done[1]) >= 60 and self.stop is not None:
             stop, self.stop = self.stop, None
             stop()
 
 
-# The order of trials: interleaved, fair in who goes first, the same crowds for all.
+# Trials are interleaved, rotate which target goes first, and give all the same load.
 
 QUICK = load_scenario(find_scenario("quick"))
 STANDARD = load_scenario(find_scenario("standard"))
@@ -437,7 +440,7 @@ def test_the_default_observes_one_kill_for_equally_long_on_every_target() -> Non
     assert len({trial.phases for trial in trials}) == 1
 
 
-# An installation beside a run stands still while something is measured.
+# A concurrent installation is paused during measurements.
 
 
 async def test_a_build_is_frozen_while_measured_and_then_waited_for(
@@ -462,7 +465,7 @@ async def test_a_build_is_frozen_while_measured_and_then_waited_for(
     assert [beside.runs] == [False]
     await build.wait()
     with beside.frozen():
-        """Nobody is left to be frozen, which is no error."""
+        """Freezing succeeds even when no process is left."""
 
 
 async def test_without_an_installation_nobody_is_waited_for() -> None:

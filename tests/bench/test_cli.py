@@ -1,4 +1,4 @@
-"""The commands: their errors, their exit codes, and that Ctrl-C leaves nothing."""
+"""Tests of the commands' errors and exit codes, and that Ctrl-C leaves no processes."""
 
 import argparse
 import contextlib
@@ -28,7 +28,7 @@ DEADLINE_S = 60
 
 
 def bench(*words: str) -> subprocess.CompletedProcess[str]:
-    """`python -m chandlery.bench`, in this process."""
+    """Run `python -m chandlery.bench` in this process."""
     out, err = io.StringIO(), io.StringIO()
     with (
         contextlib.redirect_stdout(out),
@@ -41,7 +41,9 @@ def bench(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def short_scenario(folder: Path, load_s: int) -> Path:
-    """The quick scenario for a few seconds, without a fault."""
+    """Write a version of the quick scenario that lasts a few seconds and has
+    no fault.
+    """
     text = QUICK
     fault = text[text.index("[[fault]]") : text.index("[objective]")]
     text = text.replace(fault, "")
@@ -172,7 +174,9 @@ def test_ctrl_c_stops_the_target_and_leaves_no_process(tmp_path: Path) -> None:
 
 
 def _wait_for_family(pid: int) -> list[psutil.Process]:
-    """The bench's supervisor and its server, once both run and the load is on."""
+    """Wait until the load has started, and return the supervisor and
+    server processes.
+    """
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
         family = psutil.Process(pid).children(recursive=True)
@@ -182,7 +186,7 @@ def _wait_for_family(pid: int) -> list[psutil.Process]:
     raise AssertionError("the target never came up")
 
 
-# A run that is told to end: it stops what it started, and reports what there is.
+# An interrupted run stops what it started and reports its partial results.
 
 
 @pytest.mark.system

@@ -1,4 +1,6 @@
-"""Secrets in targets' URLs: a run goes on with them, and its files do not tell them."""
+"""Tests that a run can resume with secrets in target URLs without writing them to its
+results.
+"""
 
 import dataclasses
 import json
@@ -83,7 +85,7 @@ def test_a_run_goes_on_in_the_folders_that_it_has(tmp_path: Path) -> None:
     )
 
 
-# Faults that would break nothing are refused before the run.
+# Faults that would have no effect are rejected before the run.
 
 FIRST = QUICK[QUICK.index("[[fault]]") : QUICK.index("[objective]")]
 FAULT = "[[fault]]\nkind = 'kill'\nduration_s = 3\n"

@@ -1,4 +1,4 @@
-"""How figures are written."""
+"""Tests of number formatting."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Numbers of the command line keep to their bounds."""
+"""Tests of the bounds on numeric command-line arguments."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""The whole harness against a target whose truth is known: it must come back exactly.
+"""End-to-end tests of the harness against a synthetic target with known behaviour.
 
-Real processes, real sockets, real kill -9. The truth is the target's own log, which the
-harness never reads.
+They use real processes, sockets and kill -9. The ground truth is the target's own log,
+which the harness never reads.
 """
 
 import json
@@ -48,7 +48,7 @@ duration_s = 3
 
 """
 
-# Only who meets a planted wrong gives up, and by the count of attempts.
+# With these settings, a client gives up only after injected errors use up its attempts.
 PATIENT = {
     "patience_ms": "30000",
     "attempt_timeout_ms": "15000",
@@ -59,7 +59,9 @@ PAUSE_MS = 10
 
 
 def scenario(changes: dict[str, str], faults: bool) -> Scenario:
-    """The quick scenario with lines replaced: only purchases, no think time."""
+    """Return the quick scenario with only purchases, no think time, and
+    these changes.
+    """
     text = QUICK
     head, rest = text.split("[[session]]", 1)
     tail = rest[rest.index("[objective]") :]
@@ -75,7 +77,7 @@ def scenario(changes: dict[str, str], faults: bool) -> Scenario:
 async def measure(
     plan: Scenario, truth: Truth, folder: Path, is_probe: bool = False
 ) -> list[dict[str, Any]]:
-    """One trial against a planted target; returns the target's own log."""
+    """Run one trial against the synthetic target and return the target's own log."""
     launcher = Launcher("synthetic", folder, truth=json.dumps(vars_of(truth)))
     try:
         running = await launcher.start()
@@ -96,7 +98,9 @@ def result_of(folder: Path, plan: Scenario) -> TrialResult:
 
 
 def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, float]]:
-    """When the generator or the target stood still, as each saw by its own timers."""
+    """Return the intervals in which the generator or the target detected its
+    own stall.
+    """
     found: list[tuple[float, float]] = [*pauses_of(raw.lag, PAUSE_MS)]
     for line in log:
         if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
@@ -109,7 +113,7 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
 def is_held_up(
     order: Record, waited_ms: float, pauses: list[tuple[float, float]]
 ) -> bool:
-    """Whether a pause made it take longer than its target knows."""
+    """Return whether a stall made the order slower than the target recorded."""
     return order.latency_ns / 1e6 > 1.02 * waited_ms and any(
         from_ns < order.final_ns and order.intended_ns < to_ns
         for from_ns, to_ns in pauses
@@ -118,7 +122,7 @@ def is_held_up(
 
 @pytest.fixture(scope="module")
 def outage(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
-    """A trial with planted latencies of about a second, then a kill and a restart."""
+    """Run a trial with injected latencies of about a second, a kill and a restart."""
     folder = tmp_path_factory.mktemp("outage")
     # The guard phase lets the last orders of the baseline end before the fault.
     changes = {
@@ -126,10 +130,10 @@ def outage(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
         "warmup_s": "1",
         "baseline_s": "10",
         "guard_s": "3",
-        "after_fault_s": "20",  # a busy machine takes seconds to start the server again
+        "after_fault_s": "20",  # A busy machine restarts the server slowly.
         "duration_s": "2.1",
-        # No storm of retries keeps the new server from starting, and nobody gives up on
-        # it while it works off the crowd: that would be an outage which nobody planted.
+        # Long backoffs and timeouts prevent a retry storm, and keep clients from giving
+        # up during the backlog. Either would lengthen the injected outage.
         "backoff_ms": "3000",
         "patience_ms": "30000",
         "attempt_timeout_ms": "15000",
@@ -172,7 +176,7 @@ def test_latencies_cover_the_planted_delays_and_give_the_quantiles(outage) -> No
 def test_the_harness_adds_little_to_the_planted_latencies(outage) -> None:
     """This is a measurement of the harness's overhead; it needs an idle machine."""
     waited_ms, pauses = outage.waited_ms, pauses_ns(outage.raw, outage.log)
-    # A pause of either process on the way to or from the target is in no log.
+    # The target's log does not include stalls while a message is in transit.
     held_ms = {
         order.reference: order.latency_ns / 1e6
         for order in outage.orders
@@ -182,7 +186,7 @@ def test_the_harness_adds_little_to_the_planted_latencies(outage) -> None:
     true_ms = waited_ms | held_ms
     assert_quantiles(outage.result, (true_ms[o.reference] for o in outage.orders), 0.02)
 
-    # 2 % of a second would hide a constant error, which the quickest order shows.
+    # A 2 % tolerance would hide a constant error, so check the fastest order too.
     added_ms = [
         record.latency_ns / 1e6 - waited_ms[record.reference]
         for record in outage.raw.records
@@ -200,12 +204,12 @@ def test_a_planted_outage_ends_when_the_target_serves_again(outage) -> None:
     assert len(serving) == 2, "the server was started twice"
     assert course.recovery.availability_rto_s is not None
     back_s = course.asked_s + course.recovery.availability_rto_s
-    # It began to listen between its first line and the first order that it took.
+    # The target started listening between its first log line and its first order.
     taken = min(line["at"] for line in log if line.get("at", 0) > serving[1])
     earliest_s, latest_s = (
         (at_ns - raw.facts["started_ns"]) / 1e9 for at_ns in (serving[1], taken)
     )
-    # A window that the generator slept through does not count as served.
+    # A window in which the generator was stalled does not count as served.
     for window in course.recovery.windows:
         if not window.count and window.start_s < back_s:
             latest_s = max(latest_s, window.start_s)

@@ -1,4 +1,4 @@
-"""What a terminal or a log says of work under way."""
+"""Tests of progress output on a terminal and in a log."""
 
 import io
 import time

@@ -1,4 +1,6 @@
-"""The shop in two regions sells again while either is cut off, and loses no order."""
+"""Tests that a two-region shop resumes selling and loses no order when either region is
+partitioned.
+"""
 
 from pathlib import Path
 
@@ -28,7 +30,7 @@ def test_a_region_outage_needs_no_operator(balancer: str, tmp_path: Path) -> Non
             cut_s, _ = await session.begin("partition", region)
 
             def buyers_since(moment_s: float) -> set[int]:
-                """The sites whose customers have bought since then."""
+                """Return the sites whose customers have bought since this moment."""
                 return {
                     record.customer % len(distances.sites)
                     for record in session.records

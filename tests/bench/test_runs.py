@@ -1,4 +1,4 @@
-"""diff, gate and reproduce: what they find, and the exit codes of a gate."""
+"""Tests of the `diff`, `gate` and `reproduce` commands and their exit codes."""
 
 import dataclasses
 import json

@@ -1,7 +1,7 @@
-"""A target against itself: of twenty A/A comparisons eighteen find no difference.
+"""Tests that at least 18 of 20 A/A comparisons find no difference.
 
-Real trials of the synthetic target in their shortest form; `tests/bench/stats` has the
-same claim on made figures, which takes no time.
+These are very short real trials of the synthetic target. `analysis/test_statistics.py`
+checks the same claim quickly on generated figures.
 """
 
 import dataclasses

@@ -1,4 +1,6 @@
-"""When a target under load counts as well: all served lately, and nothing failing."""
+"""Tests of when a loaded target counts as healthy: all operations recently succeeded,
+and none is failing.
+"""
 
 from chandlery.bench.results.folder import Record
 from chandlery.bench.session import works_since
@@ -26,7 +28,7 @@ def test_an_operation_that_was_not_served_since_the_failure_is_not_well() -> Non
 
 
 def test_silence_is_not_wellness() -> None:
-    # Requests that hang have not failed yet; what was served long ago proves nothing.
+    # Hanging requests have not failed yet, and old successes prove nothing.
     assert works_since(both(90.0), OPERATIONS, 100.0) is None
     assert works_since([], OPERATIONS, 100.0) is None
 

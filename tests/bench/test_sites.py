@@ -1,4 +1,4 @@
-"""Places, their distances, and where a target's components stand."""
+"""Tests of sites, their distances and the placement of a target's components."""
 
 import argparse
 import socket
@@ -40,7 +40,7 @@ def scenario_with(tables: str, name: str = "quick") -> Scenario:
 
 
 def stands(target: str, sites: tuple[Site, ...]) -> dict[str, str]:
-    """The name of each component's place."""
+    """Return the name of each component's site."""
     found = placement(sites, components_of(parse_target(target))).site_of
     return {component: sites[site].name for component, site in found.items()}
 
@@ -130,7 +130,7 @@ def test_customers_come_by_the_share_of_their_place() -> None:
 
 @pytest.mark.slow
 def test_in_a_day_people_come_by_their_own_clock() -> None:
-    """Noon of UTC is a quiet night in Sydney's shop and lunch time in London's."""
+    """Noon UTC is night in Sydney and lunchtime in London."""
     scenario = load_scenario(find_scenario("busy-day"), "london,sydney")
     day_s = scenario.arrivals[-1].at_s
     plan = make_plan(scenario, 1, 36)
@@ -181,7 +181,9 @@ def test_what_cannot_be_in_several_places_is_refused_before_the_run(
 
 
 def test_a_far_cluster_has_more_time_between_two_deaths_of_its_primary() -> None:
-    """Else the second one meets an election, and two databases are gone at once."""
+    """Otherwise the second failure would hit during an election, with two databases
+    down.
+    """
     near, far = (
         faults_for(
             load_scenario(Path(__file__).with_name("complete.toml"), sites),

@@ -1,5 +1,5 @@
-"""The matrix of a target of one part, by real kills of a real process; and how losses
-are told from orders that are only late.
+"""Tests of the failure matrix with real kills, and of distinguishing lost orders from
+late ones.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
         ("kill", "partition", "delay"),
         hold_s_min=2.5,
         hold_s_max=3.0,
-        sessions_per_s=24.0,  # every operation is asked for, wherever a fault falls
+        sessions_per_s=24.0,  # Every operation then runs during each fault.
     )
     matrix = run_loop(run_matrix(plan, Terminal()))
     assert isinstance(matrix, Matrix)
@@ -41,7 +41,8 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     killed, cut, delayed = matrix.cells
     assert killed.method == "supervisor"
     words = {name: verdict.word for name, verdict in killed.operations.items()}
-    # Whether anybody had an order to track is chance; nothing else may work.
+    # Whether any client had an order to track is random. All other operations must
+    # stop.
     words.pop("track")
     assert set(words.values()) == {Impact.STOPS}
     assert killed.lost == killed.duplicated == ()
@@ -77,7 +78,7 @@ def there(reference: str, amount: int = 5) -> OrderFact:
 
 
 class Books:
-    """A target whose audits are given one after the other, the last for ever."""
+    """A fake target that returns the given audits in turn, repeating the last."""
 
     def __init__(self, told: Sequence[str], *audits: Sequence[OrderFact]) -> None:
         self.records = [acknowledged(reference) for reference in told]
@@ -90,7 +91,7 @@ class Books:
         return Audit(audit, None, None, None)
 
     async def wait(self, seconds: float) -> None:
-        """Time does not matter here."""
+        """Return immediately."""
 
 
 async def test_an_order_that_a_later_look_finds_was_late_and_not_lost() -> None:
@@ -110,7 +111,7 @@ async def test_another_amount_counts_as_lost_and_two_orders_as_two() -> None:
     assert await new_losses(books, Shown()) == (("a",), ("b",))
 
 
-# What a matrix is asked for is refused before anything starts, if it means nothing.
+# Invalid matrix options are rejected before anything starts.
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""Customers who obey refusals, and what is said of a network from what they saw."""
+"""Tests of the sustained-load clients, which respect rejections, and of
+their results.
+"""
 
 import asyncio
 import mmap
@@ -47,8 +49,7 @@ KNOWN = RpcRefusal({"message": "already known"})
 
 
 class Pool:
-    """Stands for the nodes: answers what `script` says of each attempt in turn, then
-    takes everything."""
+    """Fake nodes that answer each attempt from `script`, and then accept everything."""
 
     def __init__(self, script: list[Any]) -> None:
         self.urls = ["one", "two"]
@@ -119,7 +120,7 @@ def test_a_batch_is_one_request_as_far_as_nodes_take_it(count, sizes):
 
 
 def load_of(rate: float, finals: int, accepted: int, progress: Progress) -> Load:
-    """Ten seconds; the finals evenly over the last eight."""
+    """Return a 10 s load whose orders become final evenly over the last 8 s."""
     load = Load(rate, progress, begun=100.0, ended=110.0)
     for number in range(accepted):
         digest = f"{rate}/{number}"
@@ -155,7 +156,7 @@ def test_else_it_does_not(finals: int, accepted: int, reason: str):
     assert found["accepted_but_not_final"] == accepted - finals
 
 
-# `chandlery bench sustained`: the shop's address as people type it.
+# `chandlery bench sustained` accepts the shop's address in its usual spellings.
 
 DIGITS = "5FbDB2315678afecb367f032d93F642f64180aa3"
 
@@ -171,7 +172,7 @@ def test_what_is_no_address_names_the_option_and_who_prints_one(typed: str) -> N
         shop_address(typed)
 
 
-# What a process spent by thread, read from /proc, and what that is per order.
+# These tests cover reading per-thread CPU time from /proc and dividing it by orders.
 
 STAT = "{tid} ({name}) S 1 1 1 0 -1 4194304 {faults} 0 0 0 70 {kernel} 0 0 20 0 5 0 99"
 
@@ -190,7 +191,7 @@ def test_threads_are_told_by_their_names_and_the_first_is_the_loop(tmp_path: Pat
     put_thread(tmp_path, 42, "python) S 9", 3_000_000_000, "11 100")
     put_thread(tmp_path, 43, "reader", 500_000_000, "2 10")
     put_thread(tmp_path, 44, "reader", 250_000_000, "3 5")
-    (tmp_path / "42" / "task" / "45").mkdir()  # ended between two reads
+    (tmp_path / "42" / "task" / "45").mkdir()  # This thread exited between two reads.
     found = threads_of(42, tmp_path)
     assert found == {
         "loop": Spent(3.0, 1.0, 11),
@@ -241,7 +242,7 @@ def test_a_profile_is_per_order_and_leaves_out_who_was_started_anew():
     }
 
 
-# The yardstick times recoveries of a key, and gives a positive number.
+# The CPU calibration times `ecrecover` and returns a positive number.
 
 
 def test_it_is_positive() -> None:
@@ -272,8 +273,9 @@ def test_what_waits_behind_a_refused_order_is_told_apart_from_what_is_lost() -> 
 
 
 async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], Progress]:
-    """The nonces that were offered. Of four batches of two, so many are under way
-    before the first answer."""
+    """Send four batches of two orders, `at_once` of them before the first response.
+    Return the submitted nonces and the progress.
+    """
     account, progress = Account.derived("seed", 0), Progress()
     orders = [sign_order(account, Fees(1, 100, 1), n, SHOP, 1) for n in range(8)]
     line = Line(pool, 0, 2, progress)  # type: ignore[arg-type]
@@ -313,13 +315,13 @@ async def test_a_node_that_never_has_room_is_given_up(monkeypatch) -> None:
     assert (progress.accepted, len(progress.refused)) == ([], 8)
 
 
-# The figures of a real network of one validator: what was asked for becomes final.
+# On a real single-validator network, the requested load becomes final.
 
 Figures = tuple[dict[str, Any], dict[str, Any]]
 
 
 async def figures(logs: Path) -> Figures:
-    """Of a short load, and of a short overload."""
+    """Measure a short load and a short overload."""
     launcher = make_launcher(parse_target("validators-1"), logs)
     try:
         running = await launcher.start()

@@ -1,4 +1,6 @@
-"""A scenario's faults on links: begun, ended, written down; or said not to be run."""
+"""Tests that a scenario's link faults are started, ended and recorded, or reported as
+skipped.
+"""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -46,12 +48,12 @@ SHORT = {
 }
 SHORTER = {**SHORT, "duration_s": 0.5, "after_fault_s": 2}
 HASTY = {**SHORT, "after_fault_s": 4, "patience_ms": 1000}
-# The last shoppers are still there, however long a server takes to start.
+# The last clients keep retrying, however long the server takes to start.
 PATIENT = {**HASTY, "patience_ms": 60_000, "backoff_ms": 1000, "attempts_max": 100}
 
 
 def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
-    """The quick size, short, with nothing but these faults of the server."""
+    """Return a shortened quick scenario with only these faults of the server."""
     text = QUICK
     head, rest = text.split("[[fault]]", 1)
     lines = (
@@ -125,7 +127,7 @@ def test_what_cannot_be_made_is_said_not_to_be_run(tmp_path: Path) -> None:
 
 
 def events_of(folder: Path) -> list[tuple[str, str]]:
-    """(fault, event) in the order in which they were written down."""
+    """Return the (fault, event) pairs in the order in which they were recorded."""
     lines = read_lines(folder / "events.jsonl")
     return [(line["fault"], line["event"]) for line in lines]
 
@@ -154,11 +156,11 @@ def test_a_crashed_process_is_started_again_by_its_machine(tmp_path: Path) -> No
     assert last.outcome == "ok"
 
 
-# What a look at the shelf costs, where each takes two milliseconds of CPU.
+# These tests measure the cost of a catalogue read that takes 2 ms of CPU.
 
 
 class Shop:
-    """A target and its control, on a clock that only they move."""
+    """A fake target and control socket with a fake clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s, self.used_s = 100.0, 7.0
@@ -168,7 +170,7 @@ class Shop:
         monkeypatch.setattr(module, "LOOKERS", 1)
 
     async def rest(self, seconds: float) -> None:
-        """A tenth of a core goes into blocks that nobody asked for."""
+        """Advance the clock, while empty blocks use a tenth of a core."""
         self.now_s += seconds
         self.used_s += 0.1 * seconds
 

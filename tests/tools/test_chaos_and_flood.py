@@ -1,4 +1,4 @@
-"""`make chaos` and `make flood` have nothing to complain of."""
+"""Tests that `make chaos` and `make flood` report no problems."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +27,9 @@ async def test_kills_pauses_and_partitions_under_load_lose_nothing(
 def test_floods_cost_the_honest_little_and_the_flooder_its_connection(
     tmp_path: Path,
 ) -> None:
-    """Not on the tests' loop: in debug mode the stopwatch takes twice the CPU."""
+    """This avoids the tests' event loop, whose debug mode doubles the
+    timing overhead.
+    """
     rows = flood.run_all(tmp_path, SECONDS, list(FLOODS))
     assert flood.complaints(rows) == [], [row.line() for row in rows]
 

@@ -1,4 +1,4 @@
-"""Parts of a block: jobs are told apart, idle time is taken off, the rest is left."""
+"""Tests of attributing a block's CPU time to jobs, after subtracting the idle cost."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from tools.cpu_parts import REST, Need, Parts, Reading, between, floor, job_of, 
 
 
 class Caller:
-    """Looks at the stack from within whatever calls it."""
+    """An object that inspects the stack when it is called."""
 
     def __init__(self) -> None:
         self.job = ""

@@ -1,4 +1,4 @@
-"""What the tool asks for is a scenario, with every place as far as it says."""
+"""Tests that the tool generates a valid scenario with the stated distances."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""The benchmark runs, on little: a row for every engine and size, memory, progress."""
+"""Tests that a small run of the engine benchmark reports every engine and size, memory
+and progress.
+"""
 
 import pytest
 

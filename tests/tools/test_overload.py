@@ -1,4 +1,6 @@
-"""The loads are those that the tool names, and what is planted in a trial is found."""
+"""Tests that the overload tool applies the loads it names and detects injected
+violations.
+"""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""A request's CPU is measured on real servers, and only for results."""
+"""Tests that CPU per request is measured on real servers, for successful
+requests only.
+"""
 
 import re
 import socket

@@ -1,4 +1,6 @@
-"""The slopes of a soak: a leak is found through noise and restarts, and only a leak."""
+"""Tests that the soak analysis finds leaks despite noise and restarts, with no false
+alarms.
+"""
 
 import random
 from dataclasses import replace
@@ -17,11 +19,13 @@ from tools.soak import (
 )
 
 KILOBYTE_A_BLOCK = 1_000.0
-"""Megabytes for a million blocks."""
+"""A leak of 1 KB per block, in megabytes per million blocks."""
 
 
 def samples(mb_a_million: float, lives: int = 3, each: int = 60) -> list[Sample]:
-    """A node that was restarted twice, with caches that fill at first."""
+    """Return samples of a node that restarts twice and whose caches fill at
+    each start.
+    """
     chance, found, height = random.Random(1), [], 0
     for life in range(lives):
         born = height

@@ -1,5 +1,6 @@
-"""The rule for the answer, for any figures: whom it never names, and that no order of
-its arguments counts."""
+"""Property tests of the recommendation rule: which targets it never recommends, and
+that their order does not matter.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Demands, bounds and prices follow from two spans of counters; worked by hand here."""
+"""Tests of resource demands, capacity bounds and prices against worked examples."""
 
 from pathlib import Path
 
@@ -43,8 +43,9 @@ def usage(role: str, seconds: float, cpu_s: float, **more: float) -> Usage:
 
 
 def demand() -> Demand:
-    """100 orders in 20 s: web 5 ms each on top of nothing, database 20 ms on top of a
-    tenth of a core."""
+    """Return the demand of 100 orders in 20 s: 5 ms each on the web server, and 20 ms
+    each on a database that idles at a tenth of a core.
+    """
     loaded = {
         "app1": usage("web", 20.0, 0.5, sent=1e6),
         "db": usage("database", 20.0, 4.0, written=2e6, sent=1e6, fsyncs=150),

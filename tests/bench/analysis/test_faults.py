@@ -1,4 +1,4 @@
-"""What a death costs the people who came to buy, from made-up visits."""
+"""Tests of a failure's impact on customers, using synthetic sessions."""
 
 import dataclasses
 
@@ -21,7 +21,7 @@ def step(
     operation: str = "place_order",
     visit: str = "buyer",
 ) -> Record:
-    """One operation of a visit of its own."""
+    """Return the record of a session with a single operation."""
     intended_ns, final_ns = int(at_s * S), int((at_s + wait_s) * S)
     return Record(
         session=int(at_s * 1000),
@@ -48,7 +48,7 @@ def after_one(*records: Record) -> CustomerImpact:
 
 
 def test_an_outage_lasts_while_anybody_is_blocked() -> None:
-    # The shop is closed from 10 s to 18 s; whoever came has the order then.
+    # The shop is down from 10 s to 18 s, and all waiting orders complete at 18 s.
     found = after_one(step(5, 0.1), *(step(10 + n, 8 - n) for n in range(8)))
     assert (found.buyers, found.left, found.bought) == (8, 0, 8)
     assert found.blocked == 5, "who came in its last 3 s waited no longer than allowed"
@@ -93,7 +93,7 @@ def test_each_of_several_deaths_has_its_own_people() -> None:
 
 
 def test_a_second_death_is_not_charged_with_who_was_blocked_by_the_first() -> None:
-    # Both came before the second death; only one had waited too long by then.
+    # Both arrived before the second failure, but only one had waited too long by then.
     records = [step(11, 10, "failed"), step(14, 10, "failed")]
     first, second = customer_impacts(records, QUICK, [10.0, 16.0])
     assert (first.left, second.left) == (1, 1)

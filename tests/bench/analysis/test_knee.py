@@ -1,4 +1,4 @@
-"""Sustained or not: each rule refuses alone, judged from raw samples."""
+"""Tests of the rules that decide from raw samples whether a rate is sustained."""
 
 import dataclasses
 from collections.abc import Callable
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 STANDARD = load_scenario(find_scenario("standard"))
-RATE = 80.0  # sessions/s, of which every second one orders
+RATE = 80.0  # sessions per second, half of which place an order
 ORDERS = 40 * 33
 
 
@@ -36,7 +36,7 @@ def probe(
     lag_us: int = 100,
     **facts: Any,
 ) -> ProbeResult:
-    """A probe whose orders wait as long as the function of their second says."""
+    """Return a probe whose order latency is a given function of time."""
     records: list[Record] = []
     for number in range(ORDERS):
         at_s = number / 40
@@ -66,7 +66,7 @@ def test_a_rate_that_is_served_in_time_is_sustained() -> None:
     assert found.offered_orders_per_s == pytest.approx(40)
     assert found.goodput_orders_per_s == pytest.approx(40)
     assert found.order_quantile_ms == pytest.approx(200, rel=0.001)
-    # 40 orders a second that take 0.2 s: eight are under way at any time (Little).
+    # By Little's law, 40 orders/s at 0.2 s each means eight in flight.
     assert found.backlog_first == pytest.approx(8, abs=0.5)
     assert found.backlog_last == pytest.approx(8, abs=0.5)
 
@@ -158,7 +158,7 @@ SEARCH = KneeSearch(10.0, 640.0, 1.25, 1.0, 30.0, 20)
 
 
 def search(limit: float, rule: KneeSearch = SEARCH) -> list[Tried]:
-    """Every rate tried on a target that sustains exactly up to `limit`."""
+    """Return the rates tried against a target that sustains exactly `limit`."""
     tried: list[Tried] = []
     while (rate := next_rate(rule, tried)) is not None:
         tried.append(Tried(rate, rate <= limit))

@@ -1,4 +1,4 @@
-"""The objective: who was served, who waited, and whose fault it was."""
+"""Tests of SLO evaluation, including delays caused by the load generator."""
 
 from dataclasses import replace
 
@@ -76,7 +76,7 @@ def test_what_the_generator_could_not_send_is_not_the_shops() -> None:
 
 
 def test_what_was_under_way_while_the_generator_stood_still_is_not_either() -> None:
-    """Four seconds, in a baseline of twelve: who came then seems to have waited."""
+    """The generator stalls for 4 s of a 12 s baseline, which inflates the latencies."""
     late = [
         replace(one, final_ns=max(one.final_ns, int(7e9)))
         if one.intended_ns >= 3e9

@@ -1,4 +1,4 @@
-"""The set algebra of orders, each anomaly planted by itself."""
+"""Tests of the order audit, with each anomaly injected separately."""
 
 import dataclasses
 
@@ -8,7 +8,7 @@ from tests.common.wording import mentions
 
 
 def placed(reference: str, outcome: str = "ok", amount: int | None = 200) -> Record:
-    """What a shopper was told of one order."""
+    """Return the client's record of one order."""
     attempt = Attempt(0, 5, outcome, None)
     return Record(
         session=1,
@@ -29,7 +29,7 @@ def placed(reference: str, outcome: str = "ok", amount: int | None = 200) -> Rec
 
 
 def held(reference: str, **changes: object) -> OrderFact:
-    """What the target holds of one order."""
+    """Return the target's stored state of one order."""
     fact = OrderFact("1", reference, 7, "paid", 200, 2)
     return dataclasses.replace(fact, **changes)  # type: ignore[arg-type]
 

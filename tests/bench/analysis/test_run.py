@@ -1,4 +1,4 @@
-"""Maximum sustained throughput, as the report's table shows it."""
+"""Tests of maximum sustained throughput as shown in the report's table."""
 
 from dataclasses import replace
 

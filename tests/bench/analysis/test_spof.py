@@ -1,4 +1,6 @@
-"""A matrix is kept whole, says what it means, and tells what was not done."""
+"""Tests of the failure matrix: its storage, its verdicts and its reporting of skipped
+cases.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -146,7 +148,7 @@ USUAL_MS = 20.0
 
 
 def request(at_s: float, took_ms: float = 10.0, outcome: str = "ok") -> Record:
-    """A browse of one request."""
+    """Return a browse operation with a single request."""
     sent_ns = int(at_s * 1e9)
     ended_ns = sent_ns + int(took_ms * 1e6)
     attempt = Attempt(sent_ns, ended_ns, outcome, None)
@@ -217,7 +219,7 @@ def test_not_served_to_the_end_stops_whatever_came_before() -> None:
 
 
 def test_few_requests_prove_no_standstill() -> None:
-    # Nobody asked in the last third; then one did, in vain; then two.
+    # The last third has no requests, then one failed request, then two.
     records = every(1, 10, 30)
     assert word(records) is Impact.WORKS
     records.append(request(35.0, outcome="failed"))
@@ -227,13 +229,14 @@ def test_few_requests_prove_no_standstill() -> None:
 
 
 def test_a_standstill_that_makes_everybody_stay_away_is_one() -> None:
-    # Who cannot buy has nothing to track: requests dry up, all of them in vain.
+    # Clients that cannot buy have nothing to track, so only a few failed requests
+    # remain.
     records = [*every(0.1, 10, 11), *every(0.5, 11, 14, outcome="failed")]
     assert word(records) is Impact.STOPS
 
 
 def test_an_answer_after_the_healing_was_no_service_during_the_fault() -> None:
-    # Paused: every request hangs until the component goes on.
+    # While the component is paused, every request hangs until it resumes.
     hanging = [request(at_s, (40.5 - at_s) * 1000) for at_s in range(10, 40)]
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
     assert (verdict.word, verdict.ok) == (Impact.STOPS, 0)
@@ -291,11 +294,11 @@ def test_what_is_usual_comes_from_acts_before_the_first_fault() -> None:
 
 def test_only_the_time_that_a_fault_added_counts_as_time_without() -> None:
     acts = [
-        Act("buy", 2, 3),  # over before the fault
-        Act("buy", 9, 16),  # in flight when it began at 10
+        Act("buy", 2, 3),  # ended before the fault
+        Act("buy", 9, 16),  # in flight when the fault began at 10
         Act("look", 11, 11.5),
         Act("look", 12, 15, lost_page=True),
-        Act("buy", 21, 30),  # begun after it
+        Act("buy", 21, 30),  # began after the fault
     ]
     seen = seen_of(acts, Span(10, 20), USUAL, until_s=40)
     assert seen.without_s == {"buy": 5.0, "look": 2.5}
@@ -310,6 +313,6 @@ def test_who_is_never_served_went_without_for_as_long_as_was_watched() -> None:
 def test_orders_that_the_page_never_named_are_doubled_and_missing_ones_lost() -> None:
     assert compare_orders({"1", "2"}, {"1", "2"}, is_open=False) == (0, 0)
     assert compare_orders({"1", "2"}, {"1", "3"}, is_open=False) == (1, 1)
-    # A purchase under way may have its order already, but only one.
+    # A purchase in flight may account for one extra order, but not for two.
     assert compare_orders({"1"}, {"1", "2"}, is_open=True) == (0, 0)
     assert compare_orders({"1"}, {"1", "2", "3"}, is_open=True) == (1, 0)

@@ -1,4 +1,6 @@
-"""Percentiles, intervals, comparisons and recovery times, against known values."""
+"""Tests of percentiles, intervals, comparisons and recovery times against
+known values.
+"""
 
 from random import Random
 
@@ -59,7 +61,7 @@ def test_the_interval_of_a_ratio_goes_from_rank_to_rank() -> None:
 
 
 def test_of_twenty_comparisons_of_a_target_with_itself_eighteen_find_nothing() -> None:
-    """Log-normal trials whose level itself varies from trial to trial."""
+    """The trials are log-normal, with a median that also varies between trials."""
     random = Random(20)
     undistinguished = 0
     for _ in range(20):
@@ -89,7 +91,7 @@ def test_percentiles_are_those_of_the_sorted_sample() -> None:
 
 
 def test_a_percentile_is_the_first_value_that_enough_samples_stay_within() -> None:
-    # 0.95 of 212 is 201.4: 201 samples are too few, the 202nd is the percentile.
+    # 0.95 * 212 = 201.4, so the 202nd sample is the percentile.
     histogram = LatencyHistogram.of([n * 1_000_000 for n in range(1, 213)])
     assert histogram.quantile_ms(0.95) == pytest.approx(202, rel=0.001)
     assert histogram.quantile_ms(0.5) == pytest.approx(106, rel=0.001)
@@ -183,7 +185,7 @@ MS = 1_000_000
 
 
 def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[Sample]:
-    """Requests at a fixed rate of 10 ms each; those sent within `bad` fail."""
+    """Return 10 ms requests at a fixed rate. Those sent within `bad` fail."""
     moments = [index / RATE for index in range(int(until_s * RATE))]
     return [
         Sample(int(at_s * 1e9), not bad[0] <= at_s < bad[1], 10 * MS)

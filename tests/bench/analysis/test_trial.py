@@ -1,4 +1,4 @@
-"""What one trial's samples say of blocks and of the cost of an order."""
+"""Tests of the block statistics and cost per order derived from one trial."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which refusals of the web shop had an effect, and which may be asked again."""
+"""Tests of the centralized shop's client, including which errors are safe to retry."""
 
 import asyncio
 import json
@@ -51,7 +51,7 @@ def test_a_refused_purchase(answer: Reply, outcome: str, again: bool) -> None:
 
 
 async def test_an_old_stock_is_no_evidence() -> None:
-    """The shop shows what it knew while no primary answers, and says how old it is."""
+    """While the primary is down, the shop serves stale stock and reports its age."""
     shop = object.__new__(CentralAdapter)
     shop._is_cached = False
     shelf = {"skus": []}
@@ -103,7 +103,7 @@ def test_a_reason_is_a_word_however_strange_the_answer() -> None:
     assert len(Reply(503, {"error": {"reason": "x" * 10**6}}, {}).reason) < 300
 
 
-# Copies of a database are asked one by one, and waited for.
+# The client queries each database replica and waits for it to catch up.
 
 NAMES = ["db1", "db2", "db3"]
 
@@ -113,7 +113,7 @@ def copy(position: int, orders: int = 5, digest: str = "7") -> dict[str, Any]:
 
 
 class Shop:
-    """Answers /admin/copies, each time with the next of its copies."""
+    """A fake shop that returns the next scripted response for /admin/copies."""
 
     def __init__(self, *rounds: list[dict[str, Any] | None]) -> None:
         self.rounds = list(rounds)
@@ -153,14 +153,14 @@ async def test_a_shop_with_one_database_has_no_copies() -> None:
     assert await read_copies(unknown, NAMES) == ()
 
 
-# Edges by name: asked from the customer's region, kept as long as the TTL says.
+# Edges are resolved from the customer's region and cached for the TTL.
 
 NETWORKS = {"127.1.0.0/16": "eu", "127.2.0.0/16": "us"}
 EDGES = {"127.1": "127.0.1.1", "127.2": "127.0.1.2"}
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """Answers by the network that asks, and counts."""
+    """A fake name server that answers by source network and counts queries."""
 
     def __init__(self, ttl_s: int) -> None:
         self.ttl_s = ttl_s
@@ -242,11 +242,11 @@ async def test_without_name_servers_the_last_answer_is_used(
     server.transport.close()
 
 
-# Shoppers stay signed in however long they shop.
+# Clients stay signed in however long the run lasts.
 
 
 class Accounts:
-    """What a rung makes of requests for accounts."""
+    """A fake for the shop's account provisioning endpoint."""
 
     def __init__(self) -> None:
         self.asked: list[dict[str, Any]] = []
@@ -254,14 +254,14 @@ class Accounts:
         self._question = asyncio.Event()
 
     async def is_asked(self) -> None:
-        """Wait for the next question."""
+        """Wait for the next request."""
         self._question.clear()
         async with asyncio.timeout(10):
             await self._question.wait()
 
     async def __call__(self, body: dict[str, Any]) -> dict[str, Any]:
         self._question.set()
-        await asyncio.sleep(0)  # others ask meanwhile
+        await asyncio.sleep(0)  # Let concurrent requests run.
         if self.is_dead:
             raise BenchError("nobody answers")
         self.asked.append(body)
@@ -307,6 +307,6 @@ async def test_sessions_are_renewed_before_they_end(
     assert shoppers.headers(1) == before
     shop.is_dead = False
     await shop.is_asked()
-    await shop.is_asked()  # the first answer has come before the second question
+    await shop.is_asked()  # The second request implies the first response.
     assert shoppers.headers(1) != before
     await shoppers.close()

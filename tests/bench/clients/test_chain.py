@@ -1,4 +1,4 @@
-"""A shopper on a chain reads what the storefront shows, and asks for it likewise."""
+"""Tests that the chain client makes the same reads as the storefront."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -32,7 +32,7 @@ SHELF = [{"price": 5, "stock": 3}] * 4
 
 
 class Node:
-    """Remembers the calls of each request."""
+    """A fake node that records the calls in each request."""
 
     def __init__(self) -> None:
         self.requests: list[list[Any]] = []
@@ -66,11 +66,11 @@ def test_receipts_and_health_are_asked_for_outside_the_line_of_shoppers() -> Non
         assert asking._nodes._http is not adapter._nodes._http
 
 
-# Before the load: what transactions may pay, and which order comes first.
+# Before the load starts, the client determines the fees and the first order number.
 
 
 class Told:
-    """Nodes that answer by a table."""
+    """Fake nodes that respond from a table."""
 
     def __init__(self, newest: dict[str, str], **answers: int) -> None:
         self.newest = newest

@@ -1,7 +1,7 @@
-"""Every adapter against its real target: the same questions, the same answers.
+"""Tests that every adapter behaves alike against its real target.
 
-One target of each world is started by its own command and asked the same operations; a
-shopper, a retry by key and an audit must come out alike.
+One target of each backend is started by its own command. Purchases, idempotent retries
+and audits must give the same results on all of them.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ QUICK = dataclasses.replace(load_scenario(find_scenario("quick")), customers=CUS
 async def shopping(
     running: Running, client: str
 ) -> AsyncIterator[tuple[Adapter, list[Session]]]:
-    """An open adapter of a running target, provisioned for a few sessions."""
+    """Yield an open adapter for a running target, provisioned for a few sessions."""
     adapter = make_adapter(running.descriptor, running.folder, client)
     await adapter.open()
     try:
@@ -75,7 +75,7 @@ async def act(
     order: str | None,
     attempt: int = 1,
 ) -> Record:
-    """One attempt as the generator would record it."""
+    """Perform one attempt and record it as the load generator would."""
     step = session.steps[position]
     operation = Operation(session, position, step, order, attempt=attempt)
     answer = await adapter.perform(operation)
@@ -98,7 +98,7 @@ async def act(
 
 
 async def shop(name: str, logs: Path, client: str = CLIENTS[0]) -> None:
-    """A trial at the target of the name."""
+    """Start the named target and run the checks against it."""
     launcher = make_launcher(parse_target(name), logs)
     try:
         await shop_at(await launcher.start(), client)
@@ -107,7 +107,7 @@ async def shop(name: str, logs: Path, client: str = CLIENTS[0]) -> None:
 
 
 async def shop_at(running: Running, client: str) -> None:
-    """Purchases, a retry and an audit, as the bench would have them."""
+    """Check purchases, a retry and an audit against the running target."""
     name = running.name
     async with shopping(running, client) as (adapter, plan):
         designs = await adapter.catalogue()
@@ -131,7 +131,7 @@ async def shop_at(running: Running, client: str) -> None:
             step = session.steps[1]
             assert record.amount == designs[step.design].price * step.quantity
 
-        # The same key again, as after a lost answer: the same order, not another.
+        # Retrying with the same key, as after a lost response, returns the same order.
         again = await act(adapter, buyers[0], 1, None, attempt=2)
         assert (again.outcome, again.order) == (Outcome.OK, placed[0].order)
 
@@ -149,8 +149,7 @@ async def shop_at(running: Running, client: str) -> None:
 
 @asynccontextmanager
 async def dev_chain(logs: Path, *words: str) -> AsyncIterator[str]:
-    """A development chain in a process of its own, which no launcher started; its
-    URL."""
+    """Run a dev chain in a subprocess, without a launcher, and yield its URL."""
     log = logs / "dev.log"
     child = Child([*console_command(), "dev", "--port", "0", "--quiet", *words], log)
     await child.start()
@@ -167,8 +166,8 @@ async def dev_chain(logs: Path, *words: str) -> AsyncIterator[str]:
 async def test_any_json_rpc_endpoint_is_a_target_by_its_url(tmp_path: Path) -> None:
     async with dev_chain(tmp_path) as url:
         await shop(f"chain={url}", tmp_path)
-        # Again on the same chain, as a second trial would: with a shop of its own, and
-        # by two addresses.
+        # Run again on the same chain, like a second trial, with a new shop and two
+        # URLs.
         both = f"chain={url},{url.replace('127.0.0.1', 'localhost')}"
         await shop(both, tmp_path)
         running = await make_launcher(parse_target(f"chain={url}"), tmp_path).start()
@@ -191,7 +190,7 @@ async def refuses_what_is_of_no_one_chain(url: str, both: str, logs: Path) -> No
 
 @asynccontextmanager
 async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
-    """go-ethereum's development chain of one sealer, a block a second; its URL."""
+    """Run geth's single-sealer dev chain at one block per second, and yield its URL."""
     log = logs / "geth.log"
     quiet = ["--port", "0", "--authrpc.port", "0", "--nodiscover", "--ipcdisable"]
     where = ["--datadir", str(logs / "geth"), "--http", "--http.port", "0"]
@@ -215,8 +214,9 @@ async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
 
 @pytest.mark.skipif(GETH is None, reason="no geth on the PATH, which is optional")
 async def test_geth_is_a_target_by_its_url(tmp_path: Path) -> None:
-    """Its account of its own pays; it offers no WebSocket at the URL, so it is polled;
-    it gives receipts by the block."""
+    """geth's dev account pays. The URL has no WebSocket, so the client polls, and
+    fetches receipts per block.
+    """
     async with geth(tmp_path) as url:
         await shop(f"chain={url}", tmp_path)
         await shop(f"chain={url}", tmp_path)
@@ -224,8 +224,9 @@ async def test_geth_is_a_target_by_its_url(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def plain_front(url: str) -> AsyncIterator[tuple[str, Counter[str]]]:
-    """Before a chain, a server that lets through plain HTTP alone and knows no receipts
-    by the block, as old nodes do; its URL, and how often each method was asked for."""
+    """Run a proxy that, like old nodes, offers only HTTP and no per-block receipts.
+    Yield its URL and a count of calls by method.
+    """
     asked: Counter[str] = Counter()
 
     def answer_of(call: dict[str, Any]) -> dict[str, Any] | None:
@@ -252,7 +253,7 @@ async def plain_front(url: str) -> AsyncIterator[tuple[str, Counter[str]]]:
 async def serving(
     answer: Callable[[web.Request], Awaitable[web.StreamResponse]],
 ) -> AsyncIterator[str]:
-    """A server for what is posted to it; its URL."""
+    """Serve POST requests with the handler and yield the URL."""
     app = web.Application()
     app.router.add_post("/", answer)
     runner = web.AppRunner(app)
@@ -308,7 +309,7 @@ async def test_a_shopper_a_retry_and_an_audit_come_out_alike_also_by_a_descripto
     try:
         running = await launcher.start()
         await shop_at(running, first)
-        # What the first trial sold is there, and is none of the second one's business.
+        # The first trial's orders remain, and the second trial must ignore them.
         where = f"{world}={running.folder / 'descriptor.json'}"
         await shop(where, tmp_path, second)
         assert (running.folder / "descriptor.json").is_file(), "it is left running"

@@ -1,5 +1,5 @@
-"""Reading the chain back: from nodes that have it all, and that tell only so much at
-once.
+"""Tests of reading the chain from nodes that lag or limit their responses, and of
+sending transactions.
 """
 
 import asyncio
@@ -46,7 +46,9 @@ SHOP = Shop("0x" + "11" * 20)
 
 
 class Stingy:
-    """A node with three logs a block that tells at most `most` at once."""
+    """A fake node with three logs per block, which returns at most `most`
+    per request.
+    """
 
     def __init__(self, most: int) -> None:
         self.most = most
@@ -78,8 +80,9 @@ async def test_a_single_block_that_is_refused_is_an_error() -> None:
 
 
 class Catching(Nodes):
-    """Nodes at heights of their own; each takes in a block whenever it is asked for its
-    height, up to the last one that it will ever have. A block holds one order."""
+    """Fake nodes that each advance one block per height query, up to their final
+    height. Each block holds one order.
+    """
 
     def __init__(self, now: "Sequence[int]", last: "Sequence[int]") -> None:
         super().__init__([f"http://node{number}" for number in range(len(now))])
@@ -108,7 +111,7 @@ class Catching(Nodes):
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who stands still is given up at once."""
+    """Give up immediately on a node that makes no progress."""
     monkeypatch.setattr(heights, "POLL_S", 0)
     monkeypatch.setattr(heights, "STILL_S", 0)
 
@@ -170,7 +173,7 @@ async def test_shoppers_come_when_every_node_that_answers_knows_them(
 async def test_a_constant_load_is_followed_past_the_death_of_the_node_it_asked() -> (
     None
 ):
-    """The next one may be behind: no block is counted twice for it."""
+    """The next node may be behind, but no block may be counted twice."""
     nodes = Catching(now=[4, 2], last=[6, 8])
 
     progress = Progress(sent={hex(number): 0.0 for number in (5, 6, 7, 8)})
@@ -188,7 +191,7 @@ async def test_a_constant_load_is_followed_past_the_death_of_the_node_it_asked()
     assert sorted(progress.final) == ["0x5", "0x6", "0x7", "0x8"]
 
 
-# Wallets: one nonce a transaction, whatever happens to the one before it.
+# Each transaction gets its own nonce, whatever happens to the previous one.
 
 STEP = Step("place_order", 0.0, 0, 1, "ab")
 
@@ -198,7 +201,7 @@ def call_of(session: Session, position: int) -> Call:
 
 
 def visits(*numbers: int) -> list[Session]:
-    """Visits of one and the same customer."""
+    """Return sessions that all belong to the same customer."""
     return [Session(number, 0.0, 0, "buyer", (STEP,)) for number in numbers]
 
 
@@ -245,7 +248,7 @@ def test_two_visits_at_the_same_time_never_share_a_nonce() -> None:
     made = wallets(plan)
     one = made.transaction(first, 0, call_of)
     with made.attempt(one):
-        # No node has answered the first visit yet.
+        # The first session's request is still unanswered.
         other = made.transaction(second, 0, call_of)
     assert (one.nonce, other.nonce) == (0, 1)
 
@@ -255,7 +258,7 @@ def test_the_nonce_of_what_no_node_ever_took_is_used_again() -> None:
     made = wallets(plan)
     one = made.transaction(first, 0, call_of)
     with made.attempt(one):
-        pass  # refused for certain
+        pass  # The transaction was definitely rejected.
     other = made.transaction(second, 0, call_of)
     assert other.nonce == one.nonce == 0
     assert other.digest != one.digest
@@ -300,12 +303,12 @@ async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -
 
 
 class Pools(Nodes):
-    """Nodes that make no block. `answers` has their refusals, by nonce."""
+    """Fake nodes that produce no blocks. `answers` holds their rejections by nonce."""
 
     def __init__(self) -> None:
         super().__init__(["http://one", "http://two"])
         self.nonces: list[list[int]] = []
-        """Of each request that sent transactions."""
+        """The nonces in each request that sent transactions."""
         self.answers: dict[int, str] = {}
         self.broken: BaseException | None = None
 
@@ -326,7 +329,7 @@ class Pools(Nodes):
 
 
 class Impatient:
-    """A customer who leaves as soon as there is something to wait for."""
+    """A customer who gives up as soon as a request would have to wait."""
 
     def __init__(self) -> None:
         self.nodes, self.plan = Pools(), visits(*range(60))
@@ -335,7 +338,7 @@ class Impatient:
         self.adapter._wallets = self.wallets = wallets(self.plan)
 
     async def orders(self, visit: int, node: int = 0) -> Answer | None:
-        """None where the order was accepted."""
+        """Place an order. Return None if it was accepted, or else the result."""
         operation = Operation(self.plan[visit], 0, STEP, None, attempt=1 + node)
         with suppress(TimeoutError):
             async with asyncio.timeout(0):
@@ -389,7 +392,7 @@ async def test_an_earlier_order_is_sent_again_only_while_the_node_needs_it(
     [
         ("txpool is full", Outcome.FAILED, True),
         ("insufficient funds", Outcome.FAILED, False),
-        ("nonce too low", Outcome.UNKNOWN, True),  # and no receipt is to be had
+        ("nonce too low", Outcome.UNKNOWN, True),  # no receipt is available
     ],
 )
 @pytest.mark.parametrize("node", [0, 1])
@@ -443,7 +446,7 @@ def test_the_short_ways_of_shoppers_agree_with_the_abi() -> None:
     assert order_in(others) is None
 
 
-# Transactions made by the bench are those that the usual library makes.
+# The benchmark's transactions match those of the standard signing library.
 
 FEES = Fees(chain_id=7101, max_fee=50 * 10**9, priority_fee=10**9)
 

@@ -1,4 +1,4 @@
-"""The control socket's client against a real Unix socket."""
+"""Tests of the control socket client against a real Unix socket."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ STATE = {"name": "a", "role": "web", "state": "running", "pid": 1, "cpu_seconds"
 
 @asynccontextmanager
 async def supervisor(path: Path, answers: dict[str, Any]) -> AsyncIterator[list[Any]]:
-    """A socket that answers by table and keeps what it was asked."""
+    """Serve a socket that responds from a table, and yield the list of its requests."""
     asked: list[Any] = []
 
     async def client(
@@ -84,11 +84,11 @@ async def test_no_supervisor_is_an_error_with_advice(tmp_path: Path) -> None:
         await Control(str(tmp_path / "absent")).components()
 
 
-# Who holds an office is asked of the nodes themselves, at the moment.
+# The current holder of a role is found by querying the nodes.
 
 
 def agent(status: int) -> TestServer:
-    """A node's agent that answers /primary with a status."""
+    """Return a fake agent that answers /primary with this HTTP status."""
 
     async def answer(request: web.Request) -> web.Response:
         return web.Response(status=status)
@@ -109,7 +109,7 @@ async def test_the_primary_is_the_node_that_says_so(tmp_path: Path) -> None:
         assert locate is not None
         assert await locate("primary") == "db2"
         assert await locate("web") is None
-    # Both are gone now: nobody holds it, and that is an answer.
+    # Both agents are down now, so the result is that there is no primary.
     assert await locate("primary") is None
 
 

@@ -1,4 +1,4 @@
-"""Clients move between the addresses of two load balancers as browsers do."""
+"""Tests that clients fail over between two load balancers as browsers do."""
 
 import asyncio
 

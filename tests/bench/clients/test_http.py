@@ -1,7 +1,7 @@
-"""Both HTTP clients against the same servers: the same answers, the same errors.
+"""Tests that both HTTP clients give the same results and errors.
 
-The server is written by hand, byte by byte, because it must do what no library does:
-break off, speak nonsense, close without a word.
+The test server writes raw bytes, so that it can truncate responses, send garbage and
+close without warning.
 """
 
 import asyncio
@@ -46,7 +46,8 @@ def chunked(body: bytes) -> bytes:
     return head + chunks + b"0\r\n\r\n"
 
 
-# What is sent for a path; whether the connection is closed after it is in CLOSED.
+# These are the responses by path. CLOSED lists the paths that then close the
+# connection.
 ANSWERS = {
     "/json": whole(JSON),
     "/chunked": chunked(JSON),
@@ -70,7 +71,7 @@ CLOSED |= {"/cut-head", "/only-interim"}
 
 
 class Server:
-    """Counts connections and requests by path."""
+    """A raw HTTP server that counts connections, and requests by path."""
 
     def __init__(self) -> None:
         self.connections = self.open = 0
@@ -92,12 +93,12 @@ class Server:
                 body = await reader.readexactly(_length(head))
                 if path == "/never":
                     self.never_came.set()
-                    await reader.read()  # until the client goes away
+                    await reader.read()  # until the client disconnects
                     self.never_left.set()
                     break
                 if path == "/endless":
                     writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
-                    while True:  # until the client goes away
+                    while True:  # until the client disconnects
                         writer.write(bytes(65536))
                         await writer.drain()
                 if path == "/echo":
@@ -132,7 +133,7 @@ def _length(head: str) -> int:
 async def meeting(
     client: str, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[HttpClient, Server]]:
-    """A client of that name and a server."""
+    """Yield the named client and a server for it."""
     server = Server()
     listening = await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=tls)
     port = listening.sockets[0].getsockname()[1]
@@ -148,7 +149,7 @@ async def meeting(
 
 
 async def give_up(http_client: HttpClient, server: Server) -> None:
-    """Ask for what never comes, and stop waiting once the server has the request."""
+    """Send a request that gets no response, and cancel it once the server has it."""
     asking = asyncio.create_task(http_client.request("GET", "/never"))
     await server.never_came.wait()
     asking.cancel()
@@ -271,7 +272,7 @@ async def test_a_refused_connection_certainly_had_no_effect(client: str) -> None
 async def test_a_kept_connection_that_is_closed_meanwhile_does_no_harm(
     client: str,
 ) -> None:
-    # The server says that it keeps the connection, and closes it.
+    # The server announces keep-alive but closes the connection.
     async with meeting(client) as (http_client, server):
         ANSWERS["/liar"] = whole(JSON)
         CLOSED.add("/liar")
@@ -297,7 +298,9 @@ async def test_who_stops_waiting_leaves_no_answer_for_the_next(client: str) -> N
 def test_no_connection_stays_open_at_whatever_moment_a_request_ends(
     client: str, run: Callable[[Coroutine[Any, Any, None]], None], ends_by: str
 ) -> None:
-    """Among the moments: while it connects, and between its answer and its waking."""
+    """This includes while connecting, and after the response but before the task
+    resumes.
+    """
 
     async def end_after(turns: int) -> bool:
         async with meeting(client) as (http_client, server):
@@ -312,7 +315,7 @@ def test_no_connection_stays_open_at_whatever_moment_a_request_ends(
             with suppress(asyncio.CancelledError, RequestFailed):
                 await asking
             await http_client.close()
-            await asyncio.sleep(0.01)  # for the server to take what has come
+            await asyncio.sleep(0.01)  # Let the server accept pending connections.
             while server.open:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         return was_answered
@@ -376,7 +379,7 @@ async def test_the_fast_client_speaks_tls(
 
 @fast
 async def test_a_target_that_is_no_address_is_not_sent(client: str) -> None:
-    # aiohttp encodes what the fast client refuses.
+    # aiohttp percent-encodes the paths that the fast client rejects.
     async with meeting(client) as (http_client, server):
         for path in ("/a b", "/a\r\nX-Evil: 1", "/ä"):
             with pytest.raises(RequestFailed) as caught:
@@ -388,7 +391,9 @@ async def test_a_target_that_is_no_address_is_not_sent(client: str) -> None:
 
 
 def certificate(folder: Path) -> tuple[ssl.SSLContext, Path]:
-    """A server's context with a certificate for 127.0.0.1 of its own making."""
+    """Return a server context with a self-signed certificate for 127.0.0.1, and its
+    file.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "candles")])
     now = datetime.datetime.now(datetime.UTC)
@@ -421,7 +426,7 @@ def certificate(folder: Path) -> tuple[ssl.SSLContext, Path]:
 
 @pytest.mark.parametrize("client", CLIENTS_HERE)
 async def test_an_error_is_kept_without_the_secrets_of_its_url(client: str) -> None:
-    # What went wrong with an operation is stored with a run's samples.
+    # Error messages are stored with a run's samples.
     adapter = HttpClient([f"http://me:hunter2@{CLOSED_PORT}/hunter2/\u00e9"], client)
     await adapter.open()
     try:
@@ -432,13 +437,13 @@ async def test_an_error_is_kept_without_the_secrets_of_its_url(client: str) -> N
     assert "hunter2" not in str(caught.value)
 
 
-# More shoppers than connections
+# These tests have more clients than connections.
 
 
 async def in_line(
     count: int, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[http.ConnectionLimit, list[asyncio.Task[None]], SimpleNamespace]:
-    """So many wait for the one connection, from second 0 of a clock on."""
+    """Queue requests for a single connection, starting at time 0 of a fake clock."""
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(http, "time", clock)
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)

@@ -1,4 +1,4 @@
-"""A busy node is asked again when it says, and no sooner."""
+"""Tests of how the chain client handles busy, dead and slow nodes."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -25,7 +25,9 @@ OK = {"jsonrpc": "2.0", "id": 0, "result": "0x1"}
 
 
 class Busy:
-    """A node that has time after so many requests, and how long its client waited."""
+    """A fake node that rejects the first `refusals` requests and records the client's
+    waits.
+    """
 
     def __init__(self, refusals: int, name: str = "Retry-After") -> None:
         self.refusals, self.name = refusals, name
@@ -76,14 +78,14 @@ def test_a_refusal_that_names_no_time_is_an_answer() -> None:
     assert Reply(200, OK, {"Retry-After": "1"}).retry_after_s is None
 
 
-# A dead or frozen node is left out until it answers again; nobody asks where there is
-# no choice.
+# A dead or frozen node is skipped until it responds again. No health checks run if
+# there is no alternative node.
 
 DEADLINE_S = 30
 
 
 class Watched(Nodes):
-    """Nodes that tell when one is left out and put back."""
+    """A node set that signals when a node is removed or restored."""
 
     def __init__(self, urls: list[str]) -> None:
         super().__init__(urls)
@@ -115,7 +117,7 @@ class Watched(Nodes):
 
 
 class Server:
-    """A node that says how far it is, unless it is frozen; the same port always."""
+    """A fake node on a fixed port that reports its height unless it is frozen."""
 
     def __init__(self) -> None:
         self.port = 0
@@ -203,14 +205,14 @@ async def test_nobody_asks_where_there_is_no_choice() -> None:
     assert health._tasks == []
 
 
-# Following a chain whose nodes are slow to tell what a block holds.
+# These tests follow a chain whose nodes are slow to return a block's receipts.
 
 FIRST_S = 0.01
 HEAD = {"number": "0x5", "hash": "0xaa", "timestamp": "0x1", "gasUsed": "0x0"}
 
 
 class Slow:
-    """Two nodes; the first `silent` questions for receipts are never answered."""
+    """Two fake nodes that never answer the first `silent` requests for receipts."""
 
     urls = ("http://one", "http://two")
 
@@ -231,7 +233,9 @@ class Slow:
 async def test_a_limit_that_strikes_is_doubled_until_a_block_was_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else nobody would ever get past a block that takes longer than the limit."""
+    """Otherwise a block that takes longer than the timeout would block the client
+    forever.
+    """
     monkeypatch.setattr(rpc, "HEAD_TIMEOUT_S", FIRST_S)
     found = Watcher(cast("Nodes", Slow(silent=3)))
     found.height = 4
@@ -247,7 +251,7 @@ async def test_a_limit_that_strikes_is_doubled_until_a_block_was_told(
 
 
 class Full(Slow):
-    """Each block holds fifty transactions."""
+    """Fake nodes whose blocks each hold fifty transactions."""
 
     async def call(self, node: int, method: str, *params: Any) -> list[Any]:
         told = {"blockNumber": params[0], "status": "0x1", "logs": []}
@@ -255,8 +259,9 @@ class Full(Slow):
 
 
 async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many of a full block's shoppers each turn of the loop wakes, where a turn
-    takes so long."""
+    """Return how many of a full block's clients wake in each event loop iteration, if
+    an iteration takes `turn_ns`.
+    """
     woken = [0]  # so far
     clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
     monkeypatch.setattr(rpc, "time", clock)

@@ -1,4 +1,4 @@
-"""The kernel drops and counts the packets of one component and of no other."""
+"""Tests that the kernel drops and counts the packets of exactly one component."""
 
 import asyncio
 import os
@@ -56,7 +56,7 @@ while True:
 async def server(
     cgroups: Cgroups, name: str, program: str = SERVER
 ) -> AsyncIterator[int]:
-    """An echo server in the cgroup of a component, as its supervisor would start it."""
+    """Run an echo server in a component's cgroup, as its supervisor would."""
     cgroup = Path(os.environ[CGROUP_SETTING], name)
     cgroup.mkdir()
     process = await asyncio.create_subprocess_exec(
@@ -77,7 +77,7 @@ async def server(
 async def answers(
     port: int, data: bytes = b"hello", within_s: float = PATIENCE_S
 ) -> bool:
-    """Whether an echo comes back before the silence is believed."""
+    """Return whether an echo arrives within the time limit."""
     writer = None
     try:
         async with asyncio.timeout(within_s):
@@ -143,7 +143,7 @@ async def test_a_cut_also_stops_what_the_other_side_sends_unasked() -> None:
                 cgroups.cut("c", [a])
                 async with asyncio.timeout(PATIENCE_S):
                     while await _hears(reader):
-                        pass  # what was under way already
+                        pass  # Drain the data already in flight.
                 assert not await _hears(reader)
                 cgroups.heal()
                 async with asyncio.timeout(PATIENCE_S):
@@ -167,7 +167,7 @@ async def test_bytes_sent_are_counted_with_their_headers() -> None:
             cgroups.count(["a", "b"])
             assert await answers(a, b"x" * 100)
             sent = cgroups.sent_bytes()
-            # The echoes, and a few packets of 40 to 60 bytes that carry nothing.
+            # Allow for a few empty packets of 40 to 60 bytes besides the echoes.
             assert 100 * ECHOES + 40 <= sent["a"] <= 100 * ECHOES + 8 * 60
             assert sent["b"] == 0
 
@@ -195,7 +195,7 @@ def test_a_component_without_a_cgroup_is_an_error_that_says_why() -> None:
 
 
 def _own_cgroup() -> Path:
-    """cgroup.procs of where this process lives now, in cgroup2."""
+    """Return the cgroup.procs file of this process's cgroup2 group."""
     mounts = Path("/proc/self/mounts").read_text().splitlines()
     root = next(f[1] for line in mounts if (f := line.split())[2] == "cgroup2")
     lines = Path("/proc/self/cgroup").read_text().splitlines()
@@ -203,7 +203,7 @@ def _own_cgroup() -> Path:
     return Path(root + below) / "cgroup.procs"
 
 
-# The kernel's count of fsyncs is exact, and of one cgroup alone.
+# The kernel's fsync count is exact and covers only one cgroup.
 
 needs_fsyncs = pytest.mark.skipif(
     no_fsyncs() is not None, reason=f"not on this machine: {no_fsyncs()}"

@@ -1,4 +1,4 @@
-"""fsync fails while strace is attached, for a whole process tree, and only so long."""
+"""Tests of injected fsync errors, full disks and wrong clocks."""
 
 import asyncio
 import errno
@@ -24,8 +24,8 @@ from chandlery.bench.faults.devices import (
 )
 
 DEADLINE_S = 60
-# Says for every line that it is sent how its fsync ended, by a thread of its own, as
-# databases and nodes call it.
+# For each input line, this program calls fsync on a separate thread, as databases and
+# nodes do, and prints the result.
 PROGRAM = """
 import os, sys, threading
 path = sys.argv[1]
@@ -45,7 +45,7 @@ for line in sys.stdin:
     thread.join()
     print(out[0], flush=True)
 """
-# The same one process further down.
+# This wrapper runs the program as a child process.
 PARENT = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"
 needs_strace = pytest.mark.skipif(no_strace() is not None, reason=str(no_strace()))
 
@@ -69,7 +69,7 @@ async def syncing(
 
 
 async def sync(process: asyncio.subprocess.Process) -> str:
-    """How one fsync of the process ended."""
+    """Make the process call fsync once, and return the result."""
     assert process.stdin is not None
     assert process.stdout is not None
     process.stdin.write(b"\n")
@@ -100,7 +100,7 @@ async def test_a_process_that_is_gone_is_said_to_be() -> None:
         await FsyncErrors.under([process.pid])
 
 
-# A small disk keeps what was on it, fills to the last byte, and is free again.
+# A small disk keeps its contents, can be filled completely, and can be freed again.
 
 
 @pytest.fixture
@@ -135,14 +135,14 @@ def test_it_fills_up_and_is_free_again(disk: SmallDisk) -> None:
     (disk.folder / "more").write_bytes(b"x" * 8192)
 
 
-# A wrong wall clock: of the processes that are named, theirs, and no longer.
+# A clock fault affects only the named processes, and only while it lasts.
 
 if no_clocks() is not None:
     pytest.skip(f"not on this machine: {no_clocks()}", allow_module_level=True)
 
 HOUR_S = 3600.0
-# Says for every line that it is sent which time it is, by a child of its own too, and
-# how long a sleep took by the clock that only runs.
+# For each input line, this program prints the time as it and a child process see it,
+# and the duration of a sleep on the monotonic clock.
 CLOCK_PROGRAM = """
 import datetime, multiprocessing, sys, time
 def tell(pipe):
@@ -160,7 +160,7 @@ for line in sys.stdin:
 
 
 class Clerk:
-    """One process that tells the time."""
+    """A subprocess that reports the time."""
 
     def __init__(self, clocks: Clocks) -> None:
         self.process = subprocess.Popen(
@@ -172,7 +172,7 @@ class Clerk:
         )
 
     def hours_ahead(self) -> set[int]:
-        """By each way to read the clock."""
+        """Return the offsets in hours seen by each way of reading the clock."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.write("\n")

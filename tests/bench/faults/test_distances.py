@@ -1,4 +1,4 @@
-"""Places of one machine are as far apart as they are said to be."""
+"""Tests that sites emulated on one machine have the configured latencies."""
 
 import asyncio
 import os
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.skipif(no_clocks() is not None, reason=str(no_clocks())
 TRIES = 25
 MANY = 100
 DEADLINE_S = 60
-SMALL = "/nothing"  # its answer is one packet: the page takes several flights of them
+SMALL = "/nothing"  # This response fits in one packet, unlike the page.
 WORLD = "frankfurt,virginia,tokyo,sydney"
-LOAD_PER_S = 16.0  # visits, as in the scenario `world`
+LOAD_PER_S = 16.0  # sessions per second, as in the scenario `world`
 SERVER = """
 import socket
 s = socket.create_server(("127.0.0.1", 0))
@@ -70,7 +70,7 @@ async def request_s(http: HttpClient) -> float:
 async def started(
     distances: Distances, component: str, *words: str
 ) -> asyncio.subprocess.Process:
-    """A program that runs as a component of the target."""
+    """Start a program as a component of the target."""
     own = {MARK: f"/any/where:{component}"}
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", *words),
@@ -82,7 +82,7 @@ async def started(
 async def echoes_s(
     distances: Distances, component: str, port: str, tries: int = TRIES
 ) -> list[float]:
-    """What a program at this component waits for answers from that port."""
+    """Return the echo times in seconds from this component to the port."""
     client = await started(distances, component, CLIENT, port, str(tries))
     told, _ = await client.communicate()
     return [*map(float, told.split())]
@@ -155,9 +155,9 @@ async def test_a_request_takes_the_round_trip_of_its_way_in_both_worlds(
 async def test_distances_are_true_under_the_load_of_a_comparison(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What a way adds to the same request within a place, at the median: for customers,
-    and between machines of the target. Near and far take turns, so that what a busy
-    machine adds is added to both."""
+    """Measure the median latency that distance adds, for customers and between the
+    target's machines. Near and far requests alternate, so machine load affects both.
+    """
     plan = SteadyLoad(target, tmp_path, 240.0, LOAD_PER_S, sites=WORLD)
     async with steady_load(plan, lambda text: None) as session:
         distances = session.running.distances
@@ -181,7 +181,7 @@ async def test_distances_are_true_under_the_load_of_a_comparison(
 
 
 async def customers_wait_s(session: Session, component: str) -> dict[int, list[float]]:
-    """Of each place, for one and the same entrance."""
+    """Return each site's latencies to the same endpoint."""
     distances = session.running.distances
     assert distances is not None
     clients = {}
@@ -204,7 +204,7 @@ async def customers_wait_s(session: Session, component: str) -> dict[int, list[f
 async def machines_wait_s(
     distances: Distances, component: str
 ) -> dict[int, list[float]]:
-    """A machine of each place in which there is one, for an answer from this one's."""
+    """Return the latencies to this component from one machine in each site."""
     others = {site: name for name, site in distances.site_of.items()}
     server = await started(distances, component, SERVER)
     try:

@@ -1,4 +1,6 @@
-"""Every fault is listed with its means or with the reason why it cannot be had."""
+"""Tests that every fault is listed with its mechanism or the reason it
+is unavailable.
+"""
 
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import KINDS, capabilities, lines

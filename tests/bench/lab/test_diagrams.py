@@ -1,4 +1,4 @@
-"""A diagram shows who told whom, in text, Mermaid and SVG."""
+"""Tests of sequence diagrams in text, Mermaid and SVG."""
 
 import json
 from pathlib import Path
@@ -79,7 +79,7 @@ def test_a_long_diagram_is_cut_and_says_so() -> None:
     assert "7 more" in lines[-1]
 
 
-# The diagram of a lesson on servers: what was broken, and the requests around it.
+# The diagram of a server lesson shows the fault and the requests around it.
 
 HAPPENED = [
     {"at_ns": int(1e9), "event": "primary", "component": "db1", "before": None},
@@ -128,7 +128,7 @@ def test_the_entrance_stands_beside_the_shoppers() -> None:
     assert lanes == [TEACHER, SHOPPERS, "balancer", "db1", "app1"]
 
 
-# What nodes told each other is read from their own logs, as the nodes write them.
+# Messages between nodes are read from the nodes' own event logs.
 
 DOMAIN = SigningDomain(7, Hash32(b"g" * 32))
 KEY = PrivateKey.generate()
@@ -137,7 +137,7 @@ NAMES = {KEY.address.hex(): "node1"}
 
 
 def received(draft: object) -> dict[str, object]:
-    """A log entry as a node would write it."""
+    """Return a log entry as a node would write it."""
     message = sign_draft(draft, DOMAIN, KEY)  # type: ignore[arg-type]
     assert encode_message(message)
     return entry_of(MessageReceived(1500, KEY.address, message))

@@ -1,4 +1,4 @@
-"""What a lesson says afterwards follows from what happened alone."""
+"""Tests that a lesson's summary depends only on the recorded events."""
 
 from chandlery.bench.analysis.spof import Cell, Span
 from chandlery.bench.lab.diagrams import FINAL, LogEntry
@@ -47,7 +47,9 @@ def fact(record: Record) -> OrderFact:
 
 
 def course(missing: int = 0, forked: bool = False) -> LessonRun:
-    """An order each 0.1 s from 0 to 40 s; node2 is dead from 10 to 20 s."""
+    """Return a run with an order every 0.1 s for 40 s, and node2 down from 10 to
+    20 s.
+    """
     records = [order(n, n / 10) for n in range(400)]
     there = tuple(fact(record) for record in records[missing:])
     heard = [

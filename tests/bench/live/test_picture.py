@@ -1,5 +1,7 @@
-"""The picture of a running target, in Python and in a browser: what happens to a part
-is seen, whoever did it, and what a click or a key asks for is done."""
+"""Tests of the live view of a running target, in Python and in a browser.
+
+It must show every change to a component, and carry out clicks and key presses.
+"""
 
 import asyncio
 import os
@@ -27,7 +29,7 @@ DEADLINE_S = 60
 
 @pytest.fixture(scope="module")
 def cgroups() -> Iterator[Path | None]:
-    """Where each part has its own, if this machine lets us."""
+    """Yield a directory for per-component cgroups, or None if they are unavailable."""
     if no_cgroups() is not None:
         yield None
         return
@@ -39,7 +41,7 @@ def cgroups() -> Iterator[Path | None]:
 def network(
     tmp_path_factory: pytest.TempPathFactory, cgroups: Path | None
 ) -> Iterator[Path]:
-    """Two validators, where nobody buys anything."""
+    """Run an idle network of two validators."""
     folder = tmp_path_factory.mktemp("n") / "n"
     words = ("--validators", "2", "--rpc-port", "0", "--p2p-port", "0")
     chandlery = (sys.executable, "-m", "chandlery", "network")
@@ -49,8 +51,9 @@ def network(
 
 
 async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
-    """The first picture in which a part is in this state: an action may go on by
-    itself, and a picture is the last one if the supervisor answers late."""
+    """Poll until the component has this state. Actions may finish asynchronously, and
+    the view is stale while the supervisor is slow to respond.
+    """
     async with asyncio.timeout(DEADLINE_S):
         while True:
             state = await observer.state()
@@ -143,7 +146,7 @@ def test_messages_are_counted_by_who_sent_them(
 
 @pytest.fixture
 def arena(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The address of an arena with one server; parameters are further words."""
+    """Yield the URL of an arena with one server. The parameter adds CLI arguments."""
     more = getattr(request, "param", ())
     words = ("arena", "--target", "synthetic", "--out", str(tmp_path), *more)
     process = subprocess.Popen(

@@ -1,5 +1,6 @@
-"""The map of a run in several places: what people wait there, and a click that cuts one
-off and brings it back."""
+"""Tests of the map of a multi-site run: latencies by site, and partitioning a site by
+click.
+"""
 
 import asyncio
 import time
@@ -32,7 +33,7 @@ CITIES = "london,tokyo"
 
 @pytest.fixture
 def trial(tmp_path: Path) -> Path:
-    """The folder of a trial whose only server is in London."""
+    """Return the folder of a trial whose only server is in London."""
     server = descriptor("central", "single", ["server"])
     places = drawn_places(server, sites_of(CITIES), {"server1": 0})
     write_json(tmp_path / PLACES, places)
@@ -40,7 +41,7 @@ def trial(tmp_path: Path) -> Path:
 
 
 def click(trial: Path, place: str, action: str) -> None:
-    """As the page's server writes it down."""
+    """Record a click as the page's server would."""
     check_click(trial, place, action)
     writer = LineWriter(trial / BY_HAND)
     writer.line({"part": place, "action": action})
@@ -50,7 +51,7 @@ def click(trial: Path, place: str, action: str) -> None:
 def test_each_place_tells_what_its_own_customers_wait(trial: Path) -> None:
     history = LineWriter(trial / HISTORY)
     for number, customer in enumerate([0, 1, 2, 3] * 5):
-        ended_s = 10.1 + 0.2 * (customer % 2)  # odd ones are in Tokyo
+        ended_s = 10.1 + 0.2 * (customer % 2)  # Odd customers are in Tokyo.
         order = attempted(
             "place_order", 10.0, ended_s, customer=customer, session=number
         )

@@ -1,4 +1,4 @@
-"""The calibration measures the client: against a server that answers at once."""
+"""Tests of calibrating the client against a server that responds immediately."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ async def test_a_client_is_measured_against_a_server_that_does_nothing(
 
 
 def children() -> set[int]:
-    """The processes that this thread has started."""
+    """Return the processes that this thread has started."""
     path = Path(f"/proc/self/task/{threading.get_native_id()}/children")
     return {int(pid) for pid in path.read_text().split()}
 
@@ -53,7 +53,7 @@ async def test_ctrl_c_at_a_terminal_does_not_reach_the_server() -> None:
 
 
 class Wire:
-    """A transport in memory."""
+    """An in-memory transport."""
 
     def __init__(self) -> None:
         self.written = b""

@@ -1,4 +1,6 @@
-"""The generator: intended starts, patience, retries, and its own stalls found out."""
+"""Tests of the load generator: scheduled starts, timeouts, retries and detection of its
+own stalls.
+"""
 
 import asyncio
 import dataclasses
@@ -58,7 +60,7 @@ Perform = Callable[[Operation], Awaitable[Answer]]
 
 
 class OneAnswer:
-    """An adapter in memory: each attempt is answered by a function."""
+    """An in-memory adapter that answers each attempt by calling a function."""
 
     reads = "server"
 
@@ -134,7 +136,7 @@ async def test_a_stalled_target_is_charged_for_everyone_who_came_meanwhile(
     records, _ = await run(tmp_path, perform, visits(10, 0.01))
     assert len(records) == 10
     by_arrival = sorted(records, key=lambda record: record.session)
-    # Each waited from the moment of arrival on: nobody's was put off by the stall.
+    # Latency counts from the scheduled arrival, which the stall does not postpone.
     answered_ns = min(record.attempts[0].ended_ns for record in records)
     for number, record in enumerate(by_arrival):
         assert record.intended_ns == number * 10 * MS
@@ -166,7 +168,7 @@ async def test_nobody_leaves_before_patience_has_run_out(tmp_path: Path) -> None
     async def perform(operation: Operation) -> Answer:
         return REFUSED
 
-    # Far apart, so that a busy machine's stalls do not cost an attempt.
+    # Use a long backoff, so that stalls on a busy machine do not cost an attempt.
     rule = RetryRule(attempts_max=100, attempt_timeout_ms=500, backoff_ms=1000)
     (record,), _ = await run(
         tmp_path, perform, visits(1, 1), patience_ms=1750, retry=rule
@@ -215,7 +217,7 @@ async def test_each_step_begins_when_the_last_was_answered(tmp_path: Path) -> No
 
 
 def judged(folder: Path, records: list[Record], facts: LoadFacts) -> list[str]:
-    """The gates that do not hold."""
+    """Return the validity gates that fail."""
     raw = RawTrial(
         records,
         read_lines(folder / "lag"),
@@ -236,7 +238,7 @@ async def test_a_generator_that_stalls_is_invalid(tmp_path: Path) -> None:
         if operation.session.number % 10 == 0:
             until_ns = time.monotonic_ns() + 60 * MS
             while time.monotonic_ns() < until_ns:
-                continue  # holds the event loop, as a slow callback would
+                continue  # Block the event loop, as a slow callback would.
         return OK
 
     records, facts = await run(tmp_path, perform, visits(100, 0.02))
@@ -254,7 +256,8 @@ def test_of_several_generators_each_is_judged_and_the_worst_counts() -> None:
         (9_000, 0, ["generator lag p99"]),
         (100, 5, ["dropped arrivals"]),
     ):
-        # One wake-up in twenty of one generator in ten: too rare to show in all.
+        # One of ten generators is late on 5 % of its wake-ups, which the total would
+        # hide.
         lag = [
             {
                 "second": 0,
@@ -290,7 +293,7 @@ async def test_dropped_arrivals_are_counted_and_invalid(
     gate = asyncio.Event()
 
     async def perform(operation: Operation) -> Answer:
-        if operation.session.number == 0:  # all others come within 20 ms of it
+        if operation.session.number == 0:  # The others arrive within 20 ms.
             asyncio.get_running_loop().call_later(0.5, gate.set)
         await gate.wait()
         return OK
@@ -374,7 +377,7 @@ async def test_whom_the_end_of_the_run_meets_is_written_down_as_unknown(
 
     async def perform(operation: Operation) -> Answer:
         if operation.session.number == 1 and operation.attempt == 1:
-            return LOST  # its customer waits to try again
+            return LOST  # Its customer backs off before retrying.
         asked.add(operation.session.number)
         if len(asked) == 2:
             everybody.set()
@@ -413,11 +416,11 @@ async def test_retries_are_spread_by_their_jitter_and_the_same_in_every_world(
         assert after.sent_ns - before.ended_ns >= wanted_ms * MS
 
 
-# The clock of a trial: what happens before its beginning.
+# These tests cover what happens before a trial's clock starts.
 
 
 class Knot:
-    """Refers to itself, so that only the collector can free it."""
+    """A reference cycle, which only the garbage collector can free."""
 
     def __init__(self) -> None:
         self.itself = self
@@ -452,12 +455,12 @@ def test_during_a_load_garbage_is_collected_in_small_portions() -> None:
         finally:
             gc.callbacks.remove(note)
     assert gone() is None
-    if sys.version_info[:2] != (3, 14):  # which chooses its portions itself
+    if sys.version_info[:2] != (3, 14):  # 3.14 sizes its collections itself.
         assert max(looked_at) < len(under_way) / 10
     assert (gc.get_threshold(), gc.get_freeze_count()) == (usual, 0)
 
 
-# The precise timer: never early, in order, and cancelled sleepers do no harm.
+# The precise timer never fires early, fires in order and tolerates cancellation.
 
 
 @pytest.fixture
@@ -516,7 +519,7 @@ async def test_a_moment_that_has_passed_returns_at_once(timer: PreciseTimer) -> 
     await asyncio.wait_for(timer.sleep_until(time.monotonic_ns() - MS), 5)
 
 
-# Precedence is held for a while and given back.
+# The raised scheduling priority is temporary.
 
 
 def test_what_is_had_is_given_back() -> None:

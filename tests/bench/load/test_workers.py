@@ -1,7 +1,7 @@
-"""Several generators as one: against the target of known truth, in one process.
+"""Tests of several load generators acting as one, against the synthetic target.
 
-What carries the calls between processes is left out here (test_cluster.py has it); all
-else is as in a run: real sockets, a thread and an event loop for every generator.
+Most tests run in one process, without the transport between processes. Everything else
+is as in a real run: real sockets, and a thread and event loop per generator.
 """
 
 import asyncio
@@ -80,7 +80,7 @@ SHORT = {
 async def measure(
     plan: Scenario, members: list[LoadWorker], folder: Path
 ) -> list[dict[str, Any]]:
-    """One trial with a pool; returns the target's own log."""
+    """Run one trial with a worker pool and return the target's own log."""
     truth = json.dumps(vars_of(Truth(plants=True)))
     launcher = Launcher("synthetic", folder, truth=truth, sites=plan.sites)
     pool = WorkerPool(members)
@@ -104,7 +104,7 @@ def test_three_generators_do_the_one_schedule_and_find_what_is_planted(
     log = run_loop(measure(plan, members, tmp_path))
     raw = read_trial(tmp_path)
 
-    # The same visits by the same customers at the same moments as of one generator.
+    # Sessions, customers and start times are the same as with a single generator.
     (designs,) = {len(raw.facts["designs"])}
     whole = make_plan(plan, SEED, designs)
     done = {(r.session, r.step): r for r in raw.records}
@@ -133,7 +133,7 @@ def test_three_generators_do_the_one_schedule_and_find_what_is_planted(
     assert sum(one["load"]["sessions"] for one in generators) == len(whole)
     assert {line["generator"] for line in raw.lag} == {0, 1, 2}
     for one in generators:
-        # In one process it is one clock: what was measured must be within what is said.
+        # The generators share one clock, so the offset must be within its stated error.
         assert abs(one["clock_offset_ms"]) <= one["clock_known_to_ms"] + 0.1
     assert "address" not in json.dumps(generators)
 
@@ -200,7 +200,7 @@ def test_what_several_generators_measured_is_kept_when_the_run_is_interrupted(
     assert raw.audit is not None
 
 
-# Clock offsets: the quickest answer counts, and it bounds what is known.
+# The fastest ping determines the clock offset and bounds its error.
 
 MS = 1_000_000
 AHEAD_NS = 12_345 * MS
@@ -208,7 +208,7 @@ WALL_AHEAD_NS = -250 * MS
 
 
 def ping(asked_ms: float, there_ms: float, back_ms: float) -> Ping:
-    """One question to a clock that is ahead by the constants above."""
+    """Return a ping to a clock that is offset by the constants above."""
     read_ns = int((asked_ms + there_ms) * MS)
     answered_ns = read_ns + int(back_ms * MS)
     wall_zero_ns = 1_800_000_000 * 1000 * MS
@@ -240,7 +240,7 @@ def test_an_uneven_way_errs_by_no_more_than_is_said() -> None:
         assert offset.known_to_ms == min(p.took_ns for p in pings) / 2 / MS
 
 
-# Merging: every operation once, with its customer, in the order of outcomes.
+# Merging keeps each operation once, with its customer, in order of completion.
 
 
 def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
@@ -296,7 +296,7 @@ def test_every_generators_watch_on_itself_stays_its_own(tmp_path: Path) -> None:
     assert [line["lags_us"] for line in lines] == [[0], [1], [0], [1]]
 
 
-# Which generators a run is to have, and has again when it goes on.
+# These tests cover a run's worker settings and their reuse when it resumes.
 
 
 def test_without_a_wish_the_bench_makes_the_load_itself() -> None:
@@ -330,7 +330,7 @@ def test_generators_elsewhere_must_be_named_again_and_their_address_is_not_kept(
     assert again == WorkerSettings(5, "tcp://other:1")
 
 
-# Generators on dask.distributed: real processes, by the command that a user types.
+# These tests run generators on dask.distributed through the real command line.
 
 needs_distributed = pytest.mark.skipif(
     find_spec("distributed") is None,
@@ -358,7 +358,7 @@ def test_ctrl_c_while_generators_start_ends_the_run() -> None:
         async with open_pool(WorkerSettings(1)):
             raise AssertionError("it goes on")
 
-    # Tests that were started in the background do not hear it.
+    # A test run started in the background ignores SIGINT.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
@@ -403,9 +403,8 @@ def test_two_processes_make_one_load(tmp_path: Path) -> None:
     assert mentions((run / "report.html").read_text(), "2 generators")
 
 
-# A run with generators on a scheduler's workers: stopped, gone on with, done again.
-#
-# Scheduler and workers are started as a user starts them, in processes of their own.
+# These tests stop, resume and reproduce a run on a dask scheduler's workers. The
+# scheduler and workers are separate processes, started as a user would start them.
 
 WORKERS = 2
 START_TIMEOUT_S = 120
@@ -414,7 +413,7 @@ TWICE = '[trials]\ncount = 2\n[[load]]\nname = "low"\nsessions_per_s = 20\n'
 
 @contextmanager
 def workers(folder: Path) -> Iterator[str]:
-    """`dask scheduler` and `dask worker`; yields the scheduler's address."""
+    """Run `dask scheduler` and `dask worker`, and yield the scheduler's address."""
     from distributed import Client
 
     place = folder / "scheduler.json"
@@ -443,7 +442,7 @@ def workers(folder: Path) -> Iterator[str]:
 
 
 def wait_for(path: Path) -> None:
-    """Until a file is there and whole."""
+    """Wait until the file exists and is complete."""
     end_s = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < end_s:
         try:

@@ -1,4 +1,4 @@
-"""The first sentence, the ratios behind it, and the trust assumptions."""
+"""Tests of the report's first sentence, its ratios and the trust assumptions."""
 
 import json
 import re
@@ -130,7 +130,9 @@ def test_changed_samples_change_medians_and_ratios(tmp_path: Path) -> None:
 def test_the_figures_agree_with_a_recomputation_from_the_raw_lines(
     result: RunResult,
 ) -> None:
-    """Nothing of the bench is used but the files and the definition."""
+    """The recomputation uses only the raw files and the definition, not
+    benchmark code.
+    """
     for target in figures_of(result)["targets"]:
         for trial in target["trials"]:
             folder = result.folder / "targets" / target["name"]
@@ -167,7 +169,7 @@ def test_the_page_is_whole_and_each_chart_has_its_data(result: RunResult) -> Non
 
 
 def crash(*roles: str) -> tuple[str, str]:
-    """The crashes that the shop survives, and those that stop it."""
+    """Return the crashes that the shop survives, and those that stop it."""
     trust = trust_of(parse_descriptor(descriptor("central", "r", list(roles))))
     survived, _, fatal = trust.crash.partition(" (")
     return survived, fatal

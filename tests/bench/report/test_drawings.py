@@ -1,4 +1,4 @@
-"""The report in a real browser: every chart is drawn."""
+"""Tests that a real browser draws every chart of the report."""
 
 from pathlib import Path
 

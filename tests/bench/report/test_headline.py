@@ -1,4 +1,6 @@
-"""The report's main table and failure timelines, from runs with known figures."""
+"""Tests of the report's main table and failure timelines, on runs with
+known figures.
+"""
 
 import json
 from dataclasses import replace
@@ -19,7 +21,7 @@ TRIAL = "targets/single/trial-1"
 
 
 def cell(result: RunResult, label: str, target: str) -> str | None:
-    """The text in the first row that begins with the label; None without such a row."""
+    """Return the target's cell in the first row that starts with the label, or None."""
     table = headline_table(result)
     for row in table.rows:
         if len(row) > 1 and row[0].startswith(label):
@@ -84,8 +86,9 @@ def test_the_detection_timeout_is_that_of_the_failed_role(run: RunFolder) -> Non
 
 @pytest.fixture
 def two_faults(run: RunFolder) -> RunResult:
-    """A crash with an outage of 6 s, and 20 s later a kill from which the server does
-    not recover. One order from before the crash and two from after it are lost."""
+    """Return a run with a 6 s outage after a crash, and a permanent kill 20 s later.
+    One order from before the crash and two from after it are lost.
+    """
 
     def fail_after_kill(line):
         if line["intended_ns"] < (KILL_S + 20) * 1e9:

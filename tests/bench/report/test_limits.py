@@ -1,4 +1,4 @@
-"""What explains a figure: the executor, and who else used the machine."""
+"""Tests of the report's notes on the executor and on other load on the machine."""
 
 import json
 from pathlib import Path
@@ -33,8 +33,9 @@ def executed_by(run: RunFolder, client: str, **more: str) -> None:
 
 
 def others_take(run: RunFolder, trial: str, cores: float) -> None:
-    """As if the meter had seen others beside the target, which takes a tenth of a core
-    for each component, and the generator with its twentieth."""
+    """Add unrelated CPU load to the samples. The target uses 0.1 core per component,
+    and the generator 0.05.
+    """
     path = run.path / trial / "components.jsonl"
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     for line in lines:

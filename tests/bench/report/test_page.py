@@ -1,4 +1,6 @@
-"""The report: computed from the samples, complete, offline, and honest about gaps."""
+"""Tests that the report is computed from the samples, is complete, works offline and
+states its gaps.
+"""
 
 import json
 import re
@@ -39,18 +41,18 @@ def page_of(run: RunFolder) -> str:
 
 
 def words_of(page: str) -> str:
-    """The page's text without scripts and tags."""
+    """Return the page's text without scripts and tags."""
     body = re.sub(r"<(script|style).*?</\1>", "", page, flags=re.DOTALL)
     return re.sub(r"<[^>]+>", " ", body)
 
 
 def first_screen_of(page: str) -> str:
-    """The text above the first section."""
+    """Return the text above the first section."""
     return unescape(words_of(page.partition("<section>")[0]))
 
 
 def advice_on(page: str) -> dict[str, str]:
-    """The `data-` attributes of the headline."""
+    """Return the `data-` attributes of the headline."""
     [attributes] = re.findall(r"<h1([^>]*)>", page)
     return dict(re.findall(r'data-(\w+)="([^"]*)"', attributes))
 
@@ -60,7 +62,7 @@ def badges_on(page: str) -> set[str]:
 
 
 def charts_with_tables(page: str) -> int:
-    """The number of charts, each of which must have a table of its figures."""
+    """Count the charts, asserting that each has a table of its figures."""
     figures = re.findall(r"<figure>.*?</figure>", page, re.DOTALL)
     assert all("<table" in figure for figure in figures)
     return len(figures)
@@ -75,7 +77,7 @@ def test_the_figures_are_those_of_the_samples(run: RunFolder) -> None:
         "p95"
     ] == pytest.approx(900.0, rel=0.001)
     assert orders["count"] == 300
-    # Each visit of the made run is an order and a look, 10 ms each.
+    # Each synthetic session has an order and a catalogue read, at 10 ms each.
     assert trial["journey"]["count"] == 300
     assert trial["journey"]["latency_ms"]["p50"] == pytest.approx(20.0, rel=0.001)
     assert orders["latency_ms"]["p99"] is None, "300 samples cannot carry a p99"
@@ -86,7 +88,7 @@ def test_the_figures_are_those_of_the_samples(run: RunFolder) -> None:
     (fault,) = trial["faults"]
     assert fault["asked_s"] == KILL_S
     assert fault["requests_failed"] == 120
-    # 60 of the 360 shoppers who came from then on met the outage of 6 s.
+    # Of the 360 clients that arrived after the fault, 60 hit the 6 s outage.
     assert (fault["shoppers"], fault["shoppers_served"]) == (360, 300)
     assert fault["worst_second_share"] == 0.0
     assert fault["worst_10_s_share"] == pytest.approx(0.4)
@@ -171,7 +173,9 @@ def test_every_kind_of_fault_has_its_words() -> None:
 
 
 class Loads(HTMLParser):
-    """What a browser would fetch, and whether every tag is closed."""
+    """A parser that lists the resources a browser would fetch and checks that tags
+    close.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -268,8 +272,9 @@ def test_a_target_that_lost_an_order_is_not_recommended(tmp_path: Path) -> None:
 
 
 def test_a_page_is_made_without_what_measures() -> None:
-    """Neither the load generator nor faults nor clients are there, nor what these
-    need."""
+    """The report imports neither the load generator, the faults, the clients nor their
+    dependencies.
+    """
     found = subprocess.run(
         [sys.executable, "-c", "import chandlery.bench.report.page, sys\n" + LOADED],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""What a report says of a run in several places."""
+"""Tests of the report for a multi-site run."""
 
 from dataclasses import replace
 from html import escape
@@ -27,7 +27,7 @@ from tests.common.wording import mentions
 
 @pytest.fixture
 def result(tmp_path: Path) -> RunResult:
-    """A made run whose customers were in London and Tokyo."""
+    """Return a synthetic run with customers in London and Tokyo."""
     run = make_run(tmp_path)
     path = run.path / "scenario.toml"
     path.write_text(path.read_text() + city_tables("london,tokyo"))
@@ -85,7 +85,9 @@ def test_a_run_in_one_place_has_no_such_part(tmp_path: Path) -> None:
 def test_a_shop_is_closed_while_the_place_of_its_only_server_is_dark(
     tmp_path: Path, dark: str, death: Death
 ) -> None:
-    """That the scenario brings the place back proves nothing."""
+    """Recovering only when the scenario restores the site does not count
+    as surviving.
+    """
     result = make(tmp_path, {"single": Shop(outage_s=10.0)})
     sites = sites_of("london,tokyo")
     [target] = result.targets

@@ -1,4 +1,4 @@
-"""Published pages follow from the data beside them, to the last cell."""
+"""Tests that the published pages match the data stored with them."""
 
 import json
 import re
@@ -54,8 +54,9 @@ def is_about(row: list[str], names: tuple[str, str]) -> bool:
 
 
 def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
-    """Each figure in a table row of the README that names a measured shop stands in the
-    column of that shop on the page of results."""
+    """Each figure that a README table gives for a measured shop must appear in that
+    shop's column on the results page.
+    """
     result = read_run(RunFolder.open(ROOT / "docs/results"))
     readme = table_rows((ROOT / "README.md").read_text())
     page = table_rows(page_of(result))

@@ -1,7 +1,7 @@
-"""Which shop a run advises: made-up runs whose best answer is known.
+"""Tests of the recommendation, on synthetic runs whose best answer is known.
 
-Each goes the whole way: stored samples, `analyse_run`, the advice, its headline. No
-order of the targets may change it.
+Each case covers the whole pipeline: stored samples, `analyse_run`, the advice and its
+headline. The order of the targets must not change the result.
 """
 
 import json
@@ -37,9 +37,9 @@ Spoil = Callable[[Path], None]
 
 @dataclass(frozen=True)
 class Shop:
-    """One target of a made-up run: what every order took in each trial, for how long
-    nobody was served after a part was killed (None: nothing was), and what is wrong
-    with its samples."""
+    """A target of a synthetic run: its order latency per trial, its outage after a kill
+    (None if nothing was killed), and an optional defect in its samples.
+    """
 
     waits_ms: tuple[float, ...] = (10.0,)
     outage_s: float | None = None
@@ -49,12 +49,12 @@ class Shop:
 
 
 def steady(wait_ms: float) -> tuple[float, ...]:
-    """Six trials that hardly differ."""
+    """Return the latencies of six nearly identical trials."""
     return tuple(wait_ms * (1 + share / 1000) for share in (0, 5, 2, 4, 1, 3))
 
 
 def rewritten(name: str, change: Callable[[dict[str, Any]], dict[str, Any]]) -> Spoil:
-    """Every line of a trial's file, changed."""
+    """Return a function that applies `change` to every line of a trial's file."""
 
     def spoil(trial: Path) -> None:
         path = trial / name
@@ -65,7 +65,7 @@ def rewritten(name: str, change: Callable[[dict[str, Any]], dict[str, Any]]) -> 
 
 
 def refused(line: dict[str, Any], reason: str = "paused") -> dict[str, Any]:
-    """An order that the shop did not take."""
+    """Turn an order's record into a rejection."""
     if line["operation"] != "place_order":
         return line
     attempts = [{**line["attempts"][0], "outcome": "failed", "error": reason}]
@@ -73,7 +73,7 @@ def refused(line: dict[str, Any], reason: str = "paused") -> dict[str, Any]:
 
 
 def refuses(trial: Path) -> None:
-    """Not one order is taken."""
+    """Make the shop reject every order."""
     rewritten("history.jsonl", refused)(trial)
     audit = read_json(trial / "audit.json")
     write_json(
@@ -82,13 +82,15 @@ def refuses(trial: Path) -> None:
 
 
 def loses_an_order(trial: Path) -> None:
-    """An acknowledged order is not there."""
+    """Remove an acknowledged order from the audit."""
     audit = read_json(trial / "audit.json")
     write_json(trial / "audit.json", {**audit, "orders": audit["orders"][1:]})
 
 
 def takes_no_more(trial: Path) -> None:
-    """All of its parts together use as much CPU as one server."""
+    """Scale the components' CPU time so that together they use as much as
+    one server.
+    """
 
     def share(line: dict[str, Any]) -> dict[str, Any]:
         parts = line["components"]
@@ -99,7 +101,7 @@ def takes_no_more(trial: Path) -> None:
 
 
 def stands_still(trial: Path) -> None:
-    """Who comes between the 10th and the 16th second waits until that is over."""
+    """Delay the reads that arrive between 10 s and 16 s until 16 s."""
 
     def wait(line: dict[str, Any]) -> dict[str, Any]:
         is_met = 10e9 <= line["intended_ns"] < 16e9 and line["operation"] == "browse"
@@ -112,12 +114,12 @@ comes_late = rewritten("lag.jsonl", lambda line: {**line, "lags_us": [20_000] * 
 
 
 def one_in(count: int, spoil: Spoil) -> Spoil:
-    """Only every so-manieth trial is spoiled."""
+    """Return a function that applies the defect only to trial number `count`."""
     return lambda trial: spoil(trial) if trial.name.endswith(f"-{count}") else None
 
 
 def make(root: Path, shops: dict[str, Shop]) -> RunResult:
-    """Store the run's samples, and read them as the command does."""
+    """Store the run's samples and analyse them as the command does."""
     run = RunFolder.create(root, "made")
     trials = max(len(shop.waits_ms) for shop in shops.values())
     text = SCENARIO.source
@@ -161,8 +163,9 @@ CHAIN = Shop((80.0,), validators=4)
 CHEAP = Shop(spoil=takes_no_more)
 SLOW = Shop((4000.0,))
 Best = tuple[Case, tuple[str, ...]]
-"""The kind of answer, and the targets that it advises: first those for people who trust
-one operator, then the chain for those who do not."""
+"""The kind of recommendation and its targets: first those for users who trust one
+operator, then the chain for those who do not.
+"""
 CHAIN_FOR_ALL: Best = (Case.ONE, ("v",))
 NONE_HELD: Best = (Case.NONE_HELD, ())
 NONE_FIT: Best = (Case.NONE_FIT, ())
@@ -188,7 +191,7 @@ def best_of(result: RunResult) -> Best:
 
 
 RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
-    # All alike, or all useless.
+    # The targets are all equal, or all unusable.
     "all refuse every order": (
         {"single": Shop(spoil=refuses), "v": Shop(spoil=refuses, validators=4)},
         NONE_HELD,
@@ -224,7 +227,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         {"single": Shop(), "replicated": CHEAP, "v": CHAIN},
         by_trust("replicated", "single"),
     ),
-    # The objective.
+    # The SLO decides.
     "a shop that refuses is never advised for being quick": (
         {"single": Shop((1.0,), spoil=refuses), "v": CHAIN},
         CHAIN_FOR_ALL,
@@ -257,7 +260,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         {"single": SLOW, "replicated": Shop(), "v": CHAIN},
         by_trust("replicated"),
     ),
-    # What is lost.
+    # Lost orders decide.
     "a server that loses an order": (
         {"single": Shop(spoil=loses_an_order), "replicated": Shop((30.0,)), "v": CHAIN},
         by_trust("replicated"),
@@ -273,7 +276,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         },
         CHAIN_FOR_ALL,
     ),
-    # A part dies.
+    # A component fails.
     "one is dead for good": (
         {
             "single": Shop(outage_s=FOR_GOOD_S),
@@ -319,7 +322,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         },
         by_trust("replicated"),
     ),
-    # Waiting and cost.
+    # Latency and cost decide.
     "one is plainly slower": (
         {"single": Shop((10.0,)), "replicated": Shop((40.0,)), "v": CHAIN},
         by_trust("single"),
@@ -351,7 +354,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         {"single": Shop(steady(80)), "v": Shop(steady(10), validators=4)},
         CHAIN_FOR_ALL,
     ),
-    # Whom one has to trust.
+    # Trust assumptions decide.
     "a chain of one validator": (
         {"single": Shop(), "v": Shop((50.0,), validators=1)},
         no_chain("single"),
@@ -384,7 +387,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         },
         by_trust("single", chain="u"),
     ),
-    # What was not measured.
+    # Measurements are missing or invalid.
     "the server's load came late": (
         {"single": Shop(spoil=comes_late), "v": CHAIN},
         UNTOLD,
@@ -429,7 +432,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
 
 
 def shows_candles(line: dict[str, Any]) -> dict[str, Any]:
-    """Standbys answer looks at the shelf, also without a primary."""
+    """Make catalogue reads succeed, as standbys do even without a primary."""
     if line["operation"] != "browse":
         return line
     attempts = [{**line["attempts"][0], "outcome": "ok", "error": None}]
@@ -488,7 +491,7 @@ HEADLINE_WORDS = {
 
 
 def named_in(headline: str, result: RunResult) -> tuple[str, ...]:
-    """The targets that a headline names, in its order."""
+    """Return the targets that a headline names, in order."""
     at = {t.name: headline.find(f"({t.name})") for t in result.targets}
     return tuple(sorted((name for name in at if at[name] >= 0), key=at.__getitem__))
 
@@ -501,7 +504,7 @@ def test_a_made_up_run_gives_its_best_answer_in_any_order(
     shops, best = RUNS[name]
     result = make(tmp_path, shops)
     assert best_of(result) == best
-    # Only a run with repeated trials recommends, so repeat the single ones.
+    # A recommendation needs repeated trials, so duplicate the single ones.
     for target in result.targets:
         if len(target.trials) == 1:
             target.trials.append(replace(target.trials[0], repetition=2))

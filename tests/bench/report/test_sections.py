@@ -1,4 +1,4 @@
-"""The sections below the first screen."""
+"""Tests of the report's sections below the first screen."""
 
 import dataclasses
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The descriptor's schema: what is accepted, and how each error is named."""
+"""Tests of the descriptor's schema and its error messages."""
 
 import copy
 import json

@@ -1,4 +1,4 @@
-"""A run's folder: written whole or not at all, and read back as it was."""
+"""Tests that a run's folder is written atomically and reads back unchanged."""
 
 import dataclasses
 from pathlib import Path
@@ -164,7 +164,7 @@ def test_a_full_disk_is_named_with_its_file() -> None:
         writer.close()
 
 
-# Records in columns are the records that were put there.
+# Records round-trip through the columnar storage.
 
 MOMENTS = st.integers(min_value=0, max_value=2**62)
 OUTCOMES = st.sampled_from(["ok", "failed", "unknown"])

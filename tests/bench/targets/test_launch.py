@@ -1,4 +1,4 @@
-"""Bringing targets up and down: readiness, failures, names."""
+"""Tests of starting and stopping targets: readiness, failures and names."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Names of targets: what they mean, and the nearest one where they mean nothing."""
+"""Tests of parsing target names, and of suggestions for unknown ones."""
 
 from pathlib import Path
 

@@ -1,4 +1,6 @@
-"""The plan: pure, seeded, Poisson arrivals, skewed designs, unique references."""
+"""Tests of the load plan: determinism, Poisson arrivals, skewed designs and unique
+references.
+"""
 
 import dataclasses
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Scenario files, and what one trial of a scenario really does."""
+"""Tests of scenario files and of the trials that they produce."""
 
 import dataclasses
 from contextlib import suppress
@@ -26,7 +26,7 @@ from chandlery.bench.workload.scenario import (
 from tests.bench.made_run import QUICK
 from tests.common.wording import mentions
 
-# Scenario files: the shipped ones load, and every mistake is named.
+# The shipped scenarios load, and every mistake gets a specific error.
 
 
 @pytest.mark.parametrize("path", sorted(SHIPPED.glob("*.toml")), ids=lambda p: p.stem)
@@ -113,7 +113,8 @@ def test_a_new_run_refuses_what_would_change_nothing(
     path.write_text(QUICK.replace(old, new, 1))
     with pytest.raises(BenchError, match=words):
         load_scenario(path)
-    parse_scenario(path.read_text(), "a run's")  # what was measured so stays readable
+    # A stored run's scenario stays readable.
+    parse_scenario(path.read_text(), "a run's")
 
 
 def written(tmp_path: Path, text: str) -> Scenario:
@@ -194,7 +195,7 @@ def test_an_unknown_scenario_names_those_there_are() -> None:
         find_scenario("sprint")
 
 
-# What one trial of a scenario really does; the story's days as arrival rates.
+# These tests cover the resulting trials, and the story's days as arrival rates.
 
 LOADS = """
 [trials]
@@ -288,7 +289,7 @@ def test_a_pressed_day_has_the_requests_that_it_says(curve: str) -> None:
 @pytest.mark.parametrize("name", ["small-day", "busy-day", "holiday", "burst"])
 def test_the_plan_of_a_day_has_its_requests(name: str) -> None:
     scenario = load_scenario(find_scenario(name))
-    # A tenth of the day's crowd is enough to see it, and quicker.
+    # A tenth of the day's load shows the same pattern and runs faster.
     thin = dataclasses.replace(
         scenario,
         arrivals=tuple(

@@ -1,1 +1,1 @@
-"""The storefront in a real browser, in both worlds."""
+"""Tests of the storefront in a real browser, on both backends."""

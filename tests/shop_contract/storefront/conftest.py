@@ -1,4 +1,4 @@
-"""Both worlds with their pages, and browsers that come to them."""
+"""Fixtures and helpers for both backends' storefronts and for the browser."""
 
 import json
 import re
@@ -29,19 +29,20 @@ from tests.browser import (
 
 UP_TIMEOUT_S = 90
 SIBLINGS: set[str] = set()
-"""The chain's nodes: a page of one asks another when this machine stands still."""
+"""The chain's nodes, to which a page may fail over if this machine stalls."""
 Visit = Callable[..., Shopper]
 
 
 def chandlery(*words: str | int | Path) -> "subprocess.CompletedProcess[str]":
-    """Run a command; the caller looks at how it ended."""
+    """Run a command and return the finished process without checking its exit code."""
     command = [sys.executable, "-m", "chandlery", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def caught_up(urls: list[str]) -> JsonRpc:
-    """The first of these nodes, once it has every block that one of them has now: a
-    page tells of a block as soon as the quickest node does."""
+    """Wait until the first node has caught up with the others, and return its client. A
+    page shows a block as soon as the fastest node has it.
+    """
     nodes = [JsonRpc(url) for url in urls]
 
     def height(node: JsonRpc) -> int:
@@ -54,22 +55,22 @@ def caught_up(urls: list[str]) -> JsonRpc:
 
 @dataclass(frozen=True)
 class ChainShop:
-    """What `chandlery shop demo` left running."""
+    """The network and shop that `chandlery shop demo` started."""
 
     directory: Path
     urls: list[str]
-    public: list[str]  # the same nodes for everybody, by https
-    keys: list[str]  # of the demonstration accounts, the owner's first
+    public: list[str]  # the nodes' public HTTPS URLs
+    keys: list[str]  # keys of the demo accounts, the owner's first
     shop: str
 
     @property
     def rpc(self) -> JsonRpc:
-        """The first node, not behind any other. All of them must be up."""
+        """Return the first node once it has caught up. All nodes must be running."""
         return caught_up(self.urls)
 
 
 def open_to_everybody(node: Path) -> str:
-    """Give a node a public port with a certificate, and publish it: its URL."""
+    """Give a node a published HTTPS port and return its URL."""
     (port,) = free_ports(1)
     url = f"https://127.0.0.1:{port}"
     with (node / "node.toml").open("a") as file:
@@ -82,7 +83,7 @@ def open_to_everybody(node: Path) -> str:
 
 @pytest.fixture(scope="package")
 def chain_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainShop]:
-    """Four validators and a shop with three orders."""
+    """Run four validators and a shop with three orders."""
     directory = tmp_path_factory.mktemp("demo") / "network"
     made = chandlery("init", directory, "--rpc-port", 0, "--p2p-port", 0)
     assert made.returncode == 0, made.stderr
@@ -105,18 +106,18 @@ def chain_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainShop]:
 
 @dataclass(frozen=True)
 class CentralShop:
-    """The rung `single`."""
+    """A shop on the `single` topology."""
 
     directory: Path
     url: str
     admin: dict[str, Any]
 
     def staff_token(self, name: str) -> str:
-        """An account with every role, made by the operator."""
+        """Provision an account with every role and return its token."""
         return self._provision(name, {"roles": ["owner", "moulder", "courier"]})
 
     def customer_token(self, name: str) -> str:
-        """An account with an address in its profile."""
+        """Provision an account with a delivery address and return its token."""
         return self._provision(name, {"delivery": "0x0a"})
 
     def _provision(self, name: str, more: dict[str, Any]) -> str:
@@ -125,17 +126,17 @@ class CentralShop:
         return str(made["accounts"][0]["token"])
 
     def ask(self, path: str, token: str, body: Any = None, method: str = "") -> Any:
-        """What the web API answers to the holder of a token."""
+        """Call the web API with this token and return the response."""
         return ask(self.url + path, token, body, method)
 
     def orders(self, token: str) -> list[int]:
-        """Of the holder of a token."""
+        """Return the order ids of the token's account."""
         found = self.ask("/api/orders?after=0", token)["orders"]
         return [order["id"] for order in found]
 
 
 def ask(url: str, token: str, body: Any = None, method: str = "") -> Any:
-    """A JSON request by the holder of a token: GET, with a body POST."""
+    """Send an authenticated JSON request: a GET, or a POST if there is a body."""
     data = None if body is None else json.dumps(body).encode()
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     request = urllib.request.Request(url, data, headers, method=method or None)
@@ -145,7 +146,7 @@ def ask(url: str, token: str, body: Any = None, method: str = "") -> Any:
 
 @pytest.fixture(scope="package")
 def central_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CentralShop]:
-    """One server with its own PostgreSQL."""
+    """Run a single server with its own PostgreSQL."""
     directory = tmp_path_factory.mktemp("single")
     daemon.up(Settings("single", directory), UP_TIMEOUT_S)
     descriptor = json.loads((directory / "descriptor.json").read_text())
@@ -156,7 +157,7 @@ def central_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CentralSh
 
 @pytest.fixture(scope="session")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
-    """The browser of all tests."""
+    """Yield the browser that all tests share."""
     browser = Chromium(tmp_path_factory.mktemp("downloads"))
     yield browser
     browser.driver.quit()
@@ -164,7 +165,9 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
 
 @pytest.fixture
 def visit(chromium: Chromium, tmp_path: Path) -> Iterator[Visit]:
-    """Opens a page in a new window; at the end every one must have been clean."""
+    """Yield a function that opens a page in a new window. Browser errors fail
+    the test.
+    """
     guests: list[Guest] = []
 
     def come(
@@ -193,7 +196,7 @@ def visit(chromium: Chromium, tmp_path: Path) -> Iterator[Visit]:
     refusals = {status for guest in guests for status in guest.refusals}
     for guest in guests:
         chromium.close_window(guest.window)
-    chromium.forget(homes)  # the next test's shoppers are others
+    chromium.forget(homes)  # The next test starts with empty storage.
     assert_clean(chromium.driver, homes, refusals)
 
 
@@ -207,7 +210,7 @@ const load = (name) => import(`/static/${name}.js`);
 
 @pytest.fixture(scope="package")
 def module_window(chromium: Chromium, central_shop: CentralShop) -> str:
-    """Beside the page's modules, but without the page."""
+    """Open a window on the page's origin, so modules can load without the page."""
     window = chromium.open_window()
     chromium.at(window).get(f"{central_shop.url}/static/candle.svg")
     return window
@@ -215,7 +218,9 @@ def module_window(chromium: Chromium, central_shop: CentralShop) -> str:
 
 @pytest.fixture
 def in_modules(chromium: Chromium, module_window: str) -> Iterator[Callable[..., Any]]:
-    """What a script returns that can `await load("bytes")` and has what is `given`."""
+    """Yield a function that runs a script, which can use `await load("bytes")` and
+    `given`.
+    """
 
     def run(script: str, *given: Any) -> Any:
         driver = chromium.at(module_window)
@@ -224,12 +229,12 @@ def in_modules(chromium: Chromium, module_window: str) -> Iterator[Callable[...,
     yield run
     driver = chromium.at(module_window)
     home = urlsplit(driver.current_url).netloc
-    assert_clean(driver, {home}, {404})  # the browser looks for an icon
+    assert_clean(driver, {home}, {404})  # The browser requests a favicon.
 
 
 @pytest.fixture
 def buyer(chain_shop: ChainShop, visit: Visit) -> Shopper:
-    """A customer with a demo key at the chain's shop."""
+    """Open the chain's shop as a customer with a demo key."""
     return visit(chain_shop.urls[0] + "/shop/", f"#key={chain_shop.keys[1]}")
 
 
@@ -241,7 +246,7 @@ FOR_EXPERTS = re.compile(
 
 
 def assert_plain(shopper: Shopper) -> None:
-    """What is shown takes no words that only experts know."""
+    """Assert that the page shows no technical jargon."""
     shopper.heading()
     assert FOR_EXPERTS.findall(shopper.text("body")) == []
 
@@ -264,14 +269,14 @@ def notice(shopper: Shopper, name: str) -> str:
 
 
 def unfold(shopper: Shopper, css: str) -> None:
-    """Open a part that is shown by its title alone, unless it is open."""
+    """Open a <details> element if it is closed."""
     opening = "document.querySelector(arguments[0]).open = true"
     shopper.wait_for(css)
     shopper.driver.execute_script(opening, css)
 
 
 def enter_by_token(shopper: Shopper, token: str) -> None:
-    """As those do who work at a centralized shop."""
+    """Sign in with a token, as the staff of a centralized shop do."""
     unfold(shopper, "#staff")
     shopper.type("#token", token)
     shopper.click("#use-token")
@@ -279,7 +284,7 @@ def enter_by_token(shopper: Shopper, token: str) -> None:
 
 
 def enter_by_key(shopper: Shopper, key: str) -> None:
-    """As those do who run a test network."""
+    """Sign in with a demo key, as users of a test network do."""
     unfold(shopper, "#test-account")
     shopper.type("#demo-key", key)
     shopper.click("#test-account button")
@@ -299,7 +304,7 @@ def design(shopper: Shopper, shape: str, size: str, scent: str, quantity: int) -
 
 
 def fill_basket(shopper: Shopper) -> None:
-    """Three small jars and a small taper, and where they go."""
+    """Add three small jars and a small taper to the basket, and enter an address."""
     for shape, quantity in (("jar", 2), ("taper", 1), ("jar", 1)):
         design(shopper, shape, "small", "none", quantity)
         shopper.click("#add")
@@ -308,13 +313,13 @@ def fill_basket(shopper: Shopper) -> None:
 
 
 def order_number(shopper: Shopper) -> int:
-    """Of the order whose page is shown, once it is."""
+    """Wait for an order's page and return the order's number."""
     title = "#main:not([aria-busy]) h1[data-view='order']"
     return int(attribute(shopper, title, "data-number"))
 
 
 def until_kept(shopper: Shopper) -> None:
-    """Wait until a reload needs no server."""
+    """Wait until the page is cached and can reload offline."""
     script = """
         const both = [
           caches.match("static/config.json"),

@@ -1,7 +1,8 @@
-"""A network between page and server that loses answers, by the test's word.
+"""Helpers that make the page's requests fail on demand.
 
-`FAULTY_NETWORK` runs before the page and stands in for its `fetch`; `Fault` says which
-requests meet what. Time goes by as a fault says, so that no test waits for a time-out.
+`FAULTY_NETWORK` runs before the page and replaces its `fetch`. A `Fault` selects the
+requests and their failure. Faults can advance the clock, so no test waits for a
+timeout.
 """
 
 from dataclasses import asdict, dataclass
@@ -32,12 +33,13 @@ window.faults = [];
 
 @dataclass(frozen=True)
 class Fault:
-    """The next request with `on` in method, address or body has no answer, or another
-    one than the server's; with `stays` all of them, until `heal`. With `kills` nothing
-    at all is answered after it."""
+    """A lost or replaced response for the next request whose method, URL or body
+    contains `on`. With `stays` it affects all such requests until `heal`. With `kills`,
+    no later request gets a response.
+    """
 
     on: str
-    arrives: bool = False  # at the server, which does what it says
+    arrives: bool = False  # whether the server still executes the request
     status: int = 0
     body: str = ""
     takes_ms: int = 0
@@ -51,5 +53,5 @@ def break_network(shopper: Shopper, *faults: Fault) -> None:
 
 
 def heal(shopper: Shopper) -> None:
-    """All faults end."""
+    """Remove all faults."""
     shopper.driver.execute_script("window.faults.length = 0")

@@ -1,9 +1,9 @@
-"""Servers on this machine in front of real nodes, which change what these say.
+"""Local proxies that falsify the responses of real nodes.
 
     with Liar(node_url, lie) as liar: ...    # lie(method, parameters, answer) -> answer
 
-Each shows the page, too, and names the nodes that a test gives. What is in `swallowed`
-reaches no node: the liar says that all is well.
+Each proxy also serves the page and lists the nodes that the test specifies. Methods in
+`swallowed` are reported as successful without reaching the node.
 """
 
 import json
@@ -22,12 +22,14 @@ POLICY = "Content-Security-Policy"
 
 
 def truth(method: str, parameters: list[Any], answer: Any) -> Any:
-    """What the node says."""
+    """Return the node's response unchanged."""
     return answer
 
 
 class Liar:
-    """Listens on a free port of its own. `config` is what it says of the shop."""
+    """A lying proxy on a free port. `config` is the shop configuration that
+    it serves.
+    """
 
     def __init__(
         self, node: str, lie: Lie = truth, config: Mapping[str, Any] | None = None
@@ -49,7 +51,7 @@ class Liar:
         self._server.server_close()
 
     def answer(self, body: bytes) -> bytes:
-        """The node's answer to a request, changed."""
+        """Return the node's response to the request, falsified."""
         asked = json.loads(body)
         if isinstance(asked, dict) and asked["method"] in self.swallowed:
             self.lies += 1
@@ -71,7 +73,7 @@ class Liar:
         if "result" not in answer:
             return answer
         if question["method"] == "chandlery_publicNodes":
-            return {**answer, "result": []}  # or the page would find honest ones
+            return {**answer, "result": []}  # Hide the honest nodes.
         before = json.dumps(answer["result"])
         said = self.lie(question["method"], question["params"], answer["result"])
         self.lies += json.dumps(said) != before
@@ -79,7 +81,9 @@ class Liar:
 
     @property
     def policy(self) -> str:
-        """As strict as a node's: this server, and the nodes that it names."""
+        """Return a node-like Content Security Policy for this proxy and its listed
+        nodes.
+        """
         nodes: Sequence[Any] = self.config.get("shop", {}).get("nodes", ())
         places = " ".join(["'self'", *(node["url"] for node in nodes)])
         return f"{SECURITY[POLICY]}; img-src 'self' data:; connect-src {places}"
@@ -101,7 +105,7 @@ def _handler(liar: Liar) -> type[BaseHTTPRequestHandler]:
             for name, value in headers.items():
                 self.send_header(name, value)
             self.end_headers()
-            with suppress(ConnectionError):  # the page has given up
+            with suppress(ConnectionError):  # The page has disconnected.
                 self.wfile.write(body)
 
         def do_OPTIONS(self) -> None:

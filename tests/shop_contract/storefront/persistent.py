@@ -1,8 +1,8 @@
-"""A shopper who gets each candle once, whatever breaks between click and answer.
+"""A browser customer who buys each candle exactly once despite injected faults.
 
-`PersistentShopper.buy` believes what the page says and does what it advises, as a
-person would: order again, find out, look under "My orders", sign in, reload. Each
-message is compared with what the shop's books say (`Truth`).
+`PersistentShopper.buy` trusts the page and follows its advice: it orders again, checks
+the outcome, looks under "My orders", signs in or reloads. Each message is checked
+against the shop's records (`Truth`).
 """
 
 import random
@@ -21,14 +21,14 @@ from tests.shop_contract.storefront.faults import FAULTY_NETWORK
 
 PURCHASE_S = 600.0
 SETTLED_S = 60.0
-BOOKS_S = 60.0  # a cluster elects, a node executes a block
+BOOKS_S = 60.0  # Allows for an election or a block's execution.
 LOOK_S = 0.1
-CHANGES_MIND = 0.25  # after a certain no
+CHANGES_MIND = 0.25  # probability, after a definite rejection
 SHAPES = ("pillar", "taper", "votive", "jar", "tealight")
 SIZES = ("small", "medium", "large")
 SCENTS = ("none", "vanilla", "lavender", "cedar", "honey", "orange")
 
-# The page waits 15 s for an answer; here time passes three times as fast.
+# The page's timeout is 15 s. This script makes timeouts three times as short.
 IMPATIENT = """
 {
   const timeout = AbortSignal.timeout.bind(AbortSignal);
@@ -39,7 +39,7 @@ IMPATIENT = """
 
 @dataclass(frozen=True, order=True)
 class Candles:
-    """What is wanted: indices into the catalogue, and how many."""
+    """A wanted design, as catalogue indices, and a quantity."""
 
     shape: int
     size: int
@@ -48,29 +48,29 @@ class Candles:
 
     @property
     def words(self) -> str:
-        """As the page names them."""
+        """Return the description that the page uses for these candles."""
         scent = f"with {SCENTS[self.scent]}" if self.scent else "without scent"
         return f"{self.quantity} × {SIZES[self.size]} {SHAPES[self.shape]} {scent}"  # noqa: RUF001
 
 
 class Truth(Protocol):
-    """The books of the shop, read past page and web tier."""
+    """The shop's records, read directly rather than through the page or web tier."""
 
     def orders(self) -> dict[int, Candles]:
-        """Of this shopper, by number."""
+        """Return this customer's orders by number."""
 
 
-# Clicks `#buy` of the shopper's page, and breaks something before the answer.
+# A Break clicks `#buy` and injects a fault before the response arrives.
 Break = Callable[["PersistentShopper"], None]
 
 
 @dataclass
 class Breaks:
-    """What breaks, drawn from one seed: name -> (weight, break)."""
+    """Seeded random faults. `kinds` maps each name to a weight and a Break."""
 
     kinds: dict[str, tuple[float, Break]]
     dice: random.Random
-    again: float = 0.2  # how often a retry is broken, too
+    again: float = 0.2  # probability that a retry is disrupted too
     counted: Counter[str] = field(default_factory=Counter)
 
     def draw(self, is_retry: bool) -> Break:
@@ -83,13 +83,14 @@ class Breaks:
 
 
 class PersistentShopper(Shopper):
-    """The person of `chandlery bench spof --shopper browser`, who also looks for orders
-    elsewhere on the page, changes their mind, and checks what it says."""
+    """The customer of `chandlery bench spof --shopper browser`, extended to search the
+    page for orders, change their mind and verify the page's messages.
+    """
 
     def __init__(
         self,
         chromium: Chromium,
-        address: tuple[str, str],  # of the page, and what follows it in a new tab
+        address: tuple[str, str],  # the page's URL, and its suffix in a new tab
         enter: Enter,
         truth: Truth,
         breaks: Breaks,
@@ -102,7 +103,7 @@ class PersistentShopper(Shopper):
         self._before = truth.orders()
         self.bought = [*self._before]
         self.messages: Counter[str] = Counter()
-        self.story: list[str] = []  # of the purchase under way
+        self.story: list[str] = []  # the steps of the current purchase
         self._clicks, self._has_looked, self._until_s = 0, False, float("inf")
         self.open_tab()
         while not (self.read() and self.page.find("#who")):
@@ -110,11 +111,11 @@ class PersistentShopper(Shopper):
             self.visit("account")
 
     def orders(self) -> dict[int, Candles]:
-        """What the books say that this shopper has bought."""
+        """Return this customer's new orders according to the shop's records."""
         found = self._truth.orders()
         return {n: each for n, each in found.items() if n not in self._before}
 
-    # What a break can do to the page.
+    # Operations that faults perform on the page
 
     def open_tab(self) -> None:
         self.page = Guest(self._chromium, self.url)
@@ -129,18 +130,20 @@ class PersistentShopper(Shopper):
     def click_buy(self) -> None:
         self.fill({}, "#buy")
 
-    # What a person does.
+    # The customer's actions
 
     def buy(self, wanted: Candles) -> Candles:
-        """Until the page has named the order. Returns what was bought: after a certain
-        no people also change their mind, and what they wanted first must never come."""
+        """Keep trying until the page shows an order, and return what was bought. After
+        a definite rejection the customer may choose again, and the first choice must
+        then never be ordered.
+        """
         self.wanted, self.story, self._clicks = wanted, [], 0
         self._until_s = time.monotonic() + PURCHASE_S
         self.act("buy")
         return self.wanted
 
     def read(self) -> Page:
-        """What the page says once nothing is under way."""
+        """Wait until the page is idle and return what it shows."""
         assert time.monotonic() < self._until_s, self._told("nobody tries longer")
         deadline = time.monotonic() + SETTLED_S
         while True:
@@ -155,8 +158,9 @@ class PersistentShopper(Shopper):
         return page
 
     def named_order(self, page: Page) -> int:
-        """The number under which the page says that these were ordered, or 0. Both are
-        compared with the books."""
+        """Return the order number that the page shows for these candles, or 0. Either
+        result is checked against the shop's records.
+        """
         number = 0
         if page.listed:
             number = next((n for n in page.listed if n not in self.bought), 0)
@@ -169,7 +173,7 @@ class PersistentShopper(Shopper):
         return number
 
     def go_on(self, page: Page) -> None:
-        """One step that the page advises."""
+        """Take the next step that the page advises."""
         dice = self._breaks.dice
         if self._is_certain_no(page) and dice.random() < CHANGES_MIND:
             shape = (self.wanted.shape + dice.randint(1, 4)) % len(SHAPES)
@@ -178,19 +182,20 @@ class PersistentShopper(Shopper):
         doubts = self._clicks and page.can_buy and not self._has_looked
         if doubts and page.unknown and dice.random() < 0.5:
             self._look_closer(page)
-        elif doubts and not (page.unknown or page.said):  # a new page: was it ordered?
+        # The page is fresh, so look for the order.
+        elif doubts and not (page.unknown or page.said):
             self._look_under_my_orders()
         else:
             super().go_on(page)
 
     def order(self) -> None:
-        """Put the candles on the workbench, and click while something breaks."""
+        """Select the candles and click the buy button while a fault is injected."""
         wanted = self.wanted
         names = SHAPES[wanted.shape], SIZES[wanted.size], SCENTS[wanted.scent]
         try:
             self.driver.execute_script(CHOOSE, *names)
         except JavascriptException:
-            return  # the page has just learned that the shop is closed
+            return  # The page has just learned that the shop is closed.
         self.fill({"#quantity": wanted.quantity}, "#quantity")
         breaking = self._breaks.draw(is_retry=self._clicks > 0)
         self._tell(f"clicks; {getattr(breaking, '__name__', breaking)}")
@@ -212,10 +217,10 @@ class PersistentShopper(Shopper):
         self._has_looked = True
         self.visit("orders")
 
-    # What the page said, and whether it is true.
+    # Checks of the page's messages
 
     def _check_bought(self, number: int) -> None:
-        """The order is there, and no other one came with it."""
+        """Assert that the order exists and that no other order was created."""
         self.messages["ordered"] += 1
         deadline = time.monotonic() + BOOKS_S
         while number not in (found := self._truth.orders()):
@@ -233,7 +238,7 @@ class PersistentShopper(Shopper):
             assert not there, self._told(f"but there is {there}")
 
     def _is_certain_no(self, page: Page) -> bool:
-        """Whether a reader must think that nothing was ordered, nor will be."""
+        """Return whether the page says that nothing was or will be ordered."""
         denials = ("did nothing", "ordered nothing", "sent nothing", "can arrive any")
         denied = any(words in page.said for words in denials)
         return denied and not page.unknown and page.can_buy

@@ -1,11 +1,13 @@
-"""The people of `chandlery bench spof --shopper browser` find their way at the page."""
+"""Tests that the customers of `chandlery bench spof --shopper browser` can use the
+page.
+"""
 
 import pytest
 
 from chandlery.bench.browser import Shopper, with_account, with_key
 from tests.shop_contract.storefront.conftest import CentralShop, ChainShop
 
-BUYER = 8  # whose key no other test uses
+BUYER = 8  # No other test uses this account.
 
 
 @pytest.mark.usefixtures("chromium")

@@ -1,4 +1,4 @@
-"""The same page on a central rung: an account, an order, and what failed."""
+"""Tests of the page on a centralized topology: accounts, orders and errors."""
 
 import json
 import re
@@ -34,7 +34,7 @@ def test_a_candle_is_bought_with_a_session(
     shopper = visit(central_shop.url + "/")
     assert attribute(shopper, "#buy", "data-offer") == "sign-in"
     assert_plain(shopper)
-    shopper.click("#buy")  # without an address, which an account may have
+    shopper.click("#buy")  # No address is entered, as an account may have one.
     shopper.wait_for("#register")
     assert_plain(shopper)
     shopper.type("#name", "ada.wick")
@@ -52,7 +52,7 @@ def test_a_candle_is_bought_with_a_session(
     for view in ("orders", "account", "design"):
         shopper.go(view)
         assert_plain(shopper)
-    # The session outlives a reload; the address does not come back.
+    # The session survives a reload, but the address is not shown again.
     shopper.open("#orders")
     assert shopper.find(f"[data-order='{number}']") is not None
     assert "Tallow" not in shopper.driver.page_source
@@ -74,7 +74,7 @@ def test_the_buyer_cancels_and_withdraws_on_a_phone(
     notice(shopper, "address-saved")
     assert attribute(shopper, "#profile-state", "data-state") == "saved"
     design(shopper, "jar", "small", "none", 1)
-    shopper.click("#buy")  # to the address in the profile
+    shopper.click("#buy")  # This uses the profile's address.
     notice(shopper, "placed")
     number = order_number(shopper)
     shopper.click(f"#cancel-{number}")
@@ -107,7 +107,7 @@ def test_a_wrong_password_and_a_taken_name_are_said(
     shopper.type("#password", "another long password")
     shopper.click("#sign-in")
     notice(shopper, "not_signed_in")
-    # The browser itself notes answers that refuse; nothing else may be noted.
+    # The browser logs HTTP errors. No other errors are allowed.
     shopper.expect_refusals(409, 401)
 
 
@@ -144,7 +144,7 @@ def test_a_forgotten_password_is_replaced_and_the_account_closed(
 def test_the_shop_is_open_where_a_browser_may_store_nothing(
     central_shop: CentralShop, visit: Visit
 ) -> None:
-    """Firefox with blocked cookies throws at each of these."""
+    """With cookies blocked, Firefox throws on each of these APIs."""
     refuses = """
         const refuse = () => { throw new DOMException("insecure", "SecurityError"); };
         window.BroadcastChannel = class { constructor() { refuse(); } };
@@ -215,7 +215,7 @@ def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
 ) -> None:
     shopper = visit(central_shop.url + "/", "", PHONE)
     shopper.type("#address", ADDRESS)
-    shopper.click("#buy")  # leads to the account, and back
+    shopper.click("#buy")  # This goes to the account page and then returns.
     shopper.type("#name", "steps.wick")
     shopper.type("#password", PASSWORD)
     shopper.click("#register")
@@ -235,7 +235,7 @@ def test_both_worlds_tell_all_steps_of_an_order_and_tabs_share_who_one_is(
     other.go("account")
     other.click("#leave")
     notice(other, "signed-out")
-    shopper.wait_for("#main a[href='#account']")  # the first tab hears of it
+    shopper.wait_for("#main a[href='#account']")  # The first tab is signed out too.
     shopper.expect_refusals(401, 404)
 
 
@@ -251,5 +251,5 @@ def test_a_usual_day_of_delivery_is_told_until_it_has_passed(
         return orders.map(([world, at]) => arrival(world, at, 30 * 86_400));
         """
     )
-    # The usual day and the latest one, or the latest alone.
+    # The text gives the usual and the latest date, or only the latest.
     assert [len(re.findall(r"\b\d{4}\b", words)) for words in told] == [2, 1, 1]

@@ -1,4 +1,6 @@
-"""Buying on the chain through the page: demo key, wallet, receipts, what is refused."""
+"""Tests of buying on the chain through the page: demo keys, wallets, receipts and
+errors.
+"""
 
 import json
 from pathlib import Path
@@ -36,7 +38,7 @@ def order_on_chain(shop: ChainShop, number: int) -> dict[str, int]:
 
 
 def send_as_owner(shop: ChainShop, function: str, *values: object) -> None:
-    """Something the owner does elsewhere while a customer looks at the page."""
+    """Send a transaction as the owner, outside the page."""
     sender = Sender(shop.rpc, Account.from_key(shop.keys[0]), 30)
     call = encode_call(function, *values)
     sender.receipt(sender.send(bytes.fromhex(shop.shop[2:]), call, 100 * CHANGE_GAS))
@@ -50,7 +52,7 @@ def test_a_candle_is_bought_with_the_demo_key(
     assert mentions(buyer.text("#number"), "never", "real money")
     design(buyer, "jar", "large", "honey", 2)
     assert mentions(buyer.text("#price"), "€31.50")
-    assert "€63.3" in buyer.text("#total")  # with the network's fee
+    assert "€63.3" in buyer.text("#total")  # including the network fee
     buyer.type("#address", ADDRESS)
     buyer.click("#buy")
     assert "2 \u00d7 large jar with honey" in notice(buyer, "placed")
@@ -69,7 +71,7 @@ def test_a_candle_is_bought_with_the_demo_key(
 
 
 def placing(shop: ChainShop, number: int) -> dict[str, str]:
-    """The receipt of the transaction that placed an order."""
+    """Return the receipt of the transaction that placed an order."""
     topics = ["0x" + event_topic("OrderPlaced").hex(), f"0x{number:064x}"]
     wanted = {"address": shop.shop, "topics": topics, "fromBlock": "0x0"}
     (log, *_) = shop.rpc.call("eth_getLogs", wanted)
@@ -80,7 +82,7 @@ def placing(shop: ChainShop, number: int) -> dict[str, str]:
 
 
 def fee_of(shop: ChainShop, number: int) -> float:
-    """What its buyer paid to the network, in euros."""
+    """Return the order's network fee in euros."""
     placed = placing(shop, number)
     wei = int(placed["gasUsed"], 16) * int(placed["effectiveGasPrice"], 16)
     return wei / 10**18 * 2500
@@ -162,7 +164,7 @@ def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
     buyer.click("form:has(#redirect) button")
     notice(buyer, "redirect")
     assert order_on_chain(chain_shop, number)["delivery_digest"] != before
-    # The page follows by itself, and what is being typed stays.
+    # The page updates automatically and keeps the text being typed.
     buyer.type("#redirect", "Half an addr")
     send_as_owner(chain_shop, "mould", number)
     buyer.wait_for("#facts[data-status='moulding']")
@@ -178,7 +180,7 @@ def test_the_buyer_changes_the_address_confirms_and_the_shop_is_paid(
 def test_what_cannot_be_ordered_is_refused_by_name(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
-    key = chain_shop.keys[5]  # has no profile
+    key = chain_shop.keys[5]  # This account has no profile.
     shopper = visit(chain_shop.urls[0] + "/shop/", f"#key={key}")
     design(shopper, "taper", "small", "none", 1)
     for quantity, address, reason in (
@@ -212,7 +214,7 @@ def test_refusals_of_the_contract_are_said_in_plain_words(
             )[2:]
         ),
     )["price"]
-    # A page in the background does not look at the shelf: it learns of the pause late.
+    # A hidden page does not poll the catalogue, so it learns of the pause late.
     hide = "Object.defineProperty(document, 'hidden', { writable: true, value: true })"
     buyer.driver.execute_script(hide)
     send_as_owner(chain_shop, "set_paused", True)
@@ -306,7 +308,7 @@ def test_everything_is_reached_with_the_keyboard_alone(
     shopper.press("\ue006")  # Return
     assert "4 \u00d7 medium votive without scent" in notice(shopper, "placed")
     order_number(shopper)
-    # The focus is on the title of the new view, where a screen reader goes on.
+    # The focus moves to the new view's title, so a screen reader continues there.
     assert shopper.focused() == shopper.find("h1[data-view='order']")
 
 
@@ -372,7 +374,7 @@ def test_a_shop_that_is_not_there_is_said(chain_shop: ChainShop, visit: Visit) -
 def test_a_stranger_buys_with_play_money_and_keeps_it(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
-    """Choose, say where it goes, click: no account, no key, no wallet."""
+    """A new customer can buy without an account, a key or a wallet."""
     shopper = visit(chain_shop.urls[1] + "/shop/")
     assert attribute(shopper, "#buy", "data-offer") == "play"
     assert_plain(shopper)
@@ -383,13 +385,13 @@ def test_a_stranger_buys_with_play_money_and_keeps_it(
     shopper.click("#buy")
     assert "1 \u00d7 small pillar without scent" in notice(shopper, "placed")
     number = order_number(shopper)
-    assert ADDRESS in shopper.text("#facts")  # as this tab remembers
+    assert ADDRESS in shopper.text("#facts")  # This tab remembers the address.
     assert_plain(shopper)
     for view in ("orders", "account", "design"):
         shopper.go(view)
         assert_plain(shopper)
     buyer = order_on_chain(chain_shop, number)["buyer"]
-    # Another tab is the same person, and leaving takes no money away.
+    # Another tab uses the same account, and signing out loses no money.
     other = visit(chain_shop.urls[1] + "/shop/", "#orders")
     assert other.find(f"[data-order='{number}']") is not None
     other.go("account")
@@ -439,7 +441,7 @@ def test_a_basket_is_one_payment(chain_shop: ChainShop, buyer: Shopper) -> None:
     buyer.go("orders")
     buyer.click(f"[data-order='{number}'] a")
     buyer.until(lambda: order_number(buyer) == number, "the first order")
-    # Each order has its half of the one fee.
+    # Each order shows half of the shared fee.
     assert f"€{fee_of(chain_shop, number) / 2:.2f}" in buyer.text("#facts")
 
 
@@ -463,7 +465,7 @@ def test_what_is_put_into_the_basket_is_seen_at_once_and_found_again(
 
 
 def is_in_sight(shopper: Shopper, css: str) -> bool:
-    """Whether a part of the page lies within the window, without scrolling."""
+    """Return whether an element is visible without scrolling."""
     script = """
         const { top, bottom } = arguments[0].getBoundingClientRect();
         return top >= 0 && bottom <= innerHeight;

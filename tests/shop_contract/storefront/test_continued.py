@@ -1,4 +1,6 @@
-"""A shop whose chain went on without a quorum: the page asks before it sells."""
+"""Tests that the page asks for confirmation before selling on a chain that was
+continued without a quorum.
+"""
 
 import json
 import subprocess
@@ -25,7 +27,7 @@ UP_S = 90.0
 
 @dataclass(frozen=True)
 class Continued:
-    """One of two validators, the other's key being lost."""
+    """The surviving validator of two, after the other's key was lost."""
 
     url: str
     lost: str
@@ -34,7 +36,7 @@ class Continued:
 
 
 def height_of(url: str) -> int:
-    """Of a node; -1 while it does not answer."""
+    """Return the node's height, or -1 if it does not respond."""
     try:
         return int(JsonRpc(url).call("eth_blockNumber"), 16)
     except ShopError:

@@ -1,4 +1,4 @@
-"""The page asks little of nodes, and comes back to busy ones when it may."""
+"""Tests that the page makes few requests, and retries busy nodes only when allowed."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""The node whose page a shopper has open dies, and the shopper goes on."""
+"""Tests that a customer can continue after the node that served the page dies."""
 
 from collections.abc import Iterator
 
@@ -24,7 +24,7 @@ from tests.shop_contract.storefront.faults import (
     break_network,
 )
 
-BUYER = 7  # whose key no other test uses
+BUYER = 7  # No other test uses this account.
 KNOWN = """
 const name = Object.keys(localStorage).find((key) => key.startsWith("chandlery nodes"));
 return Object.values(JSON.parse(localStorage[name] ?? "{}")).map(({ url }) => url);
@@ -32,7 +32,7 @@ return Object.values(JSON.parse(localStorage[name] ?? "{}")).map(({ url }) => ur
 
 
 class Node:
-    """The one that serves the page."""
+    """The node that serves the page."""
 
     def __init__(self, shop: ChainShop) -> None:
         self._control = shop.directory / CONTROL_SOCKET
@@ -94,7 +94,9 @@ def order(shopper: Shopper, quantity: int) -> int:
 def test_a_shopper_buys_and_reloads_although_the_pages_node_is_gone(
     chain_shop: ChainShop, visit: Visit, node: Node, fault: str, by_https: bool
 ) -> None:
-    """By https no other node is named to the page: it learns what they publish."""
+    """Over HTTPS the page is given no other nodes, and must discover the published
+    ones.
+    """
     nodes = chain_shop.public if by_https else chain_shop.urls
     shopper = come(chain_shop, visit, nodes[0])
     before = order_count(chain_shop)
@@ -111,7 +113,9 @@ def test_a_shopper_buys_and_reloads_although_the_pages_node_is_gone(
 def test_an_order_in_flight_when_its_node_dies_is_placed_once(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
-    """It takes the transaction, and its answer is lost: the next gets it, too."""
+    """The node accepts the transaction but the response is lost, so the page resends
+    it.
+    """
     before = order_count(chain_shop)
     break_network(shopper, Fault("eth_sendRawTransaction", arrives=True))
     assert order(shopper, 3) == before + 1 == order_count(chain_shop)

@@ -1,4 +1,6 @@
-"""The page's own proof of finality, against the node's, and against lies."""
+"""Tests of the page's finality verification against the node's, and
+against forgeries.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +26,7 @@ try {
 def sold(
     chain_shop: ChainShop,
 ) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Proof, anchor and receipt of an order of the demonstration."""
+    """Return the proof, trust anchor and receipt of a demo order."""
     rpc = chain_shop.rpc
     wanted = {
         "address": chain_shop.shop,

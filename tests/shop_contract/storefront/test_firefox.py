@@ -1,4 +1,4 @@
-"""Another make of browser, which may store nothing: it sells in both worlds."""
+"""Tests of buying on both backends in Firefox, with storage blocked."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -18,11 +18,11 @@ from tests.shop_contract.storefront.conftest import (
 
 pytestmark = pytest.mark.needs("firefox")
 
-BLOCK_ALL = 2  # cookies, and with them whatever else a page could keep
+BLOCK_ALL = 2  # This blocks cookies and all other site storage.
 
 
 class InFirefox(Shopper):
-    """The same person with another keyboard."""
+    """A Shopper that types without Chromium's DevTools protocol."""
 
     def type(self, css: str, text: str) -> None:
         field = self.wait_for(css)
@@ -43,7 +43,7 @@ def driver() -> Iterator[Any]:
 
 
 def buy(shopper: Shopper) -> None:
-    """Choose, say where it goes, click."""
+    """Choose a candle, enter an address and buy."""
     shopper.click("#shape-2")
     shopper.type("#address", "12 Tallow Lane")
     shopper.click("#buy")

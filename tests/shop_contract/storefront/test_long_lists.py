@@ -1,4 +1,6 @@
-"""More orders than fit a page: the newest are shown first, and none is out of reach."""
+"""Tests that order lists are paginated newest first, and that every order
+is reachable.
+"""
 
 import os
 
@@ -15,7 +17,7 @@ PAGE = 100
 
 
 def buy_many(shop: CentralShop, token: str) -> list[int]:
-    """So many candles in batches of sixteen; the orders' numbers."""
+    """Buy ORDERS candles in batches of sixteen and return the order numbers."""
     sku = shop.ask("/api/catalogue", token)["skus"][0]
     numbers: list[int] = []
     while len(numbers) < ORDERS:
@@ -37,7 +39,7 @@ def buy_many(shop: CentralShop, token: str) -> list[int]:
 
 
 def shown(shopper: Shopper, css: str) -> list[int]:
-    """The numbers of the orders in a list, in its sequence."""
+    """Return the order numbers in a list, as displayed."""
     return list(
         shopper.driver.execute_script(
             "return [...document.querySelectorAll(arguments[0] + ' [data-order]')]"

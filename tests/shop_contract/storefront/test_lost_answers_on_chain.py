@@ -1,4 +1,6 @@
-"""A purchase on the chain is made once, and every message about it is true."""
+"""Tests that a purchase on the chain happens once and is reported truthfully when
+responses are lost.
+"""
 
 import pytest
 from eth_account import Account
@@ -21,7 +23,7 @@ from tests.shop_contract.storefront.faults import (
     heal,
 )
 
-BUYER = 6  # whose key no other test uses
+BUYER = 6  # No other test uses this account.
 SENDING = "eth_sendRawTransaction"
 
 
@@ -90,13 +92,13 @@ def test_a_transaction_that_cannot_come_any_more_is_said_to_be_gone(
 ) -> None:
     before = order_count(chain_shop)
     choose(shopper, 3)
-    break_network(shopper, Fault(SENDING, stays=True))  # arrives at no node
+    break_network(shopper, Fault(SENDING, stays=True))  # It reaches no node.
     shopper.click("#buy")
     notice(shopper, "outcome_unknown")
     heal(shopper)
     shopper.click("#open-purchases [id^=find]")
     notice(shopper, "earlier-not-there")
-    # The account's next transaction takes its number.
+    # The account's next transaction uses up the same nonce.
     sender = Sender(chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30)
     call = encode_call("set_profile", b"sealed")
     sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))

@@ -1,12 +1,14 @@
-"""How often the page waits for servers, one trip after the other, until candles with
-their prices are shown. On a phone's network each takes as long as 30 kB."""
+"""Tests of how many sequential round trips the page needs before it shows prices.
+
+On a mobile network, each round trip takes as long as transferring 30 kB.
+"""
 
 import pytest
 
 from tests.shop_contract.storefront.conftest import CentralShop, ChainShop, Visit
 
-# Answers are handed over once all that was asked has its own: the page cannot ask a
-# question that follows from one before the next trip.
+# This script holds responses until all pending requests have one, so a dependent
+# request always counts as a further round trip.
 COUNTING = """
 window.trips = 0;
 {
@@ -35,8 +37,8 @@ window.trips = 0;
   new MutationObserver(look).observe(document, { subtree: true, childList: true });
 }
 """
-# Chain and clock stand still: a block that comes between two answers is asked for
-# again, and so is one that has been the newest for a second.
+# This script freezes the chain and the clock. The page would otherwise refetch when a
+# block arrives between two responses, or when the head is a second old.
 AT_ONE_BLOCK = """
 {
   const [send, now, height] = [window.fetch, Date.now(), "%s"];
@@ -78,5 +80,5 @@ def test_candles_are_shown_after_two_trips_the_first_beside_the_page_itself(
     assert "each" in shopper.text("#price")
     assert shopper.driver.execute_script(PRELOADED) == "link"
     trips = shopper.driver.execute_script("return window.tripsUntilShown")
-    # Who somebody is, the centralized shop says before anything else.
+    # The centralized shop needs an extra trip to identify a signed-in customer.
     assert trips == 2 + (is_known and world == "central")

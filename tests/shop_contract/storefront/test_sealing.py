@@ -1,5 +1,6 @@
-"""The page seals what shop_contract.keys opens, and the other way round; and what
-was sealed is found in no file of any node."""
+"""Tests that the page's encryption is compatible with shop_contract.keys, and that no
+node stores an address in plaintext.
+"""
 
 import base64
 import secrets
@@ -87,7 +88,7 @@ def test_too_long_an_address_is_refused_by_the_page(in_modules: Run) -> None:
 
 
 def files_with(directory: Path, needle: str) -> list[Path]:
-    """Files in which a text is found, as UTF-8, UTF-16, hex or base64."""
+    """Return the files that contain the text as UTF-8, UTF-16, hex or base64."""
     raw = needle.encode()
     spellings = [raw, needle.encode("utf-16-le"), raw.hex().encode()]
     spellings += [base64.b64encode(bytes(shift) + raw)[4:-4] for shift in range(3)]
@@ -124,7 +125,9 @@ def test_a_planted_address_is_found_in_no_file_of_any_node(
 def test_the_search_would_find_an_address_sent_in_the_open(
     chain_shop: ChainShop,
 ) -> None:
-    """The control of the test above: unsealed, the address lies in every node."""
+    """This is the control for the test above: an unsealed address is found on every
+    node.
+    """
     planted = f"{secrets.token_hex(12)} Open Square"
     customer = Account.from_key(chain_shop.keys[4])
     sender = Sender(chain_shop.rpc, customer, 30)

@@ -1,7 +1,7 @@
-"""What the page's sources promise, read without a browser.
+"""Static checks of the page's sources, without a browser.
 
-The page repeats a few facts of the shop (signatures, rules, reasons) because it runs
-where Python does not; these tests hold the copies to the originals.
+The page duplicates some of the shop's signatures, rules and reasons in JavaScript.
+These tests keep the copies in line with the originals.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from chandlery.shop_contract.storefront import directory
 STATIC = directory() / "static"
 OURS = [path for path in sorted(STATIC.rglob("*.js")) if "vendor" not in path.parts]
 MAX_LINES = 400
-# Of the files that the npm registry gives for the versions in vendor/LICENSE.txt.
+# These are the hashes of the npm files for the versions in vendor/LICENSE.txt.
 VENDORED = {
     "noble-secp256k1.js": (
         "ba5aadb469e9208f2da1c9878ab6bb93d2c894f84e6c7ebf9dbf9462741b9fb7"
@@ -44,7 +44,7 @@ def source(name: str) -> str:
 
 
 def canonical(item: dict[str, Any]) -> str:
-    """An ABI type as signatures write it."""
+    """Return an ABI type in the form that signatures use."""
     kind: str = item["type"]
     if not kind.startswith("tuple"):
         return kind
@@ -53,7 +53,7 @@ def canonical(item: dict[str, Any]) -> str:
 
 
 def signatures(kind: str) -> dict[str, str]:
-    """Signature to result of every function or event in the artifact."""
+    """Map each function or event signature in the artifact to its result types."""
     return {
         f"{e['name']}({','.join(map(canonical, e['inputs']))})": ",".join(
             map(canonical, e.get("outputs", []))

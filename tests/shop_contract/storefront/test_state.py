@@ -1,4 +1,4 @@
-"""The page follows the validators through every change of their set."""
+"""Tests that the page follows every change of the validator set."""
 
 from collections.abc import Callable
 from typing import Any
@@ -44,7 +44,7 @@ def followed(
     accepted: str | None = None,
     **changed: Any,
 ) -> Any:
-    """The heights that were proven, and who signs after them."""
+    """Return the heights that the page verified, and the resulting validator set."""
     heights = range(height + 1)
     blocks = [header_json(chain.header(at)) for at in heights]
     certificates = [hex_data(chain.certificate(at) or b"") for at in heights]

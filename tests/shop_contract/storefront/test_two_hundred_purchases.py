@@ -1,8 +1,8 @@
-"""200 purchases in each world, each broken between click and answer: 200 orders.
+"""Tests that 200 disrupted purchases give exactly 200 orders on each backend.
 
     pytest -m long tests/shop_contract/storefront/test_two_hundred_purchases.py
 
-`DRILL_PURCHASES` takes another number, `DRILL_SEED` repeats the breaks of a run.
+`DRILL_PURCHASES` sets the number of purchases, and `DRILL_SEED` repeats a run's faults.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ from tests.shop_contract.storefront.persistent import (
 
 PURCHASES = int(os.environ.get("DRILL_PURCHASES", "200"))
 SEED = int(os.environ.get("DRILL_SEED", "0")) or secrets.randbelow(10**6)
-SHOPPERS = 2  # at once, each with a browser
+SHOPPERS = 2  # concurrent customers, each with a browser
 TELLS_EVERY_S = 15
 UP_TIMEOUT_S = 180
 ADDRESS = "12 Tallow Lane"
@@ -61,11 +61,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
 
 
 class FaultInjector:
-    """Breaks that need no particular world, and what heals by itself later."""
+    """Faults that apply to either backend, and timers that heal them later."""
 
     def __init__(self, dice: random.Random, buying: str) -> None:
         self.dice = dice
-        self._buying = buying  # what a request that buys contains
+        self._buying = buying  # text that identifies a purchase request
         self._timers: list[threading.Timer] = []
 
     def later(self, most_s: float, action: Callable[[], Any]) -> None:
@@ -78,7 +78,7 @@ class FaultInjector:
             timer.join()
 
     def answer(self, arrives: bool, status: int = 0) -> Break:
-        """The purchase is answered by nobody, or by a proxy."""
+        """Return a fault that drops the response or replaces it with a proxy error."""
         fault = Fault(self._buying, arrives=arrives, status=status, body="<html>")
 
         def broken(shopper: PersistentShopper) -> None:
@@ -116,7 +116,7 @@ class FaultInjector:
 
 @dataclass
 class Person:
-    """A shopper, what will go wrong, and what was wanted in the end."""
+    """A customer, their faults, and a count of what they bought."""
 
     shopper: PersistentShopper
     breaks: Breaks
@@ -124,12 +124,12 @@ class Person:
     wanted: Counter[Candles] = field(default_factory=Counter)
 
     def buy(self, count: int, stop: threading.Event) -> None:
-        """So many purchases one after the other."""
+        """Make `count` purchases sequentially."""
         dice = self.breaks.dice
         for _ in range(count):
             if stop.is_set():
                 return
-            # A small choice: the same is wanted again and again.
+            # With few choices, the same design is ordered repeatedly.
             shape, size, scent, more = map(dice.randrange, (5, 3, 6, 3))
             candles = Candles(shape, size, scent, 1 + more)
             self.wanted[self.shopper.buy(candles)] += 1
@@ -142,7 +142,7 @@ def buy_all(
     folder: Path,
     say: Callable[[str], None],
 ) -> list[Person]:
-    """So many purchases by shoppers who come at the same time."""
+    """Spread the purchases over concurrent customers."""
     say(f"seed {SEED}")
     browsers: list[Chromium] = []
     people: list[Person] = []
@@ -174,7 +174,7 @@ def buy_all(
                     seconds = time.monotonic() - began
                     say(f"{bought} of {count} bought, {said} messages, {seconds:.0f} s")
             finally:
-                stop.set()  # also at Ctrl-C: the pool waits for all
+                stop.set()  # The pool waits for all threads, even on Ctrl-C.
         for visit in visits:
             visit.result()
     finally:
@@ -187,7 +187,7 @@ def buy_all(
 
 @pytest.fixture
 def say(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
-    """Progress is shown at once, whatever pytest captures."""
+    """Return a function that prints progress, bypassing pytest's capture."""
 
     def shown(line: str) -> None:
         with capsys.disabled():
@@ -197,7 +197,7 @@ def say(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
 
 
 class Rung:
-    """A rung of the ladder, its books, and what breaks in it."""
+    """A running topology, with access to its database and its supervisor."""
 
     def __init__(self, name: str, folder: Path) -> None:
         daemon.up(Settings(name, folder), UP_TIMEOUT_S)
@@ -208,13 +208,15 @@ class Rung:
         self._control = Path(descriptor["control"])
 
     def ask(self, op: str, component: str, **more: Any) -> None:
-        """What is dead already, by somebody else's bad luck, stays so."""
+        """Send a supervisor command, ignoring errors if the component is
+        already down.
+        """
         with contextlib.suppress(CentralError):
             asked = ask_supervisor(self._control, op, component=component, **more)
             asyncio.run(asked)
 
     def query(self, sql: str, *values: Any) -> list[Any]:
-        """From the primary, once there is one."""
+        """Run a query on the primary, waiting until there is one."""
         deadline = time.monotonic() + BOOKS_S
         while time.monotonic() < deadline:
             for dsn in self._dsns():
@@ -230,7 +232,7 @@ class Rung:
 
 
 class RungBooks:
-    """Of one customer, who registers at the page."""
+    """The database's records of one customer, who registers on the page."""
 
     def __init__(self, rung: Rung) -> None:
         self._rung = rung
@@ -261,7 +263,7 @@ async def _from_primary(dsn: str, sql: str, *values: Any) -> list[Any] | None:
 
 
 class RungFaultInjector(FaultInjector):
-    """Sessions, servers, the primary and its standbys."""
+    """Faults of sessions, servers, the primary and its standbys."""
 
     def __init__(self, dice: random.Random, rung: Rung) -> None:
         super().__init__(dice, "POST /api/orders")
@@ -290,7 +292,7 @@ class RungFaultInjector(FaultInjector):
         return broken
 
     def _copies(self) -> tuple[str, list[str]]:
-        """The primary and the others."""
+        """Return the primary and its standbys."""
         self.wait()
         agents = self._rung.admin["agents"]
         deadline = time.monotonic() + BOOKS_S
@@ -316,7 +318,7 @@ def rung(
 def breaks_of(
     rung: Rung, injector: RungFaultInjector
 ) -> dict[str, tuple[float, Break]]:
-    """What can break on this rung, and how often it does."""
+    """Return the faults that apply to this topology, with their weights."""
     kinds = {**injector.kinds(), "session ended": (2.0, injector.end_session)}
     if "agents" not in rung.admin:
         return {**kinds, "server killed": (0.5, injector.kill("server"))}
@@ -358,7 +360,7 @@ def test_on_servers_each_purchase_is_one_order(
 
 
 def sold_of(wanted: Counter[Candles]) -> Counter[tuple[int, int, int]]:
-    """How many candles of each design."""
+    """Return the number of candles sold of each design."""
     sold: Counter[tuple[int, int, int]] = Counter()
     for each, count in wanted.items():
         sold[each.shape, each.size, each.scent] += each.quantity * count
@@ -366,7 +368,7 @@ def sold_of(wanted: Counter[Candles]) -> Counter[tuple[int, int, int]]:
 
 
 class ChainBooks:
-    """What nodes that do not serve the page say."""
+    """The shop's records, read from nodes that do not serve the page."""
 
     def __init__(self, shop: ChainShop, key: str) -> None:
         self._shop = shop
@@ -374,7 +376,7 @@ class ChainBooks:
         self._buyer = Account.from_key(key).address.lower()
 
     def read(self, function: str, *values: Any) -> Any:
-        """As of the highest block that one of them has; one may be dead."""
+        """Call a view on the node with the highest block. One node may be down."""
         heights: dict[int, JsonRpc] = {}
         for rpc in map(JsonRpc, self._shop.urls[1:]):
             with contextlib.suppress(ShopError):
@@ -397,7 +399,7 @@ class ChainBooks:
 
 
 class NodeFaultInjector(FaultInjector):
-    """The node that serves the page, which comes back, and the one beside it."""
+    """Temporary faults of the node that serves the page and of its neighbour."""
 
     def __init__(self, dice: random.Random, directory: Path) -> None:
         super().__init__(dice, "eth_sendRawTransaction")
@@ -422,7 +424,7 @@ class NodeFaultInjector(FaultInjector):
         shopper.click_buy()
 
     def _ask(self, op: str, component: str, **more: Any) -> None:
-        with contextlib.suppress(ControlError):  # it is dead already
+        with contextlib.suppress(ControlError):  # It may already be down.
             call_control(self._control, op, component=component, **more)
 
 
