@@ -21,20 +21,21 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 Counters = Mapping[str, Mapping[str, int]]
-"""Family -> label value -> count, e.g. {"rpc_requests": {"eth_call": 7}}."""
+"""Counts by metric family and label value, such as {"rpc_requests": {"eth_call": 7}}.
+"""
 
 
 class Durations(Protocol):
-    """A histogram, as maintained by the measuring component."""
+    """A histogram of durations, which the measuring component maintains."""
 
     @property
     def bounds_s(self) -> Sequence[float]:
-        """Upper bounds of the buckets; the last bucket is unbounded."""
+        """The upper bounds of the buckets. One more, unbounded bucket follows them."""
         ...
 
     @property
     def buckets(self) -> Sequence[int]:
-        """Counts per bucket, including the unbounded one; not cumulative."""
+        """The non-cumulative count in each bucket, including the unbounded one."""
         ...
 
     @property
@@ -42,7 +43,7 @@ class Durations(Protocol):
 
 
 Histograms = Mapping[str, Mapping[str, Durations]]
-"""Family -> label value -> durations; the value is "" in a family without a label."""
+"""Histograms by metric family and label value. A family without a label uses ""."""
 
 LABELS = {
     "rpc_requests": ("method", "JSON-RPC requests answered"),
@@ -147,7 +148,7 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     ),
     "disk_bytes": ("size of the node's disk", lambda s: _disk(s, "total_bytes")),
 }
-"""Name -> help, and the value in the status document."""
+"""Each gauge's help text, and the function that reads it from the status document."""
 
 
 def _disk(status: Status, name: str) -> float:
@@ -168,7 +169,7 @@ class NodeCollector(Collector):
         self._histograms = histograms
 
     def collect(self) -> Iterator[Metric]:
-        """Called by the registry at each scrape."""
+        """Yield all metrics. The registry calls this at each scrape."""
         status = self._status()
         for name, (text, value_of) in GAUGES.items():
             yield GaugeMetricFamily(f"chandlery_{name}", text, value=value_of(status))
@@ -201,7 +202,7 @@ def _histogram_families(histograms: Histograms) -> Iterator[Metric]:
 
 
 def exposition(collector: NodeCollector) -> bytes:
-    """The text that a Prometheus server scrapes."""
+    """Return the metrics in Prometheus's text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(collector)
     return generate_latest(registry)

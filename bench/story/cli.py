@@ -15,26 +15,34 @@ PORT_MAX = 65_535
 def configure(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery story`."""
     parser.description = (
-        "How a candle shop grows: a story in the browser, told by servers that run."
+        "Take a guided tour in the browser: how a shop grows, on real servers."
     )
     parser.add_argument(
-        "--port", type=int, default=0, help="port of the story's page (any free one)"
+        "--port",
+        type=int,
+        default=0,
+        help="port of the story's page (default: any free port)",
     )
     parser.add_argument(
         "--host",
         default="",
         metavar="ADDRESS",
-        help="let pupils buy from their own devices at this address of this machine "
-        "(0.0.0.0 for all); the story's page, which kills components, stays local",
+        help="let pupils buy from their own devices at this address of this machine, "
+        "or 0.0.0.0 for all addresses; the story's page, which can kill components, "
+        "stays local",
     )
     parser.add_argument(
         "--shop-port",
         type=int,
         default=0,
         metavar="PORT",
-        help="port for the pupils' devices, with --host (any free one)",
+        help="with --host: port for the pupils' devices (default: any free port)",
     )
-    parser.add_argument("--out", default="runs", help="folder for its files (runs)")
+    parser.add_argument(
+        "--out",
+        default="runs",
+        help="parent directory for the run's files (default: runs)",
+    )
     parser.add_argument(
         "--record",
         type=Path,
