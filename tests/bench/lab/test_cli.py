@@ -1,4 +1,4 @@
-"""Lessons are listed and given; the one in the simulator is given here in full."""
+"""Tests of listing and running lessons. The simulator lesson is run in full."""
 
 import argparse
 import json
@@ -61,7 +61,7 @@ def test_the_liar_is_caught_and_the_lesson_tells_it(
     for digests in figures["double_proposals"].values():
         assert len(set(digests)) == 2
     assert all(len(final["digests"]) == 1 for final in figures["finals"].values())
-    # Every honest one that heard both keeps evidence.
+    # Every honest validator that received both messages keeps evidence.
     assert {"A", "C", "D"} <= set(figures["evidence_kept"])
 
 
@@ -80,7 +80,7 @@ def test_every_lesson_tells_before_and_asks_after() -> None:
         assert lesson.acts or not lesson.target
 
 
-# docs/lab.md is true: its commands exist, and the one in the simulator is run.
+# The commands in docs/lab.md must exist, and the simulator one is run.
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "lab.md"
 COMMAND = re.compile(r"^chandlery (lab\b[^#\n]*)", re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The live page: what it tells of a run under way, and what a click does."""
+"""Tests of what the live page shows during a run, and of its click actions."""
 
 import signal
 import subprocess
@@ -58,7 +58,7 @@ async def test_orders_are_shown_as_they_are_written(
     writer.record(record(20, 10.0, "failed"))
     writer.flush()
     with (trial / HISTORY).open("ab") as file:
-        file.write(b'{"half a li')  # the writer is not done with it
+        file.write(b'{"half a li')  # The writer has not finished this line.
     found = await state_of(client, "single")
     assert (found["sold"], found["unserved_all"]) == (20, 1)
     assert found["wait_ms"] == pytest.approx(10)

@@ -1,4 +1,6 @@
-"""What is told of shoppers is what the trial's records say, and only of the shop."""
+"""Tests that the live client statistics match the trial's records and cover only the
+shop.
+"""
 
 import time
 from pathlib import Path
@@ -21,7 +23,7 @@ from tests.common.wording import figures_in, mentions
 
 
 def written(folder: Path, *records: Record) -> Shoppers:
-    """Everything has been written, and the load is over."""
+    """Write the records, and return their statistics once the load has ended."""
     writer = LineWriter(folder / HISTORY)
     for one in records:
         writer.record(one)

@@ -1,4 +1,4 @@
-"""The written story fits the shops that it tells of."""
+"""Tests that the story's chapters are consistent with the shops that they describe."""
 
 import pytest
 

@@ -1,5 +1,8 @@
-"""The story's page in a browser: it asks before it kills, judges a guess by what the
-shoppers then met, and leads past what is beside the way."""
+"""Tests of the story's page in a browser.
+
+The page asks for a guess before a kill, judges the guess by what the customers
+experienced, and lets the reader skip optional parts.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -28,7 +31,7 @@ BOOK = Book((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 
 
 def kill_and_guess(page: Guest) -> None:
-    """By a click on the picture, and as the chapter asks."""
+    """Kill the server by clicking the picture, and make the chapter's guess."""
     page.driver.get(page.url)
     page.until(lambda: page.text(".people")[0] in "123456789", "a candle is sold")
     page.wait_for("button.part.server").click()

@@ -1,4 +1,4 @@
-"""Every branch of the published recording can be followed to its end at 1280x720."""
+"""Tests that every branch of the published recording plays to its end at 1280x720."""
 
 from collections.abc import Iterator
 from itertools import permutations
@@ -60,7 +60,7 @@ const repair = async () => {
   playUntil(() => step() !== "starting", "the restart");
 };
 """
-# Goes to each of these trials in turn, performs it, and follows it to its answer.
+# This script visits each trial in turn, performs it and waits for its result.
 FOLLOW = """
 const [chapter, scenes, repairs, done] = arguments;
 (async () => {
@@ -117,7 +117,7 @@ def test_every_trial_reaches_its_answer_in_any_order(
             )
             assert found["problems"] == [], (order, repairs)
             expects = [chapter.trial[n - 1].expect for n, _ in order]
-            # Without the repair, nobody has counted the orders of a closed shop.
+            # Without the repair, the orders of a shop that is down cannot be counted.
             wanted = [repairs or one != "repaired" or "repair" for one in expects]
             assert found["marked"] == wanted, (order, repairs)
     page.assert_clean()

@@ -1,4 +1,6 @@
-"""A story whose shops really run: chapters turn, parts die, nothing stays behind."""
+"""Tests of the story with real shops: changing chapters, killing components and
+cleaning up.
+"""
 
 import asyncio
 import base64
@@ -31,12 +33,12 @@ PATIENCE_S = 60.0
 
 @pytest.fixture(autouse=True)
 def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A picture is the last one if the supervisor answers late."""
+    """Raise the timeout, because the view is stale if the supervisor responds late."""
     monkeypatch.setattr("chandlery.bench.live.picture.ASK_TIMEOUT_S", PATIENCE_S / 2)
 
 
 async def until(story: Story, wanted: Any) -> dict[str, Any]:
-    """The first state of which `wanted` is true."""
+    """Return the first state for which `wanted` is true."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             state = await story.next_state()
@@ -61,7 +63,7 @@ async def test_the_next_shop_is_started_while_people_read(tmp_path: Path) -> Non
 async def test_a_killed_server_stays_dead_until_it_is_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The crash counts from when `act` returns: nothing may be sold after that.
+    # The crash counts from when `act` returns, and nothing may be sold after that.
     monkeypatch.setattr("chandlery.bench.live.picture.REFUSED_WITHIN_S", PATIENCE_S)
 
     def part(state: dict[str, Any]) -> str:
@@ -333,7 +335,7 @@ async def test_the_story_stays_live_for_half_an_hour_in_one_chapter(
         end_s, sold, traced = time.monotonic() + 30 * 60, 0, ""
         async with page.get(f"{address}events") as events:
             while time.monotonic() < end_s:
-                # The page keeps receiving new orders, and the paths of new ones.
+                # The page keeps receiving new orders and their paths.
                 async with asyncio.timeout(PATIENCE_S):
                     async for line in events.content:
                         if line.startswith(b"data: "):

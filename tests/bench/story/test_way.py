@@ -1,4 +1,4 @@
-"""The way of a purchase, from what servers and nodes logged of it."""
+"""Tests of reconstructing a purchase's path from server and node logs."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""The owner's board in both worlds: queues, addresses, prices, stock, the pause."""
+"""Tests of the owner's board on both backends: queues, addresses, prices, stock and
+pausing.
+"""
 
 from pathlib import Path
 
@@ -27,18 +29,18 @@ def place(shopper: Shopper, address: str = ADDRESS) -> int:
 
 
 def open_addresses(board: Shopper, key: Path, number: int) -> str:
-    """The address of an order, opened with the shop's key file."""
+    """Decrypt an order's address with the shop's key file and return it."""
     board.wait_for("#delivery-key").send_keys(str(key))
     notice(board, "key-loaded")
     assert attribute(board, "#key-state", "data-state") == "current"
     board.click(f"#address-{number}")
     shown = f"[data-address='{number}']"
-    # It is empty for a moment whenever the board is drawn anew.
+    # The element is briefly empty whenever the board re-renders.
     return str(board.until(lambda: board.text(shown), "the address"))
 
 
 def address_reads(board: Shopper) -> int:
-    """How often the page has asked a server for an address."""
+    """Return how many times the page has requested an address."""
     asked = "return performance.getEntriesByType('resource').map(({ name }) => name)"
     return sum(url.endswith("/delivery") for url in board.driver.execute_script(asked))
 
@@ -145,13 +147,13 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
     buyer.click("#register")
     notice(buyer, "signed-in")
     number = place(buyer)
-    # The operator's link is for its own tab: the buyer stays signed in.
+    # The operator's link affects only its own tab, so the buyer stays signed in.
     token = central_shop.staff_token("board-")
     board = visit(central_shop.url + "/", f"#token={token}")
     assert view_of(board) == "board"
     key = central_shop.directory / "delivery.pem"
     assert open_addresses(board, key, number) == ADDRESS
-    # It is read again and again, while the buttons beside it stay the same.
+    # The address is refetched repeatedly without replacing the buttons next to it.
     button, reads = board.wait_for(f"#mould-{number}"), address_reads(board)
     board.until(lambda: address_reads(board) > reads, "the address to be read again")
     assert button.is_enabled()

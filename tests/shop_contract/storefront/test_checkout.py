@@ -8,7 +8,7 @@ import pytest
 
 Run = Callable[..., Any]
 
-# `next` chooses the fate of an attempt; a "late" one arrives when the test says so.
+# `next` sets the outcome of an attempt. A "late" attempt arrives when the test says.
 SHOP = """
 const { toHex } = await load("bytes");
 const { OutcomeUnknown, Refused } = await load("errors");

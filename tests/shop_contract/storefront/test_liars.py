@@ -1,4 +1,4 @@
-"""One node of four lies to the page: what is shown, and what is bought, stays true."""
+"""Tests that the page shows and buys the right things when one of four nodes lies."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -14,8 +14,8 @@ from tests.shop_contract.storefront.liars import Liar, Lie, truth
 
 BUYER = 4
 TRIES = 5
-AHEAD_S = 0.1  # of the liar before the others, or these may answer all questions
-# A world as the page opens it, with the liar in front of the others.
+AHEAD_S = 0.1  # The liar's head start, so that it answers some requests.
+# This script opens the chain backend as the page does, with the liar listed first.
 WORLD = """
 AbortSignal.timeout = () => new AbortController().signal; // nobody is too slow here
 const { Servers } = await load("servers");
@@ -56,7 +56,9 @@ return [bought.ids[0], orders.map(({ id }) => id)];
 
 @pytest.fixture(scope="module")
 def nodes(chain_shop: ChainShop) -> Iterator[list[Liar]]:
-    """Before each node one that tells the truth, until a test says otherwise."""
+    """Put a proxy in front of each node. The proxies are honest until a test
+    says not.
+    """
     with ExitStack() as opened:
         found = [opened.enter_context(Liar(url)) for url in chain_shop.urls]
         names = [{"name": f"node{n}", "url": f.url} for n, f in enumerate(found, 1)]
@@ -84,7 +86,7 @@ def window(chromium: Chromium, nodes: list[Liar]) -> Iterator[str]:
 def ask(
     chromium: Chromium, window: str, chain_shop: ChainShop, nodes: list[Liar]
 ) -> Iterator[Ask]:
-    """What a script finds in the world of a first visit."""
+    """Yield a function that runs a script against the backend as on a first visit."""
 
     def run(script: str) -> Any:
         driver = chromium.at(window)
@@ -95,7 +97,7 @@ def ask(
 
     yield run
     nodes[0].lie, nodes[0].swallowed = truth, frozenset()
-    chromium.driver.get_log("browser")  # a liar's connections end early
+    chromium.driver.get_log("browser")  # Discard errors from dropped connections.
     chromium.driver.get_log("performance")
 
 
@@ -107,7 +109,7 @@ def _in(methods: str, change: Callable[[Any], Any]) -> Lie:
 
 
 def _other_words(proof: dict[str, Any]) -> dict[str, Any]:
-    """Each price, stock, key and order is another one: the last digit of a leaf."""
+    """Falsify every stored value by changing the last digit of its proof's leaf."""
     rows = []
     for row in proof["storageProof"]:
         way = row["proof"][:-1]
@@ -143,7 +145,7 @@ LIES = {
 
 @pytest.fixture
 def quickest_liar(nodes: list[Liar]) -> Iterator[Liar]:
-    """The others answer later, until it has lied."""
+    """Delay the other nodes' responses until the liar has lied."""
     liar, *others = nodes
 
     def late(method: str, parameters: list[Any], answer: Any) -> Any:
@@ -166,7 +168,7 @@ def test_no_lie_is_shown(ask: Ask, quickest_liar: Liar) -> None:
         for _ in range(TRIES):
             assert ask(FACTS) == true, name
             if quickest_liar.lies:
-                break  # else others were quicker than the liar
+                break  # Otherwise the others were faster, so retry.
         assert quickest_liar.lies > 0, name
 
 

@@ -1,4 +1,6 @@
-"""A purchase whose answer is lost is made once, whatever the page hears after it."""
+"""Tests that a purchase whose response is lost happens exactly once,
+whatever follows.
+"""
 
 import json
 import secrets
@@ -27,11 +29,11 @@ from tests.shop_contract.storefront.faults import (
 )
 
 LOST = Fault("POST /api/orders", arrives=True)
-UNASKED = Fault("/api/orders?reference", stays=True)  # the page cannot find out
+UNASKED = Fault("/api/orders?reference", stays=True)  # The page cannot look it up.
 SIGNED_IN = """
 if (location.host) sessionStorage.setItem("chandlery staff token", "%s");
 """
-# As Chromium does where cookies are blocked.
+# This script blocks storage as Chromium does when cookies are blocked.
 NO_STORAGE = """
 const deny = () => { throw new DOMException("denied", "SecurityError"); };
 Object.defineProperty(window, "localStorage", { get: deny });
@@ -47,7 +49,7 @@ def refusal(status: int, reason: str) -> Fault:
 
 @pytest.fixture
 def token(central_shop: CentralShop) -> str:
-    """Of a new customer."""
+    """Return a new customer's token."""
     return central_shop.customer_token(f"lost-{secrets.token_hex(4)}-")
 
 
@@ -56,7 +58,9 @@ def come(visit: Visit, shop: CentralShop, token: str) -> Shopper:
 
 
 def assert_one_order(shop: CentralShop, token: str, shopper: Shopper) -> None:
-    """The shop is asked once the page shows the order: a second may be on its way."""
+    """Assert that there is one order. Wait for the page first, as a retry may be in
+    flight.
+    """
     number = order_number(shopper)
     assert shop.orders(token) == [number]
 
@@ -90,7 +94,7 @@ def test_a_basket_whose_answer_is_lost_is_paid_once(
     assert shopper.find("#open-purchases:not([hidden])") is None
 
 
-# Status, body, and whether it is certain that nothing was done.
+# Each case is a status, a body, and whether the order was definitely not placed.
 ANSWERS = [
     (503, "overloaded", True),
     (503, "database_unavailable", True),
@@ -103,7 +107,7 @@ ANSWERS = [
     (504, "", False),
     (200, "<html>Sign in to this network</html>", False),
     (200, "{}", False),
-    (0, "", False),  # no answer at all
+    (0, "", False),  # no response
 ]
 
 
@@ -181,10 +185,11 @@ def test_an_answer_that_nobody_could_read_costs_no_second_order(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
-    break_network(shopper, Fault("GET /api/orders/", stays=True))  # no order's page
+    # The order's page fails.
+    break_network(shopper, Fault("GET /api/orders/", stays=True))
     shopper.click("#buy")
     notice(shopper, "placed")
-    shopper.open()  # too early to have read that
+    shopper.open()  # Reload before the notice could be read.
     shopper.wait_for("#open-purchases [data-fate='placed'] a[href^='#order/']")
     shopper.click("#buy")
     assert_one_order(central_shop, token, shopper)
@@ -205,12 +210,12 @@ def test_a_changed_mind_is_no_second_order(
     (number,) = central_shop.orders(token)
     shopper.wait_for(f"#open-purchases a[href='#order/{number}']")
 
-    shopper.click("#open-purchases [id^=aside]")  # both are wanted
+    shopper.click("#open-purchases [id^=aside]")  # The customer wants both orders.
     break_network(shopper, Fault("POST /api/orders"))  # never arrives
     shopper.click("#buy")
     notice(shopper, "outcome_unknown")
     shopper.type("#quantity", "3")
-    shopper.click("#buy")  # the shop is sure that the two will never come
+    shopper.click("#buy")  # The shop confirms that the order for two is void.
     assert "3 \u00d7 " in notice(shopper, "placed")
     assert central_shop.orders(token) == [number, order_number(shopper)]
     shopper.go("design")

@@ -1,4 +1,6 @@
-"""The storefront when prices change, fingers slip, tabs multiply and things fail."""
+"""Tests of the storefront with price changes, accidental taps, multiple tabs and
+failures.
+"""
 
 import secrets
 from collections.abc import Callable, Iterator
@@ -28,7 +30,7 @@ from tests.shop_contract.storefront.faults import (
 )
 
 JAR, TAPER = ({"shape": shape, "size": 0, "scent": 0} for shape in (3, 1))
-# The page's clock stands still, so that a tap is quick however slow this machine is.
+# Freeze the page's clock, so that a tap counts as quick even on a slow machine.
 STILL_CLOCK = "{ const now = performance.now(); performance.now = () => now; }"
 CENTRE = "document.querySelector('#buy-basket').scrollIntoView({ block: 'center' })"
 STORED = "return JSON.stringify([sessionStorage, localStorage])"
@@ -51,7 +53,7 @@ def shopper(central_shop: CentralShop, visit: Visit, token: str) -> Shopper:
 
 @pytest.fixture
 def set_price(central_shop: CentralShop) -> Iterator[Callable[[Any, int], None]]:
-    """Changes a price until the end of the test."""
+    """Yield a function that changes a price until the end of the test."""
     owner = central_shop.staff_token(f"prices-{secrets.token_hex(4)}-")
     skus = central_shop.ask("/api/catalogue", owner)["skus"]
 
@@ -66,7 +68,9 @@ def set_price(central_shop: CentralShop) -> Iterator[Callable[[Any, int], None]]
 
 
 def tap(shopper: Shopper, css: str) -> None:
-    """A real click on the middle of an element, without scrolling or retrying."""
+    """Click the centre of an element with a real event, without scrolling
+    or retrying.
+    """
     script = "const { x, y, width, height } = arguments[0].getBoundingClientRect();"
     script += "return [x + width / 2, y + height / 2];"
     tap_at(shopper, *shopper.driver.execute_script(script, shopper.wait_for(css)))

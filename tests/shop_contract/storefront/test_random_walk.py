@@ -30,7 +30,7 @@ from tests.shop_contract.storefront.walk import DEADLINE_S, Backend, Design, Ord
 
 KINDS = ("shape", "size", "scent")
 LONG_SEEDS = range(*map(int, os.environ.get("WALK_SEEDS", "0:100").split(":")))
-# Browsers themselves log refused requests: signed out, outdated price, server down.
+# Browsers log failed requests: when signed out, at an outdated price, or in an outage.
 NETWORK_NOTE = re.compile(r"status of (401|409|422|503)|net::ERR_|favicon\.ico")
 
 pytestmark = pytest.mark.needs("chromium")
@@ -192,7 +192,7 @@ def backend(
 
 @pytest.fixture
 def driver(backend: Backend) -> Iterator[Chrome]:
-    """Two windows, which are tiny because painting would take most of the CPU time."""
+    """Open two windows, kept tiny because painting would take most of the CPU time."""
 
     def prepare(options: ChromeOptions) -> None:
         for flag in ("--disable-gpu", "--window-size=320,200"):

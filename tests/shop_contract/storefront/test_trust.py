@@ -1,4 +1,6 @@
-"""What the page begins with: the link that the shop gives out, or one file."""
+"""Tests of the page's trust anchor: the shop's published link, or a single
+HTML file.
+"""
 
 import hashlib
 import re
@@ -50,7 +52,7 @@ def test_a_link_to_another_chain_opens_nothing(
 def test_the_whole_shop_is_one_file(
     chain_shop: ChainShop, visit: Visit, tmp_path: Path
 ) -> None:
-    """From a disk, with one of its nodes gone."""
+    """The page is opened from disk while one of its nodes is down."""
     out = tmp_path / "shop.html"
     shop = {"address": chain_shop.shop}
     with pytest.raises(ShopError, match="none of these nodes"):

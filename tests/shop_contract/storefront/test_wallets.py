@@ -1,4 +1,4 @@
-"""Wallets: which one, on which chain, and that money goes nowhere else."""
+"""Tests of wallet and chain selection, and that no payment goes to another chain."""
 
 import json
 from pathlib import Path
@@ -22,8 +22,8 @@ from tests.shop_contract.storefront.liars import Liar
 
 ELSEWHERE = 1  # a chain that is not the shop's
 
-# An EIP-1193 wallet: knows the chains in `chains`, and goes where it is asked to while
-# `obeys`. It keeps what it was asked to pay, and pays nothing.
+# This fake EIP-1193 wallet knows the chains in `chains` and switches on request while
+# `obeys` is set. It records payment requests without sending them.
 WALLETS = """
 class Wallet {
   listeners = {};
@@ -69,7 +69,7 @@ const announce = (uuid, name, provider, icon = "") => {
   tell();
 };
 """
-# The wallets' accounts have no money, for which a node would refuse them.
+# Stub gas estimation, which a node would refuse for these unfunded accounts.
 ESTIMATE = """
 const send = window.fetch;
 window.fetch = async (url, init) =>
@@ -82,14 +82,16 @@ OTHER = "0x" + "22" * 20
 
 
 def asked(shopper: Shopper, method: str) -> list[Any]:
-    """The parameters of what the page asked the wallet for."""
+    """Return the parameters of the page's calls of this wallet method."""
     script = "return ethereum.asked.filter(({ method }) => method === arguments[0])"
     return [each["params"] for each in shopper.driver.execute_script(script, method)]
 
 
 @pytest.fixture
 def shopper(chain_shop: ChainShop, visit: Visit) -> Shopper:
-    """With one wallet, which is on another chain and has never heard of the shop's."""
+    """Open the shop with one wallet that is on another chain and does not know this
+    one.
+    """
     only = f"window.ethereum = new Wallet('{ONE}', {ELSEWHERE});"
     return visit(f"{chain_shop.urls[0]}/shop/", "#account", before=WALLETS + only)
 
@@ -99,7 +101,7 @@ def test_a_wallet_pays_on_the_shops_chain_or_not_at_all(
 ) -> None:
     chain_id: str = chain_shop.rpc.call("eth_chainId")
     shopper.driver.execute_script("ethereum.obeys = false")
-    shopper.click("#wallet")  # it adds the chain, and stays where it is
+    shopper.click("#wallet")  # It adds the chain but does not switch.
     assert mentions(notice(shopper, "wrong_chain"), "another network")
     assert len(asked(shopper, "wallet_addEthereumChain")) == 1
     shopper.driver.execute_script("ethereum.obeys = true")
@@ -114,7 +116,7 @@ def test_a_wallet_pays_on_the_shops_chain_or_not_at_all(
     ((sent,),) = asked(shopper, "eth_sendTransaction")
     assert sent["chainId"] == chain_id
 
-    # It leaves, and the page says so by itself; then it does not come back.
+    # The wallet leaves the chain and refuses to return, and the page reports that.
     leave = f"ethereum.obeys = false; ethereum.goTo({ELSEWHERE})"
     shopper.driver.execute_script(leave)
     assert mentions(notice(shopper, "wallet-left"), str(ELSEWHERE))
@@ -159,7 +161,8 @@ def test_the_page_follows_the_wallets_account(shopper: Shopper) -> None:
     )
     assert OTHER in notice(shopper, "wallet-account")
     assert OTHER in shopper.text("#who")
-    # MetaMask says 1013 when it connects again by itself, as after a change of chain.
+    # MetaMask sends code 1013 when it reconnects automatically, as after a chain
+    # switch.
     shopper.driver.execute_script("ethereum.listeners.disconnect({ code: 1013 })")
     assert OTHER in shopper.text("#who")
     shopper.driver.execute_script("ethereum.listeners.disconnect({ code: 4900 })")
@@ -167,7 +170,7 @@ def test_the_page_follows_the_wallets_account(shopper: Shopper) -> None:
     shopper.wait_for("#wallet:not(:disabled)")
 
 
-# What wallets throw at a chain they do not know.
+# Wallets throw these errors for an unknown chain.
 UNKNOWN_CHAIN = [
     {"code": 4902},
     {"code": -32603, "data": {"originalError": {"code": 4902}}},
@@ -265,7 +268,7 @@ def test_an_order_is_in_doubt_unless_the_wallet_says_that_it_sent_nothing(
     assert names == ["Refused"] * 3 + ["OutcomeUnknown"] * 2
 
 
-# A server whose policy is what the tab says, where it matters for icons.
+# This script fakes the server's Content Security Policy for icons, per tab.
 POLICY = """
 const ask = window.fetch;
 window.fetch = async (url, init) => {

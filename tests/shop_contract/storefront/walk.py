@@ -36,8 +36,8 @@ const choose = ([shape, size, scent, quantity]) => {
   fill("#quantity", quantity);
 };
 """
-# Goes to a view, if one is given, and resolves once the page is idle; null if it takes
-# longer than a second, or the document is about to be replaced.
+# This script opens a view, if given, and resolves once the page is idle. It gives null
+# after a second, or if the document is about to be replaced.
 READ = """
 const [wanted] = arguments;
 const read = () => {
@@ -63,8 +63,8 @@ FORGET_LINES = """
 for (const name of Object.keys(localStorage))
   if (name.startsWith("chandlery checkout")) localStorage.removeItem(name);
 """
-# Presses a pay button and returns what it stood for. The page reloads after `delay`
-# milliseconds, or with "answer" as soon as the shop has answered.
+# This script presses a pay button and returns what it offered. The page reloads after
+# `delay` milliseconds, or with "answer" as soon as the shop responds.
 PAY = """
 const [css, delay] = arguments;
 if (!at(`${css}:enabled`)?.checkVisibility()) return [];
@@ -100,7 +100,7 @@ class Order:
 
 
 class Backend(Protocol):
-    """One shop, as its owner and operator reach it."""
+    """The owner's and operator's interface to one shop."""
 
     url: str
 
@@ -108,10 +108,10 @@ class Backend(Protocol):
         """Start counting orders and money."""
 
     def sign_in(self, is_new: bool) -> str:
-        """A script that signs the walk's customer in, on the account view."""
+        """Return a script that signs the walk's customer in on the account view."""
 
     def sku(self, design: Design) -> tuple[int, int]:
-        """Price and stock."""
+        """Return the design's price and stock."""
 
     def change(self, design: Design, price: int, stock_change: int) -> None:
         """Set the price and adjust the stock."""
@@ -120,10 +120,10 @@ class Backend(Protocol):
         """Kill the server that serves the page."""
 
     def revive(self) -> None:
-        """Restart it, and wait until it answers."""
+        """Restart the server and wait until it responds."""
 
     def sales(self) -> tuple[list[Order], int]:
-        """All orders since `begin`, and the money that was paid since."""
+        """Return all orders and the total paid since `begin`."""
 
 
 @dataclass
@@ -132,9 +132,9 @@ class Line:
 
     candles: Candles
     totals: set[int] = field(default_factory=set)
-    """In cents: what the page showed at each press of the pay button."""
+    """The totals in cents that the page showed at each press of the pay button."""
     is_due: bool = False
-    """Whether there must be an order in the end."""
+    """Whether an order for this line must exist at the end."""
 
     @property
     def design(self) -> Design:
@@ -253,7 +253,7 @@ class Walk:
         self._backend.change(design, price, -stock)
 
     def _disturbed(self, button: str, line: Line | None = None) -> None:
-        """Press a pay button while something else may happen."""
+        """Press a pay button, possibly with a random disturbance."""
         kinds = {"calm": 3, "reload": 2, "reload at the answer": 2, "killed": 0.3}
         kinds |= {"killed before": 0.15, "both tabs": 0 if line else 2}
         (kind,) = self._dice.choices([*kinds], [*kinds.values()])
@@ -288,7 +288,7 @@ class Walk:
                 line.totals.add(cents_in(shown) * line.candles.quantity)
 
     def _finish(self) -> None:
-        """Pay until the basket is empty. Whatever was still in it is due then."""
+        """Pay until the basket is empty. All its lines must then have orders."""
         for line in self._basket:
             line.is_due = True
         for _ in range(5):
@@ -334,7 +334,7 @@ class Walk:
         return line
 
     def _victim(self) -> Design:
-        """A design in the basket, or else the next one to be chosen."""
+        """Return a design from the basket, or else the next one to be chosen."""
         recent = self._basket[-2:]
         return self._dice.choice(recent).design if recent else self._unused[-1]
 
@@ -344,13 +344,13 @@ class Walk:
         return page
 
     def _settle(self, view: str = "") -> dict[str, Any]:
-        """Wait until the tab is idle, and note what it thanks for."""
+        """Wait until the tab is idle, and record the orders that it confirms."""
 
         def read() -> dict[str, Any] | None:
             try:
                 page: dict[str, Any] | None = self._js(READ, view)
             except WebDriverException:
-                return None  # The document was replaced just then.
+                return None  # The document was just replaced.
             if page and page["view"] == "elsewhere":
                 self._driver.get(f"{self._backend.url}#{view}")
                 return None

@@ -1,4 +1,4 @@
-"""Purchases over HTTP: idempotency, ownership, what is refused and how."""
+"""Tests of purchases over HTTP: idempotency, ownership and rejections."""
 
 import asyncio
 import time
@@ -175,7 +175,7 @@ async def test_a_malformed_purchase_is_told_by_its_field(
 async def test_a_write_says_when_it_was_so_that_any_server_shows_it(
     shop: Client,
 ) -> None:
-    """Another app server's copy of the catalogue may be from before it."""
+    """Another app server's cached catalogue may predate the write."""
     token = (await shop.provision())[0]
     bought = await shop.buy(token)
     assert abs(int(bought.headers["X-Written"]) / 1000 - time.time()) < 60
