@@ -4,6 +4,7 @@
 // The keyboard cannot miss in these ways, so it is never ignored.
 
 const REACTION_MS = 600;
+const DOUBLE_TAP_MS = 3_000; // A busy device can deliver the second tap this late.
 const FINGER_PX = 40;
 
 let previous = { at: -Infinity, x: 0, y: 0, id: "" };
@@ -44,14 +45,14 @@ export function guardPayButtons(onShift) {
     if (!event.detail) return; // The keyboard, or assistive technology.
     const { clientX: x, clientY: y } = event;
     const button = event.target.closest("[data-pays]");
-    const isNear = isRecent(previous) && Math.hypot(x - previous.x, y - previous.y) < FINGER_PX;
+    const isNear = performance.now() - previous.at < DOUBLE_TAP_MS && Math.hypot(x - previous.x, y - previous.y) < FINGER_PX;
     const isSecondTap = button && isNear && previous.id !== button.id;
     if (!isSecondTap && !(button && hasShifted(button, x, y))) {
       previous = { at: performance.now(), x, y, id: button?.id ?? "" };
       return;
     }
     event.stopImmediatePropagation();
-    if (!isSecondTap) onShift(button);
+    if (!isSecondTap || !isRecent(previous)) onShift(button);
   };
   addEventListener("click", check, { capture: true });
 }
