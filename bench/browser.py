@@ -418,7 +418,7 @@ async def open_page_visits(
         tasks = [asyncio.create_task(visits.act(kind)) for kind in KINDS]
         try:
             if not await visits.succeed(0.0, OPENS_S):
-                raise BenchError("nobody could buy at the page before the first fault")
+                raise BenchError("no browser order succeeded before the first fault")
             yield visits
         finally:
             visits.leave()

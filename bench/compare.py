@@ -147,11 +147,11 @@ def _check_generators(crew: WorkerSettings | None, places: int) -> None:
     if crew is None:
         return
     if crew.address:
-        raise BenchError("--workers are for customers of one place")
+        raise BenchError("--workers cannot be used with several sites")
     if crew.count is None or crew.count % places:
         raise BenchError(
-            f"--generators: each has the customers of one place, so with {places} "
-            f"places there are {places}, {2 * places}, ... of them"
+            f"--generators: each generator serves one site, so {places} sites "
+            f"need a multiple of {places}"
         )
 
 
@@ -200,7 +200,7 @@ def _check_is_same(arguments: argparse.Namespace) -> None:
     for flag, (given, kept) in asked.items():
         if given is not None and given != kept:
             raise BenchError(
-                f"{run} was begun with another {flag.strip('-')}, and goes on with it: "
+                f"{run} was begun with another {flag.strip('-')}, which it must keep: "
                 f"leave out {flag}, or begin a new run"
             )
 
@@ -379,7 +379,7 @@ def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
         if HIDDEN in text:
             raise BenchError(
                 f"{text} was given with a secret, which {kept} held: bring that file "
-                "back, or begin anew with --target"
+                "back, or start a new run with --target"
             )
     return texts
 
@@ -399,7 +399,7 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     folder = RunFolder.open(path)
     manifest = read_json(path / MANIFEST)
     if "target_texts" not in manifest:
-        raise BenchError(f"{path} was made before runs could be resumed; begin anew")
+        raise BenchError(f"{path} was made before runs could be resumed; run it again")
     now = package_versions()
     changed = sorted(
         name
@@ -411,8 +411,9 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
         later += [] if now in later else [now]
     elif changed:
         raise BenchError(
-            f"{path} was begun with other versions of {', '.join(changed)}; figures of "
-            "two versions are two runs: begin anew, or install the manifest's versions"
+            f"{path} was begun with other versions of {', '.join(changed)}; results of "
+            "two versions cannot be mixed: start a new run, or install the manifest's "
+            "versions"
         )
     with reading(Exit.STORAGE):
         text = read_text(path / SCENARIO)

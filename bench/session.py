@@ -336,7 +336,7 @@ class SteadySession(Session):
         scenario, adapter = self.scenario, self.adapter
         designs = len(await adapter.catalogue())
         visits = schedule(scenario, scenario.seed, designs, kept_max=0)
-        self.progress("provisioning shoppers")
+        self.progress("provisioning customers")
         signed = visits[: self._plan.signed]
         await adapter.provision(signed, scenario.customers, self.progress)
         if self.running.distances is not None:

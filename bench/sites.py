@@ -104,9 +104,9 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
         table.finish()
     names = [site.name for site in found]
     if not 2 <= len(names) <= SITES_MAX or len({*names}) < len(names):
-        raise BenchError(f"[[site]]: 2 to {SITES_MAX} places, each with its own name")
+        raise BenchError(f"[[site]]: 2 to {SITES_MAX} sites, each with its own name")
     if not any(site.share for site in found):
-        raise BenchError("[[site]]: nobody would come: give one of them a share")
+        raise BenchError("[[site]]: at least one site needs a share above 0")
     own = {
         frozenset((name, other)): ms
         for name, distances in zip(names, told, strict=True)
@@ -115,7 +115,7 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
     for pair in own:
         if unknown := pair - {*names}:
             raise BenchError(
-                f"[[site]].round_trips_ms: {shown(min(unknown))} is no site of this "
+                f"[[site]].round_trips_ms: {shown(min(unknown))} is not a site of this "
                 "scenario"
             )
     return tuple(

@@ -191,7 +191,7 @@ async def run_matrix(plan: SpofPlan, terminal: Terminal) -> Matrix:
             before = len(done)
             matrix, is_complete = await _one_stage(plan, number, done, terminal)
             if not is_complete:
-                terminal.say("not well again: the next fault meets a fresh target")
+                terminal.say("did not recover; the next fault gets a fresh target")
             if len(done) == before:
                 break
     except (BenchError, OSError) as error:

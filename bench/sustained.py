@@ -300,7 +300,7 @@ async def opened(plan: Plan) -> AsyncIterator[Target]:
         endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
     except (OSError, ValueError, KeyError) as error:
         raise BenchError(
-            f"{plan.directory} is no running network ({shown_error(error)}): start "
+            f"{plan.directory} is not a running network ({shown_error(error)}): start "
             f"one with `chandlery network up {quote(str(plan.directory))}`"
         ) from None
     nodes, control = Nodes([row["url"] for row in endpoints]), Control(socket)

@@ -259,7 +259,7 @@ def main(
             print(
                 f"{row.name}: the generator delivered only {row.came:.1%} of the load"
             )
-    print("\n".join(found) or "every crowd was borne")
+    print("\n".join(found) or "the target withstood every load")
     return int(bool(found))
 
 
@@ -273,7 +273,7 @@ if __name__ == "__main__":
     parser.add_argument("--cgroup", type=Path, metavar="FOLDER", help="for the target")
     asked = parser.parse_args()
     if asked.cgroup is not None and not os.access(asked.cgroup / MEMBERS, os.W_OK):
-        parser.error(f"--cgroup: {asked.cgroup} is no cgroup that you may write to")
+        parser.error(f"--cgroup: {asked.cgroup} is not a writable cgroup")
     given = [] if asked.visits is None else [asked.visits]
     if min(*given, asked.seconds, min(asked.times) - 1) <= 0:
         parser.error("VISITS and --seconds are above 0, --times above 1")

@@ -363,7 +363,7 @@ def as_json(matrix: Matrix) -> dict[str, Any]:
 
 def read(path: Path) -> list[Matrix]:
     """Read matrices back; BenchError if the file is not valid."""
-    found: _SpofFile = read_typed(path, _SpofFile, "is no matrix")
+    found: _SpofFile = read_typed(path, _SpofFile, "is not a matrix")
     return found.targets
 
 

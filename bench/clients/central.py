@@ -442,7 +442,7 @@ class CentralAdapter:
         just_now = {"X-Written": str(int(time.time() * 1000))}
         reply = await self._http.request("GET", "/api/catalogue", headers=just_now)
         if "age" in map(str.lower, reply.headers):
-            raise BenchError("the shop tells an old stock: no primary answers yet")
+            raise BenchError("the shop reports a stale stock: no primary answers yet")
         return _body(reply)
 
     async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
@@ -478,7 +478,7 @@ class CentralAdapter:
                 return await self._http.request(method, url + path, body, headers)
             except RequestFailed as problem:
                 broken = problem
-        raise BenchError(f"no private address of the rung answers: {broken}")
+        raise BenchError(f"no private address of the shop answers: {broken}")
 
 
 def _ok(operation: Operation, reply: Reply) -> Answer:
@@ -506,7 +506,7 @@ def _refused(reply: Reply, is_write: bool) -> Answer:
 
 def _body(reply: Reply) -> Any:
     if reply.status >= 300 or reply.body is None:
-        raise BenchError(f"the rung refused: {reply.reason}")
+        raise BenchError(f"the shop refused: {reply.reason}")
     return reply.body
 
 
@@ -537,6 +537,6 @@ def _read_admin(folder: Path) -> dict[str, Any]:
         raise BenchError(str(error)) from None
     except (LookupError, TypeError, AttributeError):
         raise BenchError(
-            f"{path} holds no token and addresses: a rung writes it for those who "
-            "provision and audit"
+            f"{path} holds no token and addresses: `chandlery central up` writes it "
+            "for provisioning and audits"
         ) from None

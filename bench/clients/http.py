@@ -410,7 +410,7 @@ def _origin(base: str) -> Origin:
     parts = urlsplit(base)
     secure = parts.scheme == "https"
     if parts.hostname is None or parts.scheme not in ("http", "https"):
-        raise NotConnected(f"{shown_url(base)} is no http:// or https:// address")
+        raise NotConnected(f"{shown_url(base)} is not an http:// or https:// URL")
     where = parts.netloc.rpartition("@")[2]
     head = (
         f"Host: {where}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"

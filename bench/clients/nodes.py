@@ -297,7 +297,7 @@ async def newest_height(nodes: Nodes, seen: int = 0) -> int:
     )
     heights = [height for height in found if isinstance(height, int)]
     if not heights:
-        raise BenchError(f"no node tells its height: {found[0]}")
+        raise BenchError(f"no node reports its height: {found[0]}")
     return max(seen, *heights)
 
 

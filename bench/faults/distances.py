@@ -93,7 +93,7 @@ class Distances:
         folder that the target can read. Raises BenchError if that is not possible.
         """
         if (why := no_clocks()) is not None:
-            raise BenchError(f"sites cannot be put apart here: {why}")
+            raise BenchError(f"sites cannot be emulated here: {why}")
         wires = None
         with suppress(OSError):  # fall back to byte relays, which the report states
             wires = await Wires.open() if tries_wires else None

@@ -389,7 +389,7 @@ def _method_of(places: Places, kind: str) -> str:
         return "supervisor"
     if kind in LINK_FAULTS:
         return places.relays.method
-    raise NotRun(f"'{kind}' is for one component, not for a whole place")
+    raise NotRun(f"'{kind}' is for one component, not for a whole site")
 
 
 def _parts(places: Places | None, name: str) -> Sequence[str]:

@@ -125,7 +125,7 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
                 limits_s = (act.hold_s, act.hold_s_max)
                 cell = await break_part(session, act.who, act.fault, limits_s)
                 if cell.component == PRIMARY:
-                    raise BenchError("nobody says that it is the primary; see the logs")
+                    raise BenchError("no database is the primary; see the logs")
                 if cell.not_run is not None:
                     raise BenchError(cell.not_run)
                 acts.append(cell)

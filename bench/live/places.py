@@ -94,9 +94,9 @@ def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
 def check_click(trial: Path, place: str, action: str) -> None:
     """Raise BenchError if an action cannot be applied to a site."""
     if action not in CLICKS:
-        raise BenchError(f"{place} is a place: it can be told to {' or '.join(CLICKS)}")
+        raise BenchError(f"{place} is a site: it accepts only {' or '.join(CLICKS)}")
     if (trial / WHOLE).exists():
-        raise BenchError(f"nobody is in {place} yet")
+        raise BenchError(f"{place} has no load at the moment")
     if action == "join" and place not in _cut_by_hand(trial):
         raise BenchError(f"the scenario has broken {place}, and will repair it")
 

@@ -103,7 +103,7 @@ def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[Connection]:
     DUMPED, all of them. Raises OSError.
     """
     if sys.platform != "linux":
-        raise OSError("only Linux tells")
+        raise OSError("socket statistics need Linux")
     size, wanted = HEADER.size + QUESTION.size + ID_BYTES, 1 << (TCP_INFO - 1)
     question = HEADER.pack(size, BY_FAMILY, ASKED | flags, 0, 0) + QUESTION.pack(
         socket.AF_INET, socket.IPPROTO_TCP, wanted, 0, 1 << ESTABLISHED

@@ -196,7 +196,7 @@ class LoadWorker:
     async def read(self, name: str, offset: int) -> bytes:
         """Return the piece at `offset` of a file that is listed in `Done.files`."""
         if Path(name).name != name:
-            raise BenchError(f"'{name}' is no file of samples")
+            raise BenchError(f"'{name}' is not a sample file")
         with (self._folder / name).open("rb") as file:
             file.seek(offset)
             return file.read(PIECE_BYTES)
@@ -348,7 +348,7 @@ def restored_settings(
     if recorded is None:
         if settings is not None:
             raise BenchError(
-                "this run was begun with the load of the bench's own process: go on "
+                "this run was begun with the load of the bench's own process: resume "
                 "without --generators and --workers"
             )
         return None

@@ -101,7 +101,7 @@ class RunFolder:
         """Open an existing run, or raise BenchError if the path is not a run."""
         if not (path / MANIFEST).is_file():
             raise BenchError(
-                f"{path} is no run: it has no {MANIFEST}; name a folder below runs/"
+                f"{path} is not a run: it has no {MANIFEST}; name a folder below runs/"
             )
         return cls(path)
 

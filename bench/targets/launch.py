@@ -151,13 +151,13 @@ class Launcher:
                     if child.exit_code is not None:
                         raise TargetError(
                             f"'{child.words}' ended with exit code {child.exit_code}; "
-                            f"it said: {child.last_words()}"
+                            f"output: {child.last_words()}"
                         )
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise TargetError(
                 f"'{child.words}' was not ready within {START_TIMEOUT_S:g} s; "
-                f"it said: {child.last_words()}"
+                f"output: {child.last_words()}"
             ) from None
         descriptor = load_descriptor(home / "descriptor.json")
         if (relays := self._equipment.relays) is not None:
@@ -248,7 +248,7 @@ class Launcher:
         async with asyncio.timeout(START_TIMEOUT_S):
             while not (told := LISTENS.search(log.read_text())):
                 if child.exit_code is not None:
-                    raise TargetError(f"no gateway; it said: {child.last_words()}")
+                    raise TargetError(f"no gateway; output: {child.last_words()}")
                 await asyncio.sleep(POLL_S)
         found = {"url": told[1], "pid": child.pid}
         (home / GATEWAY).write_text(json.dumps(found))
@@ -378,7 +378,7 @@ async def _redirect(
     text = path.read_text(encoding="utf-8")
     found = list(PEER.finditer(text))
     if not found and len(names) > 1:
-        raise BenchError(f"{path} dials nobody: there is no link to put a relay into")
+        raise BenchError(f"{path} lists no peers, so no relay can be inserted")
     for peer in found:
         address, host, port = peer.groups()
         target = names.get(address.lower(), address)
@@ -559,7 +559,7 @@ class Child:
         except TimeoutError:
             await self.stop()
             raise TargetError(
-                f"'{self.words}' did not finish within {timeout_s:g} s; it said: "
+                f"'{self.words}' did not finish within {timeout_s:g} s; output: "
                 f"{self.last_words()}"
             ) from None
 
@@ -591,7 +591,7 @@ class Child:
             return json.dumps(parse_json(text[start:], self.words))
         except Unreadable:
             raise TargetError(
-                f"'{self.words}' was to print JSON; it said: {self.last_words()}"
+                f"'{self.words}' did not print JSON; output: {self.last_words()}"
             ) from None
 
     def last_words(self) -> str:
@@ -615,7 +615,7 @@ async def run_command(
     await child.start()
     try:
         if await child.wait(timeout_s) != 0:
-            raise TargetError(f"'{child.words}' failed; it said: {child.last_words()}")
+            raise TargetError(f"'{child.words}' failed; output: {child.last_words()}")
     finally:
         await child.stop()
     return child

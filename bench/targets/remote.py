@@ -82,8 +82,8 @@ class Remote:
         admin = path.parent / "admin.json"
         if not admin.is_file():
             raise TargetError(
-                f"{admin} is missing: the bench provisions and audits by it; copy it "
-                "from the rung's folder to the descriptor's"
+                f"{admin} is missing: provisioning and audits need it; copy it "
+                "from the shop's folder to the descriptor's"
             )
         return Running(spec.name, descriptor, path.parent)
 
@@ -192,7 +192,7 @@ async def funded_accounts_file(
             await _ask_the_node(nodes, addresses)
         has_money = len(addresses) > 1 and await _have_money(nodes, addresses)
     except BenchError as error:
-        raise TargetError(f"{shown_url(url)} tells no balances: {error}") from None
+        raise TargetError(f"{shown_url(url)} reports no balances: {error}") from None
     finally:
         await nodes.close()
     if not has_money:

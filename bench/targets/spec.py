@@ -149,7 +149,7 @@ def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
         raise BenchError(f"'{text}': {spec.text} has no detection timer to set")
     if spec.kind == "central" and not shortest_s <= seconds <= LONGEST_DETECTION_S:
         raise BenchError(
-            f"'{text}': {spec.text} notices what is silent after {shortest_s} to "
+            f"'{text}': {spec.text} supports detection timeouts from {shortest_s} to "
             f"{LONGEST_DETECTION_S} s"
         )
     return replace(spec, text=text, name=text, detection_s=seconds)
@@ -168,7 +168,9 @@ def _remote(text: str, name: str | None, world: str, where: str) -> TargetSpec:
     if not path.is_file():
         if "://" in where or ADDRESS.fullmatch(where):
             return _by_url(text, name, world, where)
-        raise BenchError(f"'{text}': {path} is no file; name a descriptor.json or URL")
+        raise BenchError(
+            f"'{text}': {path} is not a file; name a descriptor.json or URL"
+        )
     made = re.sub(r"[^a-zA-Z0-9.-]", "-", path.resolve().parent.name)
     return TargetSpec(text, name or f"{world}-{made}", "descriptor", str(path))
 
@@ -181,8 +183,8 @@ def _by_url(text: str, name: str | None, world: str, where: str) -> TargetSpec:
         raise BenchError(f"{world}=URL: {error}") from None
     if world == "central":
         raise BenchError(
-            f"'{shown_text(text)}': a central rung is named by its descriptor.json, "
-            "beside which its admin.json lies: the bench needs both"
+            f"'{shown_text(text)}': a central target is named by its descriptor.json, "
+            "with its admin.json in the same folder"
         )
     if len({url.rstrip("/") for url in urls}) < len(urls):
         raise BenchError(f"'{shown_text(text)}' names a node twice")
@@ -239,15 +241,15 @@ def standing(sites: "Sequence[Site]", specs: Iterable[TargetSpec]) -> list[str]:
     from chandlery.bench.sites import placement
 
     if (why := no_clocks()) is not None:
-        raise BenchError(f"sites cannot be put apart here: {why}")
+        raise BenchError(f"sites cannot be emulated here: {why}")
     told = []
     for spec in specs:
         if spec.is_remote:
             raise BenchError(
-                f"{spec.name} runs elsewhere: only where it is can be near"
+                f"{spec.name} runs elsewhere, so it cannot be spread over sites"
             )
         if PROVEN in spec.options:
-            raise BenchError(f"{spec.name}: its shoppers share a gateway in one place")
+            raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
         told.append(f"{spec.name}: {placement(sites, components_of(spec)).why}")
     return told
 

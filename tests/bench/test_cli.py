@@ -66,7 +66,7 @@ def short_scenario(folder: Path, load_s: int) -> Path:
     [
         (("run", "sprint"), "no scenario 'sprint'"),
         (("run", "quick", "--target", "castle"), "no target 'castle'"),
-        (("report", "nowhere"), "is no run"),
+        (("report", "nowhere"), "is not a run"),
     ],
 )
 def test_errors_are_one_line_with_advice(

@@ -97,12 +97,12 @@ def test_a_scenario_may_place_components_itself_and_name_its_own_places() -> Non
 @pytest.mark.parametrize(
     ("tables", "told"),
     [
-        ('[[site]]\nname = "tokyo"', "2 to 12 places"),
+        ('[[site]]\nname = "tokyo"', "2 to 12 sites"),
         ('[[site]]\nname = "tokyo"\n[[site]]\nname = "moon"', "how far is 'tokyo'"),
         (
             '[[site]]\nname = "tokyo"\nround_trips_ms = {mars = 1}\n'
             '[[site]]\nname = "sydney"',
-            "'mars' is no site",
+            "'mars' is not a site",
         ),
         ('[[site]]\nname = "tokyo"\ncolour = "red"', "unknown field 'colour'"),
         (
@@ -160,9 +160,9 @@ def test_a_run_in_one_place_does_not_even_import_places() -> None:
     ("words", "told"),
     [
         (["--target", "chain=http://127.0.0.1:OWN"], "runs elsewhere"),
-        (["--target", "validators-4-proven"], "share a gateway"),
-        (["--generators", "3"], "there are 2, 4, ... of them"),
-        (["--workers", "tcp://127.0.0.1:OWN"], "customers of one place"),
+        (["--target", "validators-4-proven"], "one gateway"),
+        (["--generators", "3"], "a multiple of 2"),
+        (["--workers", "tcp://127.0.0.1:OWN"], "--workers cannot be used"),
     ],
 )
 def test_what_cannot_be_in_several_places_is_refused_before_the_run(

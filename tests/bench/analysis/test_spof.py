@@ -139,7 +139,7 @@ def test_a_report_shows_the_matrix_that_its_folder_holds(tmp_path: Path) -> None
 
 def test_a_file_that_is_no_matrix_is_an_error(tmp_path: Path) -> None:
     (tmp_path / SPOF_FILE).write_text('{"targets": [{"cells": 1}]}')
-    with pytest.raises(BenchError, match="no matrix"):
+    with pytest.raises(BenchError, match="not a matrix"):
         read(tmp_path / SPOF_FILE)
 
 

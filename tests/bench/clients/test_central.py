@@ -59,7 +59,7 @@ async def test_an_old_stock_is_no_evidence() -> None:
         http = AsyncMock(**{"request.return_value": Reply(200, shelf, headers)})
         shop._http = http
         if is_old:
-            with pytest.raises(BenchError, match="old stock"):
+            with pytest.raises(BenchError, match="stale stock"):
                 await shop._settled_catalogue()
         else:
             assert await shop._settled_catalogue() == shelf

@@ -36,7 +36,7 @@ async def test_a_target_serves_when_it_is_said_to_and_is_gone_after(
 async def test_a_target_that_fails_says_what_it_printed(tmp_path: Path) -> None:
     launcher = Launcher("synthetic", tmp_path, truth='{"nonsense": 1}')
     try:
-        with pytest.raises(TargetError, match=r"exit code 1; it said: .*nonsense"):
+        with pytest.raises(TargetError, match=r"exit code 1; output: .*nonsense"):
             await launcher.start()
     finally:
         await launcher.stop()
@@ -90,7 +90,7 @@ async def test_output_that_is_not_json_is_quoted(tmp_path: Path) -> None:
     child = Child(["echo", "hello"], tmp_path / "log")
     await child.start()
     assert await child.wait(10) == 0
-    with pytest.raises(TargetError, match="it said: hello"):
+    with pytest.raises(TargetError, match="output: hello"):
         child.output_json()
 
 
