@@ -134,7 +134,7 @@ def test_a_run_from_start_to_report(tmp_path: Path) -> None:
         check=False,
     )
     results = json.loads(ran.stdout)
-    assert ran.returncode in (0, 5), ran.stderr  # 5: this machine was too busy
+    assert ran.returncode in (0, 5), ran.stderr  # 5 means the machine was busy.
     (target,) = results["targets"]
     assert target["trials"][0]["orders"]["lost"] == 0
     assert Path(results["report"]).is_file()

@@ -201,7 +201,7 @@ def test_a_run_is_done_again_by_its_manifest_and_set_beside_the_first(
     write_json(manifest, read_json(first / "manifest.json"))
 
     ran = bench("reproduce", str(first), "--out", str(tmp_path / "again"))
-    assert ran.returncode in (0, 5), ran.stderr  # 5: this machine was too busy
+    assert ran.returncode in (0, 5), ran.stderr  # 5 means the machine was busy.
     assert "differs" in ran.stderr
     assert "Now over then" in ran.stdout
     again = analyse_run(RunFolder.open((tmp_path / "again/latest").resolve()))

@@ -12,7 +12,7 @@ URLS = ("first", "second")
 
 
 class Balancers:
-    """Two addresses, of which the first fails with `error`."""
+    """Two fake balancer addresses, of which the first fails with `error`."""
 
     def __init__(self, error: BaseException) -> None:
         self.error: BaseException | None = error

@@ -262,7 +262,7 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
     """Return how many of a full block's clients wake in each event loop iteration, if
     an iteration takes `turn_ns`.
     """
-    woken = [0]  # so far
+    woken = [0]  # running totals
     clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
     monkeypatch.setattr(rpc, "time", clock)
     found = Watcher(cast("Nodes", Full(silent=0)))

@@ -57,9 +57,9 @@ async def test_without_replicas_all_reads_go_to_the_primary(primary: Node) -> No
 async def test_a_replica_serves_once_it_was_seen_to_follow(primary: Node) -> None:
     reads = ReadRouter(primary, [Node(100)])
     assert reads.reader(7) is primary
-    await reads.look()  # notes the primary's position
+    await reads.look()  # This poll records the primary's position.
     assert reads.reader(7) is primary
-    await reads.look()  # sees that the replica has it
+    await reads.look()  # This poll sees that the replica has caught up.
     assert isinstance(reads.reader(7), WithFallback)
 
 

@@ -176,7 +176,7 @@ async def test_an_older_shop_with_nina_and_with_Nina_keeps_both(
     for typed, found in {
         "Nina": "Nina",
         "nina": "nina",
-        "NINA": "Nina",  # the older one
+        "NINA": "Nina",  # The older account wins.
         "ZOE": "zoe",
         "till": "Till",  # not the shop's own account
         "ninas": None,

@@ -10,8 +10,6 @@ from eth_abi import encode
 from chandlery.node.devchain.output import origin_of
 from tests.node.devchain.asking import dev_chain
 
-# The log of a dev chain says what happened and why it failed.
-
 AT = "0x" + "77" * 20
 OUTER = "0x" + "78" * 20
 

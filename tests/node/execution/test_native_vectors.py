@@ -27,7 +27,9 @@ REFUSED_HERE = {
     "ttVValue/V_equals38": "malformed",
     "ttValue/TransactionWithHighValue": "overflow",
 }
-"""Cases that are valid on Ethereum but exceed this chain's 128-bit limit on fees."""
+"""Cases that are valid on Ethereum but rejected here, where fees are limited to 128
+bits and nobody can own such amounts.
+"""
 
 
 def run_state_test(

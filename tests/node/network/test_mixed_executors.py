@@ -1,7 +1,7 @@
-"""Validators on different executors agree, whatever the traffic.
+"""Tests that validators on different executors agree under random traffic.
 
-Two run on the native executor, two on py-evm, for a thousand blocks of random
-transactions: deploys, calls of everything, reverts, delegations, invalid ones.
+Two run the native executor and two run py-evm, for a thousand blocks of random
+transactions: deployments, calls, reverts, delegations and invalid ones.
 """
 
 import random

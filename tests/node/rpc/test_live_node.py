@@ -1,4 +1,6 @@
-"""JSON-RPC of a real node in its own process, as libraries and attackers use it."""
+"""Tests of a real node process's JSON-RPC, with client libraries and
+hostile requests.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The log index finds what a scan finds, and is rebuilt when it cannot be used."""
+"""Tests that the log index matches a full scan, and is rebuilt when it is unusable."""
 
 import random
 from collections.abc import Iterator

@@ -143,7 +143,7 @@ async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
 
 
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a test sends is a flood, however slowly the test runs."""
+    """Lower the rate limits, so that even a slow test's traffic counts as a flood."""
     monkeypatch.setattr(rate_limits, "FRAMES_PER_S", 100)
     monkeypatch.setattr(rate_limits, "FLOOD_S", 0.2)
 
@@ -321,7 +321,7 @@ def test_a_peer_that_is_cut_and_does_not_hang_up_holds_nothing(tmp_path: Path) -
             async with hostile(network, node) as client:
                 websocket = await client.connect(KEYS[2])
                 transport = transport_of(websocket)
-                transport.pause_reading()  # it answers no goodbye
+                transport.pause_reading()  # It ignores the close frame.
                 for _ in range(rate_limits.MAX_SCORE // rate_limits.REPORT_PENALTY):
                     node.mesh.report(KEYS[2].address, "sent nonsense")
                 await none_is_open(node)
@@ -1176,7 +1176,7 @@ async def test_connections_that_wait_share_a_pause_and_are_accepted_no_faster(
 async def test_peers_of_one_address_let_each_other_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With one turn to spare, and none that comes by waiting."""
+    """There is one spare token, and the bucket does not refill over time."""
     monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 4)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)

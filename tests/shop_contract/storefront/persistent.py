@@ -28,7 +28,7 @@ SHAPES = ("pillar", "taper", "votive", "jar", "tealight")
 SIZES = ("small", "medium", "large")
 SCENTS = ("none", "vanilla", "lavender", "cedar", "honey", "orange")
 
-# The page's timeout is 15 s. This script makes timeouts three times as short.
+# The page's timeout is 15 s. This script cuts all timeouts to a third.
 IMPATIENT = """
 {
   const timeout = AbortSignal.timeout.bind(AbortSignal);

@@ -244,9 +244,9 @@ def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) 
 
 
 def test_a_failure_that_two_places_jump_to_is_of_neither() -> None:
-    first = (1, 14, "JUMPI", "STOP")  # 0 2 4 5
-    second = ("JUMPDEST", 2, 14, "JUMP", "STOP", "STOP")  # 6 7 9 11 12 13
-    failure = ("JUMPDEST", 0, 0, "REVERT")  # 14 15 16 17
+    first = (1, 14, "JUMPI", "STOP")  # program counters 0 2 4 5
+    second = ("JUMPDEST", 2, 14, "JUMP", "STOP", "STOP")  # counters 6 7 9 11 12 13
+    failure = ("JUMPDEST", 0, 0, "REVERT")  # counters 14 15 16 17
     assert unclear(code(*first, *second, *failure)) == "14 15 16 17"
     alone = ("JUMPDEST", 2, 6, "JUMP", "STOP", "STOP")
     assert unclear(code(*first, *alone, *failure)) == ""

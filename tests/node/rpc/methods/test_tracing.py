@@ -111,7 +111,7 @@ async def test_a_call_is_traced_with_overrides(ask: Asker) -> None:
     assert all("stack" not in step for step in trace["structLogs"])
 
 
-MEGABYTE = "5f620fffff53"  # of memory
+MEGABYTE = "5f620fffff53"  # expands memory to 1 MB
 ENDLESS = {
     "a deep stack": ("5f" * 1_000 + "5b6103e856", {}),
     "much memory": (MEGABYTE + "5b600656", {"enableMemory": True}),
