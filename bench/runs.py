@@ -160,7 +160,7 @@ def headed(head: str, lines: list[str], none: str) -> str:
 
 TOO_FEW = "cannot be decided with"
 # Machine facts that change from minute to minute; not reported as differences.
-PASSING = ("disk_free_bytes", "load_average_1min", "fsync_ms")
+VOLATILE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +232,7 @@ def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
 
 
 def _fields(kind: str, a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
-    names = sorted({*a, *b} - set(PASSING))
+    names = sorted({*a, *b} - set(VOLATILE_FACTS))
     return [
         f"{kind} {name}: {a.get(name, 'none')} and {b.get(name, 'none')}"
         for name in names

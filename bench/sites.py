@@ -26,7 +26,7 @@ ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
 BALANCER, DNS = "balancer", "dns"
-MOVES = "primary"  # a role that one database holds, not a component
+PRIMARY_ROLE = "primary"  # a role that one database holds, not a component
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
     elsewhere = by_distance(sites, centre)[1:]
     of_role: dict[str, list[str]] = {}
     for name, role in roles.items():
-        if role != MOVES:
+        if role != PRIMARY_ROLE:
             of_role.setdefault(role, []).append(name)
     site_of: dict[str, int] = {}
     is_regional = len(of_role.get(BALANCER, ())) > 1 and DNS in of_role
@@ -212,7 +212,7 @@ def _wished(sites: Sequence[Site], roles: Mapping[str, str]) -> dict[str, int]:
     for by_role in (True, False):
         for number, site in enumerate(sites):
             for name, role in roles.items():
-                if role != MOVES and (role if by_role else name) in site.holds:
+                if role != PRIMARY_ROLE and (role if by_role else name) in site.holds:
                     found[name] = number
     return found
 

@@ -61,7 +61,7 @@ KEPT_MIN = 0.8
 WARM_UP = 0.2
 HELD_IN_POOL = 25_000  # orders signed in addition, to fill the pools
 PAID_POLL_S = 0.2
-REFUSED_SAYING_HELD = ("already known", "nonce too low")
+DUPLICATE_REFUSALS = ("already known", "nonce too low")
 REFUSED_FOR_NOW = (
     "txpool is full",
     "account limit exceeded",
@@ -748,7 +748,7 @@ async def _attempt(
 
 def _note(load: Load, customer: Customer, answer: Any, planned: float) -> None:
     reason = str(answer) if isinstance(answer, RpcRefusal) else None
-    if reason is None or reason.startswith(REFUSED_SAYING_HELD):
+    if reason is None or reason.startswith(DUPLICATE_REFUSALS):
         load.accepted.setdefault(customer.orders.popleft().digest, planned)
     else:
         load.refused[_kind_of(reason)] += 1

@@ -67,7 +67,7 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.scenario import Session as Visit
 from chandlery.common.documents import Unreadable, read_json
 
-LAST_LOOK_S = 30.0  # the time limit for cleanup and audit after an interruption
+CLEANUP_TIMEOUT_S = 30.0  # the time limit for cleanup and audit after an interruption
 PERIOD_S = 1.0  # the interval of progress lines and resource samples
 LATE_PERIOD_S = 0.25
 POLL_S = 0.1
@@ -222,7 +222,7 @@ async def _under_load(
             raise problems.exceptions[0] from None
         except asyncio.CancelledError:
             with suppress(BenchError, TimeoutError):
-                async with asyncio.timeout(LAST_LOOK_S):
+                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                     await faults.mend()
             raise
         finally:
@@ -238,7 +238,7 @@ async def _last_look(session: Session) -> None:
     """
     session.progress("interrupted: reading the orders back (Ctrl-C again: leave now)")
     with suppress(TimeoutError, BenchError):
-        async with asyncio.timeout(LAST_LOOK_S):
+        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
             await _store_audit(session)
 
 

@@ -33,7 +33,7 @@ from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import PLACE, Descriptor
 from chandlery.bench.workload.scenario import loads_of
 
-PLAINLY = 2.0
+CLEAR_RATIO_MIN = 2.0
 """Minimum ratio that counts as a difference when there are too few trials for a
 confidence interval.
 """
@@ -194,7 +194,7 @@ def is_less(ours: Sequence[float], theirs: Sequence[float], margin: float) -> bo
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
         return compare(ours, theirs, margin).finding is Finding.LOWER
-    return max(ours) < min(theirs) and median(theirs) >= PLAINLY * median(ours)
+    return max(ours) < min(theirs) and median(theirs) >= CLEAR_RATIO_MIN * median(ours)
 
 
 BETTER: dict[Criterion, Callable[[Standing, Standing, float], bool]] = {

@@ -126,7 +126,7 @@ FAST_MS = 100.0
 """Throughput is reported at this latency as well as at the SLO's."""
 GENERATOR_CPU = "generator CPU"
 # Random arrivals make the backlog vary: growth counts beyond three standard deviations.
-SPREADS = 3.0
+BACKLOG_SIGMAS = 3.0
 RISE_MIN = 3.0
 
 
@@ -286,7 +286,7 @@ def _reasons(
 
 
 def _growth(first: float, last: float) -> list[str]:
-    allowed = max(RISE_MIN, SPREADS * math.sqrt(max(first, 0.0)))
+    allowed = max(RISE_MIN, BACKLOG_SIGMAS * math.sqrt(max(first, 0.0)))
     if last - first <= allowed:
         return []
     return [f"backlog grew from {first:.1f} to {last:.1f} operations in progress"]

@@ -52,7 +52,7 @@ from chandlery.bench.results.folder import (
 )
 
 NOTICEABLE_MS = 250.0
-IN_VAIN_MIN = 2  # one failed request does not prove an outage
+FAILED_REQUESTS_MIN = 2  # one failed request does not prove an outage
 NS = 1_000_000_000
 
 
@@ -136,7 +136,7 @@ def _word(
         return Impact.STOPS
     last_third_s = span.ended_s - (span.ended_s - span.begun_s) / 3
     in_vain = sum(sent_s > served_s[-1] for sent_s, _ in judged)
-    if served_s[-1] < last_third_s and in_vain >= IN_VAIN_MIN:
+    if served_s[-1] < last_third_s and in_vain >= FAILED_REQUESTS_MIN:
         return Impact.STOPS
     p99_ms, limit_ms = slowness
     is_quick = p99_ms is not None and p99_ms <= limit_ms

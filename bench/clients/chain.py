@@ -54,9 +54,14 @@ from chandlery.common.keystore import private_keys
 GATEWAY = "gateway.json"
 PERIOD_S = 1.0
 # Nodes use these error texts for a transaction that they already have.
-ALREADY_THERE = ("already known", "already imported", "known transaction")
+DUPLICATE_ERRORS = ("already known", "already imported", "known transaction")
 USED_NONCE = ("nonce too low", "nonce is too low")
-HOPELESS = ("insufficient funds", "intrinsic gas", "invalid signature", "chain id")
+PERMANENT_ERRORS = (
+    "insufficient funds",
+    "intrinsic gas",
+    "invalid signature",
+    "chain id",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,16 +306,16 @@ class ChainAdapter:
                     wallets.sent(signed)
             raise
         for signed, words in zip(transactions, refusals, strict=True):
-            if words is None or _says(words, ALREADY_THERE + USED_NONCE):
+            if words is None or _says(words, DUPLICATE_ERRORS + USED_NONCE):
                 wallets.sent(signed, node)
-        if (words := refusals[-1]) is None or _says(words, ALREADY_THERE):
+        if (words := refusals[-1]) is None or _says(words, DUPLICATE_ERRORS):
             return None
         if _says(words, USED_NONCE):
             with suppress(RequestFailed, RpcRefusal):
                 if await self._watcher.look_up(node, transactions[-1].digest):
                     return None
             return Answer(Outcome.UNKNOWN, retryable=True, error=words[:120])
-        is_hopeless = _says(words, HOPELESS)
+        is_hopeless = _says(words, PERMANENT_ERRORS)
         return Answer(Outcome.FAILED, retryable=not is_hopeless, error=words[:120])
 
     async def audit(self) -> Audit:
@@ -371,7 +376,7 @@ def _answer(operation: Operation, final: FinalTransaction) -> Answer:
 FEE_HEADROOM = 50  # times the initial gas price, which rises when blocks fill up
 PURSE_WEI = 5 * 10**18
 FINAL_TIMEOUT_S = 120.0
-STRIDE = 200  # maximum number of provisioning transactions in flight
+PROVISION_BATCH = 200  # maximum number of provisioning transactions in flight
 
 
 @dataclass(frozen=True, slots=True)
@@ -478,8 +483,8 @@ async def send_all(
     """Send transactions and wait until every node has them in a final block. Raises
     BenchError if one is refused, reverts or times out.
     """
-    for first in range(0, len(transactions), STRIDE):
-        chunk = transactions[first : first + STRIDE]
+    for first in range(0, len(transactions), PROVISION_BATCH):
+        chunk = transactions[first : first + PROVISION_BATCH]
         waiting = [chain.watcher.expect(signed.digest) for signed in chunk]
         calls: list[tuple[str, tuple[Any, ...]]] = [
             ("eth_sendRawTransaction", (signed.raw,)) for signed in chunk

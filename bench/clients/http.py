@@ -28,7 +28,7 @@ from chandlery.bench.results.folder import Outcome
 from chandlery.common.showing import shown_text, shown_url
 
 CONNECTIONS_MAX = 512
-IN_TURN_S = 0.5
+LIFO_AFTER_S = 0.5
 BODY_BYTES_MAX = 64 << 20
 ERROR_TEXT_MAX = 240  # long enough for the reason at the end of a TLS error
 HEADER_BYTES_MAX = 64 << 10
@@ -450,7 +450,7 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 class ConnectionLimit:
     """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
-    Waiters are served in FIFO order until the oldest has waited IN_TURN_S, and then
+    Waiters are served in FIFO order until the oldest has waited LIFO_AFTER_S, and then
     newest first (adaptive LIFO). In a long FIFO queue, every request would be sent just
     before its timeout, and even a fast target would serve nobody. Unlike in asyncio's
     Semaphore, cancelling a wait takes constant time.
@@ -487,7 +487,7 @@ class ConnectionLimit:
         """Hand a finished request's slot to the next waiter, or free it."""
         while line := self._writes or self._reads:
             waited_s = time.monotonic() - next(iter(line.values()))
-            turn, _ = line.popitem(last=waited_s > IN_TURN_S)
+            turn, _ = line.popitem(last=waited_s > LIFO_AFTER_S)
             if not turn.cancelled():
                 turn.set_result(None)
                 return

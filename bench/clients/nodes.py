@@ -38,7 +38,7 @@ RETURNS_MAX = 10
 AGAIN_S = 0.2
 ANSWER_TIMEOUT_S = 0.5
 MISSES = 2
-FARTHER_S = 0.02
+FAR_RTT_MARGIN_S = 0.02
 """A node is far if its round-trip time exceeds the nearest node's by this much."""
 TRIPS = 3
 """Number of round trips needed to judge a node's distance, since one may be slow."""
@@ -121,12 +121,12 @@ class Nodes:
         """Return the node's extra round-trip time over the nearest healthy node, or 0
         if it is near.
         """
-        if not self._trips_s[node] or self._trips_s[node][-1] <= FARTHER_S:
+        if not self._trips_s[node] or self._trips_s[node][-1] <= FAR_RTT_MARGIN_S:
             return 0.0
         known_s = [t[-1] if len(t) == TRIPS else 0.0 for t in self._trips_s]
         up_s = [s for s, is_out in zip(known_s, self._out, strict=True) if not is_out]
         more_s = known_s[node] - min(filter(None, up_s), default=0.0)
-        return more_s if more_s > FARTHER_S else 0.0
+        return more_s if more_s > FAR_RTT_MARGIN_S else 0.0
 
     def note_trip(self, node: int, took_s: float) -> None:
         """Record a round-trip time of a node."""
@@ -355,7 +355,7 @@ BLOCKS_BEHIND_MAX = 10_000
 # Sessions woken per loop iteration. Each costs some tenths of a millisecond.
 WOKEN_TOGETHER = 3
 # The time limit for waking a block's sessions; by then a busy chain has a new block.
-WAKING_NS = 100_000_000
+WAKE_TIME_MAX_NS = 100_000_000
 METHOD_NOT_FOUND = -32601
 # Timeout for reading a block from one node while others are available: doubled after
 # every timeout, until a block was read.
@@ -535,13 +535,13 @@ class Watcher:
     async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
         """Wake the sessions that await a block, in small groups with one `final_ns`.
 
-        Waking all together would delay other sessions that are due. After WAKING_NS the
-        rest are woken without pauses; otherwise a loop with 100 iterations per second
-        would cap any chain at 300 orders/s.
+        Waking all together would delay other sessions that are due. After
+        WAKE_TIME_MAX_NS the rest are woken without pauses; otherwise a loop with 100
+        iterations per second would cap any chain at 300 orders/s.
         """
         for count, receipt in enumerate(receipts):
             is_pause = count and not count % WOKEN_TOGETHER
-            if is_pause and time.monotonic_ns() < final_ns + WAKING_NS:
+            if is_pause and time.monotonic_ns() < final_ns + WAKE_TIME_MAX_NS:
                 await asyncio.sleep(0)
             self._resolve(receipt, final_ns)
 

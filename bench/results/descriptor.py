@@ -43,7 +43,7 @@ PLAIN = {
 """Plain-language descriptions of the topologies, for lay readers."""
 
 
-MAKES = {
+OPTION_PHRASES = {
     r"validators-.*-pyevm\b": " on py-evm",
     r"validators-.*-plain\b": " without TLS",
     r"validators-.*-proven\b": " whose customers verify it",
@@ -57,7 +57,9 @@ def plain_name_of(descriptor: Mapping[str, Any], name: str) -> str:
     kind = _kind_of(descriptor, name)
     if kind == name:
         return name
-    found = [(re.match(pattern, name), words) for pattern, words in MAKES.items()]
+    found = [
+        (re.match(pattern, name), words) for pattern, words in OPTION_PHRASES.items()
+    ]
     return kind + "".join(match.expand(words) for match, words in found if match)
 
 

@@ -49,8 +49,8 @@ FAULT_KINDS = (
     *("disk-full", "fsync-error", "clock-offset"),
 )
 """The kinds of faults that a scenario may inject."""
-OF_SITES = ("kill", "pause", *LINK_FAULTS)
-ENDED_TOGETHER = ("delay", "clock-offset")
+SITE_FAULTS = ("kill", "pause", *LINK_FAULTS)
+NON_OVERLAPPING_FAULTS = ("delay", "clock-offset")
 FAULTS_OF_VALIDATORS = ("delay", "disk-full")  # not supported for central components
 
 LOAD_S_MAX = 24 * 3600.0
@@ -892,11 +892,11 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
         place = f".fault[{number}]"
         if fault.times > 1 and not fault.within_s:
             yield f"{place}.times: say in 'within_s' over how many seconds they occur"
-        if fault.site and (fault.site not in sites or fault.kind not in OF_SITES):
+        if fault.site and (fault.site not in sites or fault.kind not in SITE_FAULTS):
             yield (
                 f"{place}: a '{fault.kind}' of the site {shown(fault.site)}: there are "
                 f"the sites {', '.join(sites) or '(none)'}{nearest(fault.site, sites)}"
-                f", and their faults are {', '.join(OF_SITES)}"
+                f", and their faults are {', '.join(SITE_FAULTS)}"
             )
         target = fault.targets[0] if fault.targets else ""
         own = trial_scenario(
@@ -924,7 +924,7 @@ def _check_overlaps(scenario: Scenario) -> Iterator[str]:
     by_time = sorted(scenario.faults, key=lambda fault: fault.at_s)
     for fault, later in combinations(by_time, 2):
         is_alike = (fault.kind, fault.trial) == (later.kind, later.trial)
-        if not is_alike or fault.kind not in ENDED_TOGETHER:
+        if not is_alike or fault.kind not in NON_OVERLAPPING_FAULTS:
             continue
         are_apart = fault.targets and {*fault.targets}.isdisjoint(later.targets)
         if fault.duration_s is None:
