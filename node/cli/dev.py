@@ -136,35 +136,7 @@ NOT_OF_NETWORKS = (
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery dev`."""
     parser.description = "Run a dev chain with ten funded accounts and instant mining."
-    parser.add_argument(
-        "--host",
-        default="127.0.0.1",
-        help="address to listen on (default: 127.0.0.1); on any but a loopback "
-        f"address, clients need the token in {TOKEN_VARIABLE}, or one that is "
-        "generated and printed",
-    )
-    parser.add_argument(
-        "--allow-host",
-        action="append",
-        default=[],
-        metavar="NAME",
-        help="also accept this name in the Host header (repeatable)",
-    )
-    parser.add_argument(
-        "-p",
-        "--port",
-        type=int,
-        default=8545,
-        help="JSON-RPC port; 0 selects a free one (default: 8545)",
-    )
-    parser.add_argument(
-        "--cors",
-        action="append",
-        default=[],
-        metavar="ORIGIN",
-        help="allow requests from web pages of this origin (repeatable or "
-        "comma-separated)",
-    )
+    _add_server(parser)
     parser.add_argument(
         "--chain-id",
         type=int,
@@ -211,6 +183,39 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "-q", "--quiet", "--silent", action="store_true", help="do not log transactions"
     )
     parser.set_defaults(run=run)
+
+
+def _add_server(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments for the JSON-RPC server."""
+    parser.add_argument(
+        "--host",
+        default="127.0.0.1",
+        help="address to listen on (default: 127.0.0.1); on any but a loopback "
+        f"address, clients need the token in {TOKEN_VARIABLE}, or one that is "
+        "generated and printed",
+    )
+    parser.add_argument(
+        "--allow-host",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="also accept this name in the Host header (repeatable)",
+    )
+    parser.add_argument(
+        "-p",
+        "--port",
+        type=int,
+        default=8545,
+        help="JSON-RPC port; 0 selects a free one (default: 8545)",
+    )
+    parser.add_argument(
+        "--cors",
+        action="append",
+        default=[],
+        metavar="ORIGIN",
+        help="allow requests from web pages of this origin (repeatable or "
+        "comma-separated)",
+    )
 
 
 def _add_accounts(parser: argparse.ArgumentParser) -> None:

@@ -39,9 +39,6 @@ WEI = 10**18
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery genesis`."""
-    from chandlery.node.chain.genesis import ConsensusConfig
-
-    defaults = ConsensusConfig()
     parser.description = "Create a network's genesis together with other operators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     agree = actions.add_parser(
@@ -86,6 +83,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="ADDRESS=ETHER",
         help="give an account an initial balance (repeatable)",
     )
+    _add_consensus_arguments(agree)
+    add_json_flag(agree)
+    agree.set_defaults(run=run_agree)
+    add(actions)
+
+
+def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
+    """Add the options of `genesis agree` for the consensus settings."""
+    from chandlery.node.chain.genesis import ConsensusConfig
+
+    defaults = ConsensusConfig()
     agree.add_argument(
         "--open",
         action="store_true",
@@ -103,9 +111,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
             metavar=unit,
             help=f"{LIMIT_HELP[name]} (default: {getattr(defaults, name)})",
         )
-    add_json_flag(agree)
-    agree.set_defaults(run=run_agree)
-    add(actions)
 
 
 def run_agree(arguments: argparse.Namespace) -> int:

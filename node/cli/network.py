@@ -75,6 +75,22 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="number of funded demo accounts (default: 10)",
     )
+    _add_chain_arguments(parser)
+    parser.add_argument(
+        "--executor",
+        choices=("auto", "native", "pyevm"),
+        help="the nodes' EVM implementation (default: auto, which is native if "
+        "installed)",
+    )
+    parser.add_argument(
+        "--no-peer-tls",
+        action="store_true",
+        help="disable TLS between peers; use this only to measure its cost",
+    )
+
+
+def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options for a new network's consensus settings."""
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
     )
@@ -96,17 +112,6 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="MS",
         help="timeout of the first consensus round (default: chosen from this "
         "machine's speed)",
-    )
-    parser.add_argument(
-        "--executor",
-        choices=("auto", "native", "pyevm"),
-        help="the nodes' EVM implementation (default: auto, which is native if "
-        "installed)",
-    )
-    parser.add_argument(
-        "--no-peer-tls",
-        action="store_true",
-        help="disable TLS between peers; use this only to measure its cost",
     )
 
 
