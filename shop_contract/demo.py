@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
             *(() if count is None else ("--validators", str(count))),
         )
         _open_shop(directory)
-        _say_where(directory)
+        _print_urls(directory)
         if not arguments.leave_up:
             _wait(stop)
     finally:
@@ -179,7 +179,7 @@ def fill_purse(rpc: "JsonRpc", giver: "LocalAccount") -> None:
     sender.receipt(sent)
 
 
-def _say_where(directory: Path) -> None:
+def _print_urls(directory: Path) -> None:
     from chandlery.shop_contract.deploy import link_of
 
     endpoints = _endpoints(directory)

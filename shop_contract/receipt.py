@@ -24,7 +24,7 @@ from chandlery.shop_contract.jsonrpc import (
 
 FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
-BLOCKS_A_QUERY = 1_000
+BLOCKS_PER_QUERY = 1_000
 """Number of blocks in the first log query, and in every query if the node rejects a
 wider range.
 """
@@ -95,7 +95,7 @@ def _pages_backwards(
     """Yield the matching logs one block range at a time, starting with the newest
     range.
     """
-    to, span, may_widen = quantity(rpc, "eth_blockNumber"), BLOCKS_A_QUERY, True
+    to, span, may_widen = quantity(rpc, "eth_blockNumber"), BLOCKS_PER_QUERY, True
     while to >= 0:
         first = max(0, to - span + 1)
         query = {**wanted, "fromBlock": hex(first), "toBlock": hex(to)}
@@ -105,9 +105,9 @@ def _pages_backwards(
             if "pruned history" in str(refusal):
                 yield rpc.call("eth_getLogs", {**query, "fromBlock": "earliest"})
                 return
-            if to - first < BLOCKS_A_QUERY:
+            if to - first < BLOCKS_PER_QUERY:
                 raise
-            span, may_widen = BLOCKS_A_QUERY, False
+            span, may_widen = BLOCKS_PER_QUERY, False
         else:
             to, span = first - 1, first if may_widen else span
 

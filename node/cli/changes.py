@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 DEPLOYMENT_GAS = 2_000_000
 VOTE_GAS = 2_000_000
 """The gas limit of a vote, which is enough to count the votes of 64 validators."""
-NOTHING = 0
+NO_CHANGE = 0
 NO_VOTE = 2**256 - 1
 SETTINGS = {
     "gas_limit": ("GAS", "the new block gas limit"),
@@ -122,7 +122,7 @@ def run_list(arguments: argparse.Namespace) -> int:
     coming = status["next_settings"]
     proposals = [
         _proposal(word, voters, status)
-        for word, voters in _wishes(arguments.url).items()
+        for word, voters in _votes_by_proposal(arguments.url).items()
         if _is_open(word, status)
     ]
     if arguments.json:
@@ -200,7 +200,11 @@ def run_vote(arguments: argparse.Namespace) -> int:
     """Vote for another validator's open proposal."""
     status = _status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
-    wanted = [Change.decode(word) for word in _wishes(arguments.rpc) if word != NOTHING]
+    wanted = [
+        Change.decode(word)
+        for word in _votes_by_proposal(arguments.rpc)
+        if word != NO_CHANGE
+    ]
     open_ones = [c for c in wanted if c.height > head and height in (None, c.height)]
     if len(open_ones) != 1:
         told = ", ".join(f"block {change.height}" for change in open_ones) or "none"
@@ -218,7 +222,7 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
     """Vote to keep the current settings."""
     if not _is_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", Exit.CHECK_FAILED)
-    return _send(arguments, NOTHING, "keep the current settings")
+    return _send(arguments, NO_CHANGE, "keep the current settings")
 
 
 def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any]) -> int:
@@ -242,7 +246,7 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
     receipt = send(arguments.rpc, arguments.node, CHANGES_CONTRACT, data, gas=VOTE_GAS)
     status = _status(arguments.rpc)
     coming = status["next_settings"]
-    voters = _wishes(arguments.rpc).get(word, [])
+    voters = _votes_by_proposal(arguments.rpc).get(word, [])
     if arguments.json:
         print_json({"receipt": receipt, "next": coming, "votes": len(voters)})
         return int(Exit.OK)
@@ -335,7 +339,7 @@ def _status(url: str) -> dict[str, Any]:
     return status
 
 
-def _wishes(url: str) -> dict[int, list[str]]:
+def _votes_by_proposal(url: str) -> dict[int, list[str]]:
     """Return the validators that voted for each proposal, keyed by its packed form."""
     if not _is_deployed(url):
         return {}
@@ -354,7 +358,7 @@ def _is_open(word: int, status: dict[str, Any]) -> bool:
     height has passed or it is already scheduled.
     """
     coming = status["next_settings"]
-    if word == NOTHING:
+    if word == NO_CHANGE:
         return coming is not None
     is_decided = coming is not None and word == Change.of_json(coming).word
     return Change.decode(word).height > status["head"]["height"] and not is_decided
@@ -364,7 +368,7 @@ def _proposal(word: int, voters: list[str], status: dict[str, Any]) -> dict[str,
     change = Change.decode(word)
     told, behind = change.to_json(), left_behind(status, change)
     what = _shown(told, status)
-    if word == NOTHING:
+    if word == NO_CHANGE:
         what, behind = "no change", []
     return {**told, "change": what, "voted": voters, "left_behind": behind}
 

@@ -16,7 +16,7 @@ from chandlery.node.cli.arguments import changed, check_bounds, flag_of, given
 from chandlery.node.devchain.fork_settings import ForkSettings, with_start
 
 ETHER = 10**18
-MOST = 2**63 - 1
+MAX_INT64 = 2**63 - 1
 NO_GAS_LIMIT = 2**53 - 1
 """The largest block gas limit that JavaScript clients can hold in a number."""
 NUMBERS = {
@@ -41,26 +41,32 @@ NUMBERS = {
         2**43,
         "Unix time of the first block (default: now)",
     ),
-    "number": (("--number",), "N", 0, MOST, "number of the first block (default: 0)"),
+    "number": (
+        ("--number",),
+        "N",
+        0,
+        MAX_INT64,
+        "number of the first block (default: 0)",
+    ),
     "base_fee": (
         ("--base-fee", "--block-base-fee-per-gas"),
         "WEI",
         0,
-        MOST,
+        MAX_INT64,
         "base fee per gas of the first mined block",
     ),
     "gas_price": (
         ("--gas-price",),
         "WEI",
         0,
-        MOST,
+        MAX_INT64,
         "minimum price that eth_gasPrice suggests",
     ),
     "slots_in_an_epoch": (
         ("--slots-in-an-epoch",),
         "N",
         0,
-        MOST,
+        MAX_INT64,
         "make `safe` lag the head by N blocks and `finalized` by 2N (default: 0)",
     ),
 }
@@ -116,7 +122,7 @@ TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this limit.
 MAX_TRANSACTION_BYTES = 131_072  # Copied from the executor, which imports slowly.
 MNEMONIC_WORDS = (12, 15, 18, 21, 24)
-BEGUN_WITH = (
+FIXED_SETTINGS = (
     "chain_id",
     "gas_limit",
     "hardfork",
@@ -125,7 +131,7 @@ BEGUN_WITH = (
     "derivation_path",
 )
 """The settings that are fixed when a stored chain is created."""
-NOT_OF_NETWORKS = (
+DEV_CHAIN_ONLY = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
     "derivation_path",
@@ -363,7 +369,7 @@ def _check(arguments: argparse.Namespace) -> None:
     """Raise CommandError for a number out of range or an invalid derivation path."""
     check_bounds("--port", arguments.port, 0, 65_535)
     check_bounds("--chain-id", arguments.chain_id, 1, CHAIN_ID_MAX)
-    check_bounds("--gas-limit", arguments.gas_limit, 21_000, MOST)
+    check_bounds("--gas-limit", arguments.gas_limit, 21_000, MAX_INT64)
     size = arguments.code_size_limit
     check_bounds("--code-size-limit", size, 1, MAX_TRANSACTION_BYTES)
     _path_of(arguments)
@@ -405,7 +411,7 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import Journal
 
-    asked = given(arguments, BEGUN_WITH)
+    asked = given(arguments, FIXED_SETTINGS)
     if arguments.enable_tx_gas_limit:
         asked["enable_tx_gas_limit"] = True
     journal = Journal.open(arguments.dir) if asked and arguments.dir else None
@@ -451,7 +457,7 @@ def _run_network(arguments: argparse.Namespace) -> int:
     )
 
     _check(arguments)
-    for name in NOT_OF_NETWORKS:
+    for name in DEV_CHAIN_ONLY:
         if getattr(arguments, name):
             flag = flag_of(name)
             raise CommandError(
@@ -591,7 +597,7 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
     given: dict[str, Any] = {}
     for name, (flag, _, _) in FORK_NUMBERS.items():
         value = getattr(arguments, f"fork_{name}")
-        if value is not None and not 0 <= value <= MOST:
+        if value is not None and not 0 <= value <= MAX_INT64:
             raise CommandError(f"{flag} must be a whole number of at least 0")
         if value is not None:
             given[name] = value

@@ -33,7 +33,7 @@ LIMIT_HELP = {
     "production",
     "round_timeout_ms": "timeout of the first consensus round",
 }
-FARTHEST_S = 366 * 24 * 3600
+MAX_START_DELAY_S = 366 * 24 * 3600
 WEI = 10**18
 
 
@@ -186,7 +186,7 @@ def timestamp_of(text: str) -> int:
                 f"ones: {text}Z is UTC, and {text}+01:00 is an hour ahead of UTC"
             )
         seconds = int(given.timestamp())
-    if not 0 < seconds < time.time() + FARTHEST_S:
+    if not 0 < seconds < time.time() + MAX_START_DELAY_S:
         raise CommandError("--time is more than a year ahead; are these milliseconds?")
     return seconds
 
@@ -254,7 +254,7 @@ def _write(path: Path, genesis: "Genesis") -> None:
     path.write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
 
 
-TRUST = """\
+CONTINUE_WARNING = """\
 Use this only for a chain that can never reach a quorum again. The consequences:
 
 - From the next block, the remaining validators decide alone. Nobody can verify that the
@@ -273,7 +273,7 @@ def add(actions: Any) -> None:
     action = actions.add_parser(
         "continue",
         help="resume a chain without validators whose keys are permanently lost",
-        description=TRUST,
+        description=CONTINUE_WARNING,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     action.add_argument(
@@ -301,7 +301,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     lost = [account(text) for text in arguments.without]
     if not arguments.i_understand:
-        raise CommandError(TRUST, Exit.REFUSED_FOR_SAFETY)
+        raise CommandError(CONTINUE_WARNING, Exit.REFUSED_FOR_SAFETY)
     record = continue_without(arguments.node, lost)
     if arguments.json:
         print_json({**record.to_json(), "record": f"0x{record.digest.hex()}"})

@@ -20,7 +20,7 @@ from chandlery.common.showing import shown_error, shown_traceback, shown_without
 
 GROUP = "chandlery.commands"
 PREFIX = "CHANDLERY_"
-FIRST = {
+SUGGESTED_COMMANDS = {
     "shop demo": "start a candle shop on four validators, to click through",
     "story": "take a guided tour in the browser, on real servers",
     "compare": "benchmark PostgreSQL against the chain, with failures",
@@ -39,9 +39,9 @@ GROUPS = {
     "benchmarks and teaching": ("compare", "arena", "story", "lab", "bench", "central"),
     "simulation": ("simulate", "replay"),
 }
-COMPILED = ("start", "simulate")
+COMPILED_COMMANDS = ("start", "simulate")
 """The commands that use the compiled node, unless another program calls `main`."""
-OTHERS = "commands from other packages"
+OTHER_GROUP = "commands from other packages"
 
 Run = Callable[[argparse.Namespace], int]
 
@@ -50,7 +50,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. Errors print no traceback."""
     words = list(sys.argv[1:] if argv is None else argv)
     try:
-        if argv is None and words and words[0] in COMPILED:
+        if argv is None and words and words[0] in COMPILED_COMMANDS:
             from chandlery.node.compiled.loading import use_compiled
 
             use_compiled()
@@ -148,9 +148,9 @@ def _parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
 def _print_overview(commands: dict[str, EntryPoint]) -> None:
     """Print the suggested first commands, and then all commands by group."""
     known = {name for names in GROUPS.values() for name in names}
-    groups = {**GROUPS, OTHERS: sorted(commands.keys() - known)}
+    groups = {**GROUPS, OTHER_GROUP: sorted(commands.keys() - known)}
     print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
-    for words, purpose in FIRST.items():
+    for words, purpose in SUGGESTED_COMMANDS.items():
         if words.split()[0] in commands:
             print(f"  chandlery {words:<16}{purpose}")
     for title, names in groups.items():

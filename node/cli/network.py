@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from chandlery.node.networks.layout import NetworkPlan, NodePlace
 
 
-PLANNED = ("validators", "chain_id", "host", "rpc_port", "p2p_port", "accounts")
+PLAN_OPTIONS = ("validators", "chain_id", "host", "rpc_port", "p2p_port", "accounts")
 ACCOUNTS_MAX = 100_000
 
 
@@ -142,7 +142,7 @@ def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
     from chandlery.node.networks.calibration import calibrate
     from chandlery.node.networks.layout import NetworkPlan
 
-    asked = {name: getattr(arguments, name) for name in PLANNED}
+    asked = {name: getattr(arguments, name) for name in PLAN_OPTIONS}
     plan = NetworkPlan(**{name: v for name, v in asked.items() if v is not None})
     _check(arguments, plan)
     consensus = ConsensusConfig(
@@ -192,7 +192,7 @@ def _plain(value: object) -> object:
     return str(value) if isinstance(value, Path) else value
 
 
-MADE_WITH = (
+FIXED_SETTINGS = (
     *("validators", "chain_id", "host", "rpc_port", "p2p_port", "gas_limit"),
     *("round_timeout_ms", "zero_base_fee", "executor", "no_peer_tls"),
     "allow_unprotected_txs",
@@ -265,13 +265,13 @@ def run_up(arguments: argparse.Namespace) -> int:
     places = read_network(directory)
     _check_is_same(arguments, places)
     correct_descriptor(directory, places)
-    _tell_if_slow(whole_one(places))
+    _warn_if_slow(whole_one(places))
     if arguments.foreground:
         run_foreground(directory, places, arguments.keep_alive)
         return 0
     missing = start_background(directory, places, arguments.keep_alive)
     rows = _status_rows(directory)
-    for sentence in (*missing, *_outlook(directory, rows)):
+    for sentence in (*missing, *_quorum_messages(directory, rows)):
         print(sentence, file=sys.stderr)
     code = _show(rows, arguments.json)
     if not arguments.json:
@@ -291,7 +291,7 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
     )
 
 
-def _outlook(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
+def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
     """Yield messages about whether the running validators form a quorum.
 
     A validator that lost its safety log runs, but does not sign.
@@ -315,7 +315,7 @@ def _outlook(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
 
 def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> None:
     """Raise CommandError for an option that conflicts with the existing network."""
-    asked = given(arguments, MADE_WITH)
+    asked = given(arguments, FIXED_SETTINGS)
     if not asked:
         return
     from chandlery.node.chain.genesis import load_genesis
@@ -346,7 +346,7 @@ def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> 
         )
 
 
-def _tell_if_slow(place: "NodePlace") -> None:
+def _warn_if_slow(place: "NodePlace") -> None:
     from chandlery.node.config import load_config
     from chandlery.node.execution.select import slowness
 

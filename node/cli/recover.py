@@ -36,9 +36,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="HEIGHT",
         help="sign only above this height (default: the height after this node's "
-        "newest block); if the validators that still have their logs are not a "
-        "quorum, stop all nodes and give the height of the newest block that any of "
-        "them has",
+        "newest block); if a third or more of the validators lost their logs, stop "
+        "all nodes and give the height of the newest block that any of them has",
     )
     parser.add_argument(
         "--i-understand",
@@ -66,14 +65,13 @@ def run(arguments: argparse.Namespace) -> int:
 
     directory: Path = arguments.directory
     if arguments.blocks:
-        return _begin_again(arguments)
+        return _reset_blocks(arguments)
     if not arguments.i_understand:
         raise CommandError(
             "a validator that contradicts its lost log can split the chain. Stop "
-            "every copy of this node, then run again with --i-understand. If the "
-            "validators that still have their logs are not a quorum, stop all nodes "
-            "first and add --above HEIGHT, the height of the newest block that any "
-            "of them holds",
+            "every copy of this node, then run again with --i-understand. If a third "
+            "or more of the validators lost their logs, stop all nodes first and add "
+            "--above HEIGHT, the height of the newest block that any of them holds",
             Exit.REFUSED_FOR_SAFETY,
         )
     if arguments.above is not None and arguments.above < 0:
@@ -81,7 +79,7 @@ def run(arguments: argparse.Namespace) -> int:
     genesis = load_genesis(directory)
     opened = StateDirectory.open(directory)
     try:
-        _check_others_can_go_on(directory, genesis, arguments.above)
+        _check_quorum_remains(directory, genesis, arguments.above)
         known = opened.signed_before_restore(genesis.digest, node_address(directory))
         _check_not_behind(directory, genesis, known.height)
         height, kept = opened.recover(
@@ -101,7 +99,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _begin_again(arguments: argparse.Namespace) -> int:
+def _reset_blocks(arguments: argparse.Namespace) -> int:
     """Move the stored blocks aside, so that the node fetches them again from its peers.
 
     This needs no confirmation, because it cannot cause conflicting signatures.
@@ -138,7 +136,7 @@ def _begin_again(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_others_can_go_on(
+def _check_quorum_remains(
     directory: Path, genesis: "Genesis", above: int | None
 ) -> None:
     """Raise CommandError if the recovery would leave the chain without a quorum.

@@ -151,11 +151,7 @@ def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
         ("hard fork", status.get("settings", {}).get("fork", "-")),
         ("pool", f"{status['pool']['executable']} executable"),
         ("peers", str(len(status["peers"]))),
-        *(
-            [("min latency", f"{ms:.0f} ms per order, from network delay alone")]
-            if ms
-            else []
-        ),
+        *([("min latency", f"{ms:.0f} ms per order (network delay)")] if ms else []),
     ]
 
 
@@ -216,24 +212,26 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
         try:
             status = status_of(place.rpc_url, place.directory)
         except NoAnswer:
+            log = place.directory / "logs/node.log"
             faults.append(
                 f"{place.name} does not answer at {place.rpc_url}: start it with "
-                f"`{_start(place)}`, and see {place.directory / 'logs/node.log'} for "
-                "why it stopped"
+                f"`{_start_command(place)}`, and see {log} for why it stopped"
             )
         else:
             found.append((place, network_status(status, place.rpc_url)))
     if found:
         _, witness = max(found, key=lambda item: int(item[1]["head"]["height"]))
-        faults += [_named(f.sentence, places) for f in network_findings(witness)]
+        faults += [
+            _with_node_names(f.sentence, places) for f in network_findings(witness)
+        ]
     for place, status in found:
         faults += [f"{place.name}: {f.sentence}" for f in own_findings(status)]
         notes += [f"{place.name}: {sentence}" for sentence in remarks(status)]
-    look = _look(directory)
+    look = _running_nodes_advice(directory)
     return [fault.replace(LOOK, look) for fault in faults], notes
 
 
-def _look(directory: Path) -> str:
+def _running_nodes_advice(directory: Path) -> str:
     """Return advice on how to find out which nodes are running. For a single node's
     directory, the other nodes are assumed to belong to other operators.
     """
@@ -242,7 +240,7 @@ def _look(directory: Path) -> str:
     return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
 
 
-def _start(place: "NodePlace") -> str:
+def _start_command(place: "NodePlace") -> str:
     """Return the command that starts a stopped node of a local network."""
     from chandlery.node.networks.supervisor import is_running
 
@@ -253,7 +251,7 @@ def _start(place: "NodePlace") -> str:
     return f"chandlery network up {where}"
 
 
-def _named(sentence: str, places: "list[NodePlace]") -> str:
+def _with_node_names(sentence: str, places: "list[NodePlace]") -> str:
     """Insert each node's name before its address in a sentence."""
     for place in places:
         address = "0x" + place.address.hex()

@@ -163,7 +163,7 @@ BEHIND_MAX = 3
 """Number of blocks by which a node may lag and still count as synced, because the
 newest blocks may be in transit.
 """
-ONE_AT_A_TIME = "your last candidate still waits"
+OPEN_PROPOSAL_REASON = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
 BLOCKS = ("latest", "earliest", "pending", "safe", "finalized")
 VOTES = {
@@ -305,7 +305,7 @@ def run_accept(arguments: argparse.Namespace) -> int:
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
     told = ""
-    while not arguments.anyway and (why := _unready(arguments)):
+    while not arguments.anyway and (why := _why_not_ready(arguments)):
         if time.monotonic() > deadline:
             raise CommandError(
                 f"{why}: as a validator it could stop the chain. Fix that first, or "
@@ -349,7 +349,7 @@ def _own_status(arguments: argparse.Namespace) -> Any:
     return call(url_here(rpc.host, rpc.port), "qbft_status", token=rpc.token)
 
 
-def _unready(arguments: argparse.Namespace) -> str:
+def _why_not_ready(arguments: argparse.Namespace) -> str:
     """Return why the candidate's node is not ready to sign, or "" if it is ready."""
     from chandlery.node.chain.validators import quorum
 
@@ -393,12 +393,12 @@ def run_vote(arguments: argparse.Namespace) -> int:
     """Send the transaction and wait until it is final."""
     address = arguments.address and "0x" + account(arguments.address).hex()
     if arguments.signature == VOTES["drop"][0]:
-        _take_back(arguments, address)
+        _retract_own_vote(arguments, address)
     data = bytes.fromhex(data_of(arguments.signature, address)[2:])
     try:
         receipt = send(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
     except RpcAnswerError as error:
-        if ONE_AT_A_TIME not in str(error):
+        if OPEN_PROPOSAL_REASON not in str(error):
             raise
         raise CommandError(
             f"{error}: see `chandlery validators list`; remove a mistaken candidate "
@@ -406,7 +406,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
             Exit.CHECK_FAILED,
         ) from None
     if arguments.signature == VOTES["propose"][0] and address is not None:
-        _endow(arguments, address)
+        _fund_candidate(arguments, address)
     if arguments.json:
         print_json(receipt)
     else:
@@ -415,7 +415,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
     return int(Exit.OK)
 
 
-def _take_back(arguments: argparse.Namespace, candidate: str) -> None:
+def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
     """Retract this validator's vote for a candidate, so that it can be dropped.
 
     Raises CommandError if other validators still vote for the candidate.
@@ -435,7 +435,7 @@ def _take_back(arguments: argparse.Namespace, candidate: str) -> None:
         send(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
 
 
-def _endow(arguments: argparse.Namespace, candidate: str) -> None:
+def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
     """Fund a candidate from the proposer's account, so that it can accept and vote."""
     price = int(call(arguments.rpc, "eth_gasPrice"), 16)
     wei = ENDOWED_VOTES * GAS * price

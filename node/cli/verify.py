@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from chandlery.node.chain.proofs import ProvenOrder
 
 
-LATER = "A receipt does not show anything that happened after its last event."
+RECEIPT_CAVEAT = "A receipt does not show anything that happened after its last event."
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -81,7 +81,7 @@ def _verdict(proven: "ProvenOrder") -> dict[str, Any]:
         "events": list(proven.events),
         "signatures": signed,
         "validators": validators,
-        "note": LATER,
+        "note": RECEIPT_CAVEAT,
     }
 
 
@@ -102,7 +102,7 @@ def _print_verdict(proven: "ProvenOrder", genesis_hash: bytes) -> None:
         f"final    {signed} of {validators} validators signed the last of these blocks;"
         f" trusted: genesis 0x{genesis_hash.hex()}"
     )
-    print(f"note     {LATER}")
+    print(f"note     {RECEIPT_CAVEAT}")
 
 
 DEFAULT_PORT = 8555

@@ -45,7 +45,7 @@ def show(
     wishes: dict[int, list[str]],
 ) -> None:
     monkeypatch.setattr(changes, "_status", lambda _: status)
-    monkeypatch.setattr(changes, "_wishes", lambda _: wishes)
+    monkeypatch.setattr(changes, "_votes_by_proposal", lambda _: wishes)
 
 
 def run(*words: str) -> int:

@@ -135,3 +135,11 @@ def test_of_a_node_without_traces_it_says_which_one_to_ask() -> None:
                 run("12" * 32, f"http://127.0.0.1:{server.server_port}")
         finally:
             server.shutdown()
+
+
+def test_the_help_does_not_show_a_default_url_that_holds_a_secret(monkeypatch):
+    monkeypatch.setattr(trace, "DEFAULT_URL", "https://node.example/secret-key")
+    parser = argparse.ArgumentParser()
+    trace.configure(parser)
+    assert parser.get_default("url").endswith("secret-key")
+    assert "secret-key" not in parser.format_help()

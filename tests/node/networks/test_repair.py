@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.cli.network import _outlook
+from chandlery.node.cli.network import _quorum_messages
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import (
     NetworkError,
@@ -237,13 +237,15 @@ def test_nodes_that_run_and_do_not_sign_are_no_quorum(tmp_path: Path) -> None:
         }
         for n in range(1, 5)
     ]
-    said = list(_outlook(tmp_path, rows))
+    said = list(_quorum_messages(tmp_path, rows))
     assert mentions(said[0], "node1", "does not sign", "its log is lost")
     assert mentions(said[-1], "no quorum", "2 of 4", "3")
     assert f"`chandlery doctor {tmp_path}`" in said[-1]
     rows[0]["silent"] = None
-    assert mentions(list(_outlook(tmp_path, rows))[-1], "form a quorum")
-    assert not list(_outlook(tmp_path, [{**row, "silent": None} for row in rows]))
+    assert mentions(list(_quorum_messages(tmp_path, rows))[-1], "form a quorum")
+    assert not list(
+        _quorum_messages(tmp_path, [{**row, "silent": None} for row in rows])
+    )
 
 
 def test_a_moved_network_names_its_new_place(tmp_path: Path) -> None:
