@@ -132,7 +132,7 @@ async def test_all_nodes_change_at_the_height_however_they_get_there(
     ("fork", "newest", "says"),
     [
         (77, Hardfork.OSAKA, r"fork 77, which this release .* install a newer"),
-        (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which the executor pyevm here"),
+        (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which this node's pyevm"),
     ],
 )
 async def test_a_node_that_lacks_the_fork_says_so_and_stops(

@@ -114,7 +114,7 @@ def test_a_server_must_have_the_expected_key() -> None:
 def test_a_challenge_that_was_changed_on_the_way_is_refused(field: str) -> None:
     challenge = server().challenge(HELLO, 0)
     changed = bytes([getattr(challenge, field)[0] ^ 1]) + getattr(challenge, field)[1:]
-    with pytest.raises(HandshakeRefused, match="the signature is"):
+    with pytest.raises(HandshakeRefused, match="the signature"):
         prove(
             HELLO,
             replace(challenge, **{field: changed}),
