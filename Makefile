@@ -93,7 +93,7 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-republish: $(VENV)/.installed ## regenerate the pages in docs/results from their stored data
+republish: $(VENV)/.installed ## regenerate docs/results and the README's results from the stored data
 	$(BIN)/python -m tools.republish
 
 chaos: $(VENV)/.tools .provided ## kill, pause and partition real nodes under load for MINUTES

@@ -68,7 +68,8 @@ def how_to_get_native() -> str:
     )
     if where:
         return hint
-    return f"{hint}, where PLACE is a folder or page with its wheel (docs/native.md)"
+    place = "a folder or page with its wheel"
+    return f"{hint}, where PLACE is {place} (docs/installing.md)"
 
 
 def documents() -> Path:

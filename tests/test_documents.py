@@ -7,17 +7,21 @@ page gets a network namespace of its own.
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
+from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
 
+from chandlery.common.commands import Parser
 from chandlery.common.timing import wait_until
+from tests.common.wording import code_blocks
 
 ROOT = Path(__file__).resolve().parent.parent
 TYPED = re.compile(
@@ -150,8 +154,8 @@ def test_the_guide_to_tests_measures_what_an_example_used(
 
 def founded(reader: Reader) -> list[Reader]:
     """Return four users who have followed the guide up to the first start."""
-    new = command_of("docs/together.md", "chandlery node new")
-    agree = command_of("docs/together.md", "chandlery genesis agree")
+    new = command_of("docs/multi-operator.md", "chandlery node new")
+    agree = command_of("docs/multi-operator.md", "chandlery genesis agree")
     names = ("anna", "ben", "carla", "dan")
     friends = [reader.in_folder(name) for name in names]
     lines = [
@@ -179,7 +183,7 @@ def test_four_friends_found_a_chain_as_the_guide_says(reader: Reader) -> None:
 def test_a_fifth_joins_and_settings_change_as_the_guide_says(reader: Reader) -> None:
     """All nodes run on one machine, as members of a local network."""
     accept, propose, vote = (
-        command_of("docs/together.md", f"chandlery {words}")
+        command_of("docs/multi-operator.md", f"chandlery {words}")
         for words in ("validators accept", "changes propose", "changes vote")
     )
     reader.types("chandlery network up net", Promise("explorer"))
@@ -217,14 +221,54 @@ def test_the_comparison_leaves_its_report(reader: Reader) -> None:
     assert json.loads(figures.read_text())["targets"]
 
 
-@pytest.mark.lint
-def test_links_between_pages_lead_to_files() -> None:
+def pages() -> list[Path]:
     patterns = "*.md", "[!.]*/README.md", "docs/**/*.md"
+    nested = "shop_contract/vectors/README.md", "tests/clients/kit/README.md"
+    return [page for pattern in (*patterns, *nested) for page in ROOT.glob(pattern)]
+
+
+def hand_written() -> list[str]:
+    """The text of each page that is not generated."""
+    generated = ROOT / "docs/results", ROOT / "docs/reference"
+    written = [page for page in pages() if not any(map(page.is_relative_to, generated))]
+    return [page.read_text(encoding="utf-8") for page in written]
+
+
+def anchors(page: Path) -> set[str]:
+    """The anchors that GitHub gives to the headings of a page."""
+    headings = re.findall(r"(?m)^#+ (.+)", page.read_text(encoding="utf-8"))
+    return {re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings}
+
+
+@pytest.mark.lint
+def test_links_between_pages_lead_to_files_and_headings() -> None:
+    link = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
     linked = [
-        page.parent / path
-        for pattern in patterns
-        for page in ROOT.glob(pattern)
-        for path in re.findall(r"\]\(([\w./-]+)[#)]", page.read_text(encoding="utf-8"))
+        (page.parent / path if path else page, anchor)
+        for page in pages()
+        for path, anchor in link.findall(page.read_text(encoding="utf-8"))
     ]
     assert linked
-    assert [path for path in linked if not path.exists()] == []
+    assert [path for path, _ in linked if not path.exists()] == []
+    assert [(path, to) for path, to in linked if to and to not in anchors(path)] == []
+
+
+@pytest.mark.lint
+def test_the_manual_stays_short() -> None:
+    assert sum(len(text.split()) for text in hand_written()) <= 28_000
+
+
+def command_lines() -> list[str]:
+    """The `chandlery` commands in the code blocks of the hand-written pages."""
+    code = "\n".join(block for text in hand_written() for block in code_blocks(text))
+    return re.findall(r"(?m)^ *(?:\w+=\S+ )?(chandlery .*)", code.replace("\\\n", ""))
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("line", command_lines())
+def test_each_documented_command_line_parses(line: str) -> None:
+    examples = {"0x...": "0x" + "11" * 20, "HASH": "0x" + "11" * 32, "HEIGHT": "7"}
+    _, name, *words = shlex.split(line, comments=True)
+    parser = Parser(prog=f"chandlery {name}")
+    entry_points(group="chandlery.commands")[name].load()(parser)
+    assert parser.parse_args([examples.get(word, word) for word in words]).run

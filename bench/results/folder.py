@@ -6,8 +6,30 @@
     runs/ID/targets/NAME/target.json status, descriptor and provisioning figures
     runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's probes
     runs/ID/targets/NAME/trial-N/    raw samples: history, lag, components, events, ...
+    runs/ID/targets/NAME/*.log       the output of the target's commands
+    runs/ID/figures.json             every figure of the report, for programs
     runs/ID/report.html              computed only from the files above
     runs/latest -> ID
+
+A trial's folder has these files. An interrupted trial lacks trial.json; `--resume`
+keeps its folder and repeats the trial under the next number.
+
+    history.jsonl       every operation, one per line
+    audit.json          every order, balance and stock level, as read back afterwards
+    started.json        what was known before the load
+    events.jsonl        the course of each fault, or why it was not injected
+    components.jsonl    the state and CPU time of the components, every second
+    lag.jsonl           the lag and CPU time of each load generator
+    observations.jsonl  the blocks of a chain
+    places.json         the components at each site
+    by-hand.jsonl       faults that somebody injected from the live view
+    trial.json          the seed, the provisioning, the load and the generators
+
+Times in history.jsonl are nanoseconds since the start of the load: `intended_ns` (when
+the operation should have begun), `sent_ns`, `accepted_ns` (a server confirmed receipt)
+and `final_ns` (the outcome was known). `outcome` is ok, failed or unknown, and
+`attempts` lists the requests. Latency is `final_ns - intended_ns`. CPU time is the
+difference between the samples labelled `baseline_start` and `baseline_end`.
 
 Each run gets a new folder. JSON files are written atomically. Samples are JSON lines
 that are written as the buffer fills, so a killed benchmark can truncate only the last

@@ -80,9 +80,9 @@ def test_every_lesson_tells_before_and_asks_after() -> None:
         assert lesson.acts or not lesson.target
 
 
-# The commands in docs/lab.md must exist, and the simulator one is run.
+# The commands in docs/teaching.md must exist, and the simulator one is run.
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs" / "lab.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "teaching.md"
 COMMAND = re.compile(r"^chandlery (lab\b[^#\n]*)", re.MULTILINE)
 
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
-from chandlery.bench.report.answer import ABRIDGED, plain_name
+from chandlery.bench.report.answer import ABRIDGED
 from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.page import headline_charts, page_of, publish
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench
 from tests.common.wording import figures_in
-from tools.republish import published_folders
+from tools.republish import headline_run, published_folders, readme_text
 
 ROOT = Path(__file__).parents[3]
 PUBLISHED = published_folders()
@@ -44,29 +44,15 @@ def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> N
     assert "](failure.svg)" in page
 
 
-def table_rows(markdown: str) -> list[list[str]]:
-    rows = re.findall(r"^\|(.*)\|$", markdown, re.MULTILINE)
-    return [[cell.strip() for cell in row.split("|")] for row in rows]
-
-
-def is_about(row: list[str], names: tuple[str, str]) -> bool:
-    return row[0].partition(" (")[0].strip("`") in names
-
-
-def test_the_readme_has_its_figures_from_the_page_of_results() -> None:
-    """Each figure that a README table gives for a measured shop must appear in that
-    shop's column on the results page.
-    """
-    result = read_run(RunFolder.open(ROOT / "docs/results"))
-    readme = table_rows((ROOT / "README.md").read_text())
-    page = table_rows(page_of(result))
-    shops = [(plain_name(target), target.name) for target in result.measured]
-    quoted = [(row, shop) for row in readme for shop in shops if is_about(row, shop)]
-    assert quoted
-    for row, shop in quoted:
-        column = page[0].index(shop[1])
-        published = [cells[column] for cells in page if len(cells) == len(page[0])]
-        assert {*figures_in(" ".join(row[1:]))} <= {*figures_in(" ".join(published))}
+@pytest.mark.lint
+def test_the_readme_shows_the_figures_of_a_published_run() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert readme == readme_text(), "run `make republish`"
+    run = headline_run()
+    rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", readme)
+    assert [name for name, _ in rows] == [target.name for target in run.measured]
+    quoted = figures_in(" ".join(cells for _, cells in rows))
+    assert set(quoted) <= set(figures_in(page_of(run)))
 
 
 def test_there_are_pages_of_results() -> None:

@@ -1,5 +1,5 @@
-"""Runs the steps of docs/together.md and docs/operating.md on computers behind routers,
-using the generated systemd units.
+"""Runs the steps of docs/multi-operator.md and docs/operating.md on computers behind
+routers, using the generated systemd units.
 """
 
 import json

@@ -1,5 +1,5 @@
-"""Runs docs/together.md: four people found a chain on separate machines, and a fifth
-joins.
+"""Runs docs/multi-operator.md: four people found a chain on separate machines, and a
+fifth joins.
 """
 
 import contextlib
