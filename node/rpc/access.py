@@ -1,4 +1,6 @@
-"""Access control for the JSON-RPC ports: hosts, origins, the token, proxies, TLS."""
+"""Access control for the JSON-RPC ports: Host and Origin checks, the bearer token,
+trusted proxies and TLS certificates.
+"""
 
 import hmac
 import logging
@@ -30,17 +32,19 @@ OTHER_SITES = ("cross-site", "same-site")
 machine is "same-site", but has a different origin.
 """
 MAX_LOGGED_ORIGINS = 16
-"""Maximum number of refused origins that are logged, once each."""
+"""Maximum number of distinct web origins for which a CORS refusal is logged. Each
+origin is logged once.
+"""
 MAX_PROXIES = 16
 """Maximum number of X-Forwarded-For entries that are read."""
 ANY = "*"
 
 
 class Hosts:
-    """The host names under which clients may reach a port.
+    """The host names that clients may put in the HTTP Host header.
 
-    A page under any other name that resolves to this machine (DNS rebinding) would
-    count as the node's own.
+    The check prevents DNS rebinding. In that attack, a foreign domain resolves to this
+    machine, so that the browser treats the attacker's page and the node as one origin.
     """
 
     def __init__(self, allowed: Iterable[str]) -> None:
@@ -64,7 +68,9 @@ def host_name(host: str) -> str:
 
 
 def is_address(host: str) -> bool:
-    """Return whether the Host header is an IP address, which DNS cannot rebind."""
+    """Return whether the Host header is a literal IP address. Such a host is safe from
+    DNS rebinding attacks.
+    """
     try:
         ip_address(host_name(host))
     except ValueError:
@@ -73,15 +79,15 @@ def is_address(host: str) -> bool:
 
 
 class TrustedProxies:
-    """Finds the address by which a client is rate-limited.
+    """Determines a client's real IP address behind reverse proxies, for rate limiting.
 
-    Each proxy appends the address that it sees to X-Forwarded-For, and a client may
-    have written anything before that. So the client is the last address in the chain
-    that is not a trusted proxy.
+    Each proxy appends the address of its own client to the X-Forwarded-For header.
+    Earlier entries may be forged. The client's address is therefore the last entry that
+    is not a trusted proxy.
     """
 
     def __init__(self, networks: Iterable[str]) -> None:
-        """`networks` are addresses or CIDR ranges."""
+        """`networks` lists the trusted proxies as IP addresses or CIDR ranges."""
         self._networks = [ip_network(network, strict=False) for network in networks]
 
     def client_of(self, request: web.BaseRequest) -> str:
@@ -111,24 +117,25 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 class Origins:
-    """Protects the node from other web pages in a user's browser (CSRF, CORS); `listed`
-    comes from the settings.
+    """Checks request origins, to protect the node from foreign web pages (CSRF, CORS).
 
-    Programs send no Origin header and are not restricted. Browsers send the page's
-    origin, and ask the node (a preflight) before a page may send JSON to another
-    origin. Requests with text, forms or no content type are sent without asking, so
-    these are accepted only from the node's own pages and from those in `[rpc]
-    cors_origins`.
+    Clients other than browsers send no Origin header and are not restricted. A browser
+    makes a CORS preflight request before it lets a page send JSON to another origin. It
+    makes no preflight request for plain text, form data or a missing content type.
+    Those requests are therefore accepted only from the node's own pages and from the
+    origins in `[rpc] cors_origins`.
 
-    Source: the Fetch standard, "CORS-safelisted request-header", and its exceptions,
-    because of which the content types are listed here instead of accepting everything
-    with "+json".
+    The JSON content types are listed explicitly, because browsers also skip the
+    preflight for some types that end in "+json". Source: the Fetch standard,
+    "CORS-safelisted request-header", and its exceptions.
     """
 
     def __init__(
         self, listed: Iterable[str], also: Callable[[str], bool] = lambda _: False
     ) -> None:
-        """`also` is a predicate that allows origins in addition to the listed ones."""
+        """`listed` holds the allowed origins from the settings. `also` is a predicate
+        that can allow further origins.
+        """
         self._also = also
         self._listed = frozenset(one for entry in listed for one in _spellings(entry))
         self._told: set[str] = set()
@@ -141,8 +148,8 @@ class Origins:
         return kind.strip().lower() in JSON_TYPES
 
     def is_trusted(self, request: web.BaseRequest) -> bool:
-        """Return whether the request comes from a non-browser client, one of the node's
-        own pages, or a listed origin.
+        """Return whether the request comes from a client that is not a browser, from a
+        page that this node serves, or from an origin that the settings allow.
         """
         origin = request.headers.get("origin")
         if not origin:
@@ -160,7 +167,9 @@ class Origins:
         return is_listed or self._also(origin)
 
     def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
-        """Allow listed pages to read any response, errors included."""
+        """Add the CORS headers that let pages of an allowed origin read the response.
+        Error responses get these headers too.
+        """
         answer.headers["Vary"] = "Origin"
         origin = request.headers.get("origin")
         if origin and origin.isascii() and self.is_listed(origin):
@@ -187,8 +196,8 @@ class Origins:
         return web.Response(status=204, headers=headers)
 
     def _tell(self, origin: str) -> None:
-        """Log how to allow a refused origin, which the browser console does not
-        explain.
+        """Log a warning that says which setting would allow the refused origin. The
+        browser's own CORS error does not tell the user this.
         """
         if origin in self._told or len(self._told) >= MAX_LOGGED_ORIGINS:
             return
@@ -201,7 +210,9 @@ class Origins:
 
 
 def _spellings(entry: str) -> tuple[str, ...]:
-    """Return the Origin header values that match a hand-written or pasted setting."""
+    """Return the Origin header values that one `cors_origins` entry allows. A path in
+    the entry is ignored, and an entry without a scheme allows both http and https.
+    """
     scheme, named, rest = entry.strip().lower().rpartition("://")
     place = rest.partition("/")[0]
     if named:
@@ -222,8 +233,9 @@ READS = (
 """Name prefixes of the read-only methods that the public port serves."""
 SENDING = "eth_sendRawTransaction"
 FILTER_PREFIX = "eth_getFilter"
-"""The prefix of filter methods. Filters and synchronous sends occupy a limited number
-of slots that the operator needs, so the public port does not offer them.
+"""Name prefix of the methods that poll log filters. The public port does not offer
+them, because the number of filters is limited and anonymous clients could use them all
+up.
 """
 
 log = logging.getLogger(__name__)
@@ -236,10 +248,11 @@ class CertificateUnusable(Exception):
 
 
 def public_methods(methods: Iterable[str]) -> list[str]:
-    """Return the methods for the public port: reads and sending signed transactions.
+    """Select the methods that the public port serves: reading the chain and sending
+    signed transactions.
 
-    Traces, the pool and peer information are served only on the operator's port, which
-    may require a token.
+    Traces, the transaction pool and peer information are served only on the operator's
+    private port, which may require a token.
     """
     return [
         name
@@ -250,8 +263,8 @@ def public_methods(methods: Iterable[str]) -> list[str]:
 
 
 def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
-    """Return the public port's settings, which keep the operator's size limits but
-    accept any origin and host name, and need no token.
+    """Return the server settings for the public port. They have the same size limits as
+    the operator's private port, but accept any origin and host name and need no token.
     """
     return replace(
         rpc,
@@ -276,7 +289,9 @@ class RenewedCertificate:
         self._stamp = self._stamp_now()
         self._newest = self._load()
         self.context = self._load()
-        """The listener's context. Its SNI callback selects the newest certificate."""
+        """The TLS context to listen with. On each handshake, its SNI callback switches
+        the connection to the newest certificate.
+        """
         self.context.sni_callback = self._choose
 
     def _choose(self, connection: ssl.SSLObject, _: str | None, __: object) -> None:
@@ -284,7 +299,7 @@ class RenewedCertificate:
         if stamp != self._stamp:
             try:
                 self._newest = self._load()
-            # The files may be only partly written.
+            # A certificate renewal may still be writing the files.
             except CertificateUnusable as error:
                 log.warning("%s; the former certificate is still used", error)
             else:
@@ -325,7 +340,7 @@ LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 
 class TokenTooShort(Exception):
-    """The token is short enough to be guessed. The message gives the minimum length."""
+    """The configured bearer token is so short that it could be guessed."""
 
     exit_code = 2
 
@@ -336,12 +351,13 @@ def is_loopback(host: str) -> bool:
 
 
 class Token:
-    """The secret that clients must send to ports reachable from other machines; an
-    empty one admits everybody.
+    """The bearer token that protects a JSON-RPC port. If it is empty, no token is
+    required.
 
-    A dev chain obeys every client, so it listens beyond loopback only with a token,
-    sent as `Authorization: Bearer TOKEN` with each POST and when a WebSocket is opened.
-    Web pages are public: they contain no data, and their requests need the token.
+    Clients send `Authorization: Bearer TOKEN` with each POST and when they open a
+    WebSocket. A development chain lets any client change its state, so it needs a token
+    to listen on an address other than loopback. The node's static web pages contain no
+    chain data and are served without the token.
     """
 
     def __init__(self, token: str) -> None:
@@ -379,23 +395,26 @@ _ORIGIN = re.compile(
 
 
 class Siblings:
-    """The other nodes that this node's web pages fail over to.
+    """The other nodes that this node's web pages can use if this node fails.
 
-    Their URLs are in `shop.json` in the node's directory: {"address": ..., "block":
-    ..., "nodes": [{"name": "node2", "url": "http://..."}]}. A page's
-    Content-Security-Policy allows requests to them. Siblings on the same machine accept
-    each other's origins; remote nodes must be reached on their public port.
+    Their URLs are read from `shop.json` in the node's directory: {"address": ...,
+    "block": ..., "nodes": [{"name": "node2", "url": "http://..."}]}. The pages'
+    Content-Security-Policy allows requests to these URLs. Nodes on the same machine
+    accept cross-origin requests from each other's pages. A node on another machine must
+    be reached on its public port.
     """
 
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE
         self._stamp = 0
         self.origins: tuple[str, ...] = ()
-        """The siblings' origins, normalised and safe to put into a header."""
+        """The web origins of the other nodes in `shop.json`, validated so that they are
+        safe to put into an HTTP header.
+        """
         self._near: frozenset[str] = frozenset()
 
     def refresh(self) -> None:
-        """Reload the file if it has changed."""
+        """Reload the node URLs from `shop.json` if that file has changed."""
         if self._path is None:
             return
         try:
@@ -410,7 +429,9 @@ class Siblings:
             self._near = frozenset(match[1] for match in near)
 
     def is_one(self, origin: str) -> bool:
-        """Return whether the origin is that of a sibling on this machine."""
+        """Return whether the origin belongs to a node that is listed in `shop.json` and
+        runs on this machine.
+        """
         self.refresh()
         return origin.lower() in self._near
 
@@ -420,5 +441,5 @@ class Siblings:
             nodes: Any = read_json(self._path, MAX_BYTES)["nodes"][:MAX_NODES]
             found = [_ORIGIN.fullmatch(str(node["url"]).lower()) for node in nodes]
         except (Unreadable, LookupError, TypeError):
-            return []  # The shop has no other nodes.
+            return []  # The file is missing or invalid, so no other nodes are known.
         return [match for match in found if match is not None]

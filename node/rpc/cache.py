@@ -1,8 +1,9 @@
 """Caches JSON-RPC results until the next block.
 
-Every visitor of a shop's page reads the same names, prices and stock. These change only
-with a block, so each result is computed and encoded once. The cache is for chains whose
-state changes with blocks alone, which excludes dev chains.
+Many clients send identical reads, such as for the shop's prices and stock. The results
+change only with a new block, so each result is computed and encoded once per block.
+Development chains cannot use this cache, because their state can also change between
+blocks.
 """
 
 from collections.abc import Callable
@@ -33,24 +34,30 @@ CACHEABLE_METHODS: dict[str, int | None] = {
     "net_version": None,
     "web3_clientVersion": None,
 }
-"""Methods that read only blocks and their state, with the position of the block id."""
+"""The methods whose results change only with a new block. Each value is the index of
+the parameter that selects a block, or None if no parameter needs checking.
+"""
 MAX_CACHE_BYTES = 8 << 20
 """Maximum total size of keys and results. Results that do not fit are not cached."""
 MAX_INLINE_BYTES = 16_384
-"""A call with longer parameters is never executed on the event loop."""
+"""An eth_call whose encoded parameters exceed this size is never executed directly on
+the event loop.
+"""
 
 CacheKey = tuple[str, bytes]
-"""The method, and its parsed parameters encoded again."""
+"""A method name and the request's parameters, re-encoded as compact JSON."""
 
 
 class ResponseCache:
-    """The encoded results for the current head."""
+    """A cache of JSON-encoded results that is valid for the latest block only."""
 
     def __init__(
         self, chain: Chain, call: Callable[[bytes], bytes | None] = lambda _: None
     ) -> None:
-        """`call` returns the encoded result of an eth_call that is brief enough to run
-        on the event loop, and None for any other."""
+        """`call` takes the encoded parameters of an eth_call. If that call is cheap
+        enough to run on the event loop, `call` runs it and returns the encoded result.
+        Otherwise it returns None.
+        """
         self._chain = chain
         self._call = call
         self._block: Hash32 | None = None
@@ -64,7 +71,9 @@ class ResponseCache:
         return name, orjson.dumps(params)
 
     def find(self, key: CacheKey) -> bytes | None:
-        """Return the encoded result if it is cached, or if it is a brief call."""
+        """Return the cached, encoded result for the key, or None. An eth_call that is
+        not cached is executed immediately if it is cheap enough.
+        """
         block = self.block()
         result, (name, params) = self._results.get(key), key
         if result is None and name == "eth_call" and len(params) <= MAX_INLINE_BYTES:
@@ -74,15 +83,18 @@ class ResponseCache:
         return result
 
     def block(self) -> Hash32:
-        """Return the head's digest, and drop the results of an earlier head."""
+        """Return the hash of the latest block. Clear the cache if that block has
+        changed.
+        """
         block = self._chain.head.digest
         if block != self._block:
             self._block, self._results, self._bytes = block, {}, 0
         return block
 
     def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
-        """Cache a result that was computed at `block`, if that is still the head. A
-        null result is not cached, because the missing item may appear at any moment.
+        """Cache a result, unless a newer block than `block` has arrived since the
+        result was computed. A null result is not cached, because the requested item may
+        appear at any moment.
         """
         size = len(key[1]) + len(result)
         is_current = block == self.block()
@@ -99,4 +111,5 @@ def _may_be_pending(name: str, params: Any) -> bool:
     try:
         return params[at] is not None and parse_block_id(params[at], name) == PENDING
     except RpcError:
-        return True  # The method's handler reports the invalid block id.
+        # Bypass the cache, so that the handler reports the invalid block id.
+        return True

@@ -82,7 +82,9 @@ def _blob_hashes(given: Any) -> tuple[Hash32, ...]:
 
 
 def names_blobs(request: Mapping[str, Any]) -> bool:
-    """Return whether the request lists blob hashes. Raises RpcError."""
+    """Return whether the transaction object lists any blob hashes (EIP-4844). Raise
+    RpcError if the hashes are invalid or if it includes the blobs themselves.
+    """
     for name in SIDECAR:
         if request.get(name) is not None:
             raise server_error(f'"{name}" is not supported for this RPC method')
@@ -96,8 +98,9 @@ def refuse_if_seen(
     env: BlockEnv,
     overrides: Mapping[Address, AccountOverride],
 ) -> None:
-    """Raise RpcError if the call executes BLOBHASH. For other calls, the blob hashes in
-    a request have no effect and can be ignored.
+    """Trace the call, and raise RpcError if it executes the BLOBHASH opcode. A chain
+    without blobs can safely ignore a request's blob hashes as long as the call never
+    reads them.
     """
     try:
         steps = view.trace_call(call, env, overrides, PLAIN_STEPS)["structLogs"]
@@ -116,12 +119,14 @@ def _unsupported(why: str) -> RpcError:
 MOVED_TO_ITSELF = -38022
 PRECOMPILES = frozenset(Address(bytes(19) + bytes((at,))) for at in range(1, 18))
 P256VERIFY = Address((0x100).to_bytes(20, "big"))
-"""The precompile that was added in Osaka. It cannot be moved on earlier forks."""
+"""The address of the P256VERIFY precompile, which exists from the Osaka hard fork on.
+"""
 
 
 def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
-    """Parse state overrides by account. A precompile that is moved, or whose code is
-    overridden, no longer runs at its address. Raises RpcError.
+    """Parse the state overrides of a call, keyed by account address. Overriding a
+    precompile's code, or moving the precompile, disables it at its original address.
+    Raises RpcError.
     """
     for change in raw.values():
         if not isinstance(change, dict):
@@ -171,8 +176,8 @@ def _slots(raw: Any) -> dict[int, int]:
 
 
 def _moves(accounts: Mapping[str, Any]) -> dict[Address, Address]:
-    """Return the moved precompiles, keyed by destination. If two move to the same
-    address, the last one applies. Raises RpcError.
+    """Parse the `movePrecompileToAddress` overrides into {destination: precompile}. If
+    two precompiles have the same destination, the last one wins. Raises RpcError.
     """
     overridden = {parse_address(at, "override address") for at in accounts}
     moves: dict[Address, Address] = {}
@@ -196,8 +201,10 @@ def _moves(accounts: Mapping[str, Any]) -> dict[Address, Address]:
 
 
 def override_env(env: BlockEnv, raw: Mapping[str, Any]) -> BlockEnv:
-    """Apply block overrides, with geth's or the specification's names. Raises
-    RpcError."""
+    """Return the block environment with the request's block overrides applied. Both
+    geth's field names and those of the execution-apis specification are accepted.
+    Raises RpcError.
+    """
     if not raw:
         return env
     for name in ("beaconRoot", "withdrawals"):
@@ -226,14 +233,16 @@ FEES = ("maxFeePerGas", "maxPriorityFeePerGas")
 
 
 class CallLimits(NamedTuple):
-    """The operator's gas and time limits for one call."""
+    """The configured limits on the gas and the duration of one eth_call or similar
+    request.
+    """
 
     gas: int
     time_ms: int = CALL_TIME_MS
 
 
 class PreparedCall(NamedTuple):
-    """A parsed call with the state view and block environment to run it in."""
+    """A parsed call, with the state and the block environment in which it will run."""
 
     view: StateView
     call: Call
@@ -242,12 +251,16 @@ class PreparedCall(NamedTuple):
 
     @property
     def arguments(self) -> tuple[Call, BlockEnv, Mapping[Address, AccountOverride]]:
-        """The arguments of the view's methods."""
+        """The positional arguments for `StateView.call`, `estimate_gas` and similar
+        methods.
+        """
         return self.call, self.env, self.overrides
 
 
 MAX_INLINE_PARSE_BYTES = 16_384
-"""Larger calls are parsed on a thread, because the longest take almost a second."""
+"""Calls whose JSON exceeds this size are parsed on a worker thread. Parsing the largest
+calls would block the event loop for almost a second.
+"""
 
 
 async def prepare(
@@ -257,9 +270,11 @@ async def prepare(
     block_id: BlockId | None,
     overrides: tuple[Mapping[str, Any], Mapping[str, Any]],
 ) -> PreparedCall:
-    """Prepare a transaction object to run on the state after `block_id`, or as the
-    sender's next transaction if that is None. `overrides` holds the state overrides and
-    the block overrides. Raises RpcError.
+    """Parse a transaction object, and load the state on which it will run.
+
+    That is the state after block `block_id`. If `block_id` is None, it is the state
+    that the sender's next transaction would see. `overrides` is the pair (state
+    overrides, block overrides). Raises RpcError.
     """
     check_chain(chain.chain_id, request)
 
@@ -309,7 +324,9 @@ def at_price(call: Call, request: Mapping[str, Any], env: BlockEnv) -> Call:
             f"maxPriorityFeePerGas: {tip}, maxFeePerGas: {call.gas_price}"
         )
     if call.gas_price < env.base_fee_per_gas:
-        return call  # A price of zero is free; the executor rejects any other.
+        # The price is below the base fee. The executor treats a price of zero as a free
+        # call, and rejects any other such price.
+        return call
     return replace(call, gas_price=min(call.gas_price, env.base_fee_per_gas + tip))
 
 

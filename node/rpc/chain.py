@@ -4,9 +4,10 @@
     header, view = await chain.state_at(block_id)
     result = await chain.blocking(lambda: view.call(call, env, {}))
 
-A node, a dev chain and a gateway each implement the abstract methods; the shared logic
-is here. Blocks and state may be remote, so access them inside `read` or `blocking`.
-Missing blocks and states are reported with geth's error messages.
+Each kind of chain, such as a network node or a development chain, implements the
+abstract methods. Reading blocks or state may involve network I/O, so do it in a
+function passed to `read` or `blocking`. Missing blocks and states are reported with
+geth's error messages.
 """
 
 from abc import ABC, abstractmethod
@@ -35,8 +36,9 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Dropped, Entry
 
 MAX_RUN_FIRST = 50
-"""Maximum number of pending transactions executed before a gas estimate. Without it, a
-client that sends thousands between two blocks would cause quadratic work.
+"""Pending transactions are executed before a gas estimate only if the pool holds at
+most this many. Otherwise, estimating gas for each of thousands of new transactions
+would take quadratic time.
 """
 
 PRUNED_HISTORY = 4444
@@ -46,7 +48,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """The pending block, built from the current pool, and the state after it."""
+    """A preview of the next block, built from the transaction pool, and its resulting
+    state.
+    """
 
     head: BlockAndReceipts
     view: StateView
@@ -60,7 +64,9 @@ class Pending:
 
 @dataclass(frozen=True, slots=True)
 class PooledTransaction:
-    """A transaction in the pool. `executable` is False if it follows a nonce gap."""
+    """A transaction in the pool. `executable` is False if an earlier nonce of the same
+    sender is still missing.
+    """
 
     info: TxInfo
     raw: bytes
@@ -80,13 +86,13 @@ class Chain(ABC):
         self.heads = Topic[BlockAndReceipts]()
         """Publishes each new block on the event loop."""
         self.removed = Topic[Sequence[BlockAndReceipts]]()
-        """Publishes the blocks that a dev chain reverts, oldest first. On other chains,
-        blocks are final.
+        """Publishes the blocks that a development chain removes when it is rolled back,
+        oldest first. Other chains never remove blocks.
         """
         self.admitted = Topic[tuple[Hash32, ...]]()
         """Publishes the hashes of transactions admitted to the pool, in batches."""
 
-    # -- implemented by each kind of chain
+    # -- Abstract methods that each kind of chain implements
 
     @property
     @abstractmethod
@@ -95,7 +101,9 @@ class Chain(ABC):
     @property
     @abstractmethod
     def rules(self) -> HeaderRules:
-        """The header rules of the block after the head."""
+        """The rules, such as for the base fee, that the next block's header must
+        follow.
+        """
 
     @property
     @abstractmethod
@@ -105,7 +113,9 @@ class Chain(ABC):
     @property
     @abstractmethod
     def executor(self) -> Executor:
-        """The executor, which provides state views and recovers transaction senders."""
+        """The EVM executor, which gives access to state and recovers transaction
+        senders.
+        """
 
     @property
     @abstractmethod
@@ -114,7 +124,7 @@ class Chain(ABC):
     @property
     @abstractmethod
     def head(self) -> Header:
-        """The newest final header."""
+        """The header of the latest finalized block."""
 
     @abstractmethod
     def next_env(self) -> BlockEnv:
@@ -134,7 +144,9 @@ class Chain(ABC):
 
     @abstractmethod
     def certificate(self, number: int) -> bytes | None:
-        """Return a block's encoded commit certificate, or None for genesis."""
+        """Return a block's encoded commit certificate (the validator signatures that
+        finalized it), or None for the genesis block.
+        """
 
     @abstractmethod
     def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
@@ -148,40 +160,53 @@ class Chain(ABC):
 
     @abstractmethod
     def pending(self) -> Awaitable[Pending]:
-        """Return the pending block: the pool executed on the latest state."""
+        """Return a preview of the next block, made by executing the pool's transactions
+        on the latest state.
+        """
 
     @abstractmethod
     def status(self) -> dict[str, Any]:
-        """Return the round, peer and sync status for `qbft_status`."""
+        """Return the node's consensus, peer and sync status for the `qbft_status`
+        method.
+        """
 
     def evidence(self) -> list[dict[str, Any]]:
         """Return the recorded evidence of equivocation (double signing)."""
         return []
 
     def public_nodes(self) -> list[dict[str, Any]]:
-        """Return the nodes with a public URL as {address, url, at, signature, role}."""
+        """Return the nodes that have announced a public JSON-RPC URL, in the format of
+        the `chandlery_publicNodes` method.
+        """
         return []
 
-    # -- reads
+    # -- Reading blocks and state
 
     async def read(self, work: Callable[[], T]) -> T:
-        """Run a short read and return its result. It runs inline if the data is local,
-        and on a thread if the data must be fetched.
+        """Call `work`, a function that briefly reads chain data, and return its result.
+        It runs on the event loop if the data is local, and on a thread if the data must
+        be fetched over the network.
         """
         return work()
 
     async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
-        """Run a short read on the state after a block. Raises RpcError."""
+        """Call `work` with the state after the given block, and return its result.
+        `work` must be quick. Raises RpcError.
+        """
         _, view = await self.state_at(block_id)
         return await self.read(lambda: work(view))
 
     def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Like `read`, for work over many blocks; a node runs it on a thread."""
+        """Call `work`, a function that reads many blocks, and return its result. A
+        network node overrides this method to use a worker thread.
+        """
         return self.read(work)
 
     def scan(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Like `blocking`, for log scans, traces and old proofs; a node limits these
-        separately, so that they cannot starve calls."""
+        """Run an expensive query, such as a log scan or a trace, off the event loop. A
+        network node limits these queries separately, so that they cannot starve
+        eth_call requests.
+        """
         return self.blocking(work)
 
     @property
@@ -212,7 +237,9 @@ class Chain(ABC):
         return None if block is None else block.header
 
     def senders(self, raws: Sequence[bytes]) -> list[Address]:
-        """Recover the senders of raw transactions. This call blocks."""
+        """Recover the senders of raw transactions from their signatures. This is a
+        blocking, CPU-bound call.
+        """
         found = self.executor.recover(raws)
         if any(isinstance(info, TxError) for info in found):
             raise ValueError("a final block holds a transaction that has no sender")
@@ -228,13 +255,14 @@ class Chain(ABC):
 
     def blob_base_fee(self, excess_gas: int, number: int | None = None) -> int:
         """Return a block's blob base fee in wei. The default is the next block."""
-        # The fee is 1 under every fork, so a possibly remote lookup is avoided.
+        # Without excess blob gas, the fee is 1 wei under every hard fork. Returning
+        # early avoids looking up the hard fork, which may need network I/O.
         if not excess_gas:
             return 1
         height = self.head.number + 1 if number is None else number
         return BlobRules.of(fork_at(self.forks, height)).base_fee(excess_gas)
 
-    # -- blocks by their ids
+    # -- Finding blocks by tag, number or hash
 
     def height_of(self, block_id: BlockId) -> int | None:
         """Return a block's height, or None if it is pending or does not exist.
@@ -263,7 +291,7 @@ class Chain(ABC):
         return block
 
     def state_after(self, header: Header) -> StateView:
-        """Return the state after an existing block. Raises RpcError if the state is
+        """Return the state after an existing block. Raise RpcError if that state is
         pruned or would take too long to reconstruct.
         """
         try:
@@ -308,7 +336,9 @@ class Chain(ABC):
         return found
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
-        """Return a block's header and state, even if pending. Raises RpcError."""
+        """Return a block's header and the state after that block. The `pending` tag is
+        supported. Raises RpcError.
+        """
         if block_id.tag == "pending":
             pending = await self.pending()
             return pending.head.block.header, pending.view
@@ -320,15 +350,16 @@ class Chain(ABC):
         return header, self.state_after(header)
 
     async def state_to_come(self, sender: Address) -> tuple[BlockEnv, StateView]:
-        """Return the environment and state for the sender's next transaction, including
-        the pending transactions that it may depend on.
+        """Return the block environment and the state in which the sender's next
+        transaction would run. If the sender has transactions in a small pool, the state
+        includes the effects of the pool's transactions.
         """
         if self.may_wait_for(sender):
             header, view = await self.state_at(PENDING)
             return BlockEnv.of(header), view
         return self.next_env(), self.state_after(self.head)
 
-    # -- the pool
+    # -- The transaction pool
 
     def pooled(self, transaction_hash: Hash32) -> PooledTransaction | None:
         """Return the transaction from the pool, or None if it is not there."""
@@ -349,8 +380,9 @@ class Chain(ABC):
         return _rows(content.pending, True) + _rows(content.queued, False)
 
     def may_wait_for(self, sender: Address) -> bool:
-        """Return whether the sender has pending transactions and the pool is small
-        enough (MAX_RUN_FIRST) to execute them first.
+        """Return whether a gas estimate for this sender should execute the pool's
+        transactions first. It should if the sender has a pending transaction and the
+        pool holds at most MAX_RUN_FIRST transactions.
         """
         is_waiting = self.pool.next_nonce(sender) is not None
         return is_waiting and len(self.pool) <= MAX_RUN_FIRST

@@ -27,7 +27,9 @@ MAX_TOPICS = 4
 NO_LOGS = bytes(BLOOM_BYTES)
 CACHED_CRITERIA = 64
 MAX_SEARCHED = 8
-"""Maximum number of alternatives that are searched for in encoded receipts."""
+"""If a log filter lists at most this many addresses (or topics for one position), the
+raw receipt bytes are searched for them, to skip receipts without decoding them.
+"""
 REVERSED_RANGE = "invalid block range params"
 
 
@@ -63,7 +65,10 @@ class Criteria:
 
 @lru_cache(CACHED_CRITERIA)
 def _masks(criteria: Criteria) -> list[list[int]]:
-    """Return the filter's bloom masks in groups; one mask of each group must match."""
+    """Return the filter's Bloom bit masks: one list for its addresses and one for each
+    topic position. A block can match only if its Bloom filter contains a mask from
+    every list.
+    """
     groups = (criteria.addresses, *criteria.topics)
     return [[bits_of(item) for item in group] for group in groups if group]
 
@@ -80,8 +85,8 @@ class Watched:
         return len(self.criteria)
 
     def within(self, head: int) -> tuple[int, int]:
-        """Return the filter's block range, clamped to the head. Both ends default to
-        it.
+        """Return the filter's first and last block number. An unspecified end defaults
+        to `head`, the latest block number. The last block is at most `head`.
         """
         first = head if self.first is None else self.first
         return first, head if self.last is None else min(self.last, head)
@@ -114,7 +119,9 @@ def parse_criteria(request: Mapping[str, Any]) -> Criteria:
 
 
 def _choices(raw: Any) -> frozenset[Hash32]:
-    """Parse the topics for one position. A null (wildcard) gives an empty set."""
+    """Parse the topics that a log filter accepts at one topic position. The empty set
+    stands for the wildcard null, which matches any topic.
+    """
     listed = raw if isinstance(raw, list) else [raw]
     if len(listed) > MAX_TOPIC_CHOICES:
         raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics per position")
@@ -123,7 +130,7 @@ def _choices(raw: Any) -> frozenset[Hash32]:
 
 
 def parse_watched(request: Mapping[str, Any], head: int) -> Watched:
-    """Parse a filter object for a subscription or installed filter. Raises RpcError."""
+    """Parse the filter object of eth_subscribe or eth_newFilter. Raises RpcError."""
     is_ranged = check_range_or_hash(request)
     first = _bound(request, "fromBlock") if is_ranged else None
     last = _bound(request, "toBlock") if is_ranged else None
@@ -165,7 +172,8 @@ def logs_of(
         return []
     receipts = list(receipts)
     positions: Sequence[int] = range(len(receipts))
-    # Searching the encoded receipts is much faster than decoding them.
+    # First discard the receipts whose raw bytes lack the wanted addresses or topics. A
+    # substring search is much faster than decoding every receipt.
     for group in reversed((criteria.addresses, *criteria.topics)):
         if 0 < len(group) <= MAX_SEARCHED:
             found = {at for item in group for at in positions if item in receipts[at]}

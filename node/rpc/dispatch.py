@@ -1,13 +1,16 @@
-"""Dispatches JSON-RPC 2.0 requests, single or in batches, with limits.
+"""Dispatches single JSON-RPC 2.0 requests and batches to their handlers.
 
     answer = await Dispatcher(methods, max_batch).answer(body)
 
-Every answer is valid JSON-RPC: unparseable input gives -32700, an invalid request
--32600, and an invalid element of a batch affects only itself. Parameters are nested at
-most MAX_DEPTH deep, so that handlers may use recursion. Notifications (requests without
-id) get no answer. Elements of a batch run concurrently; those of a method with a bulk
-handler run in one call, and slow ones one after another, so that other clients do not
-wait for all of them. Answers are in the order of the requests.
+Every response is valid JSON-RPC. Unparseable input gives error -32700, and an invalid
+request gives -32600. An invalid request in a batch does not affect the others.
+Notifications (requests without an id) get no response. Parameters may be nested at
+most MAX_DEPTH levels deep, so handlers can safely use recursion.
+
+The requests of a batch run concurrently, with two exceptions. Requests for a method
+that has a `BulkHandler` are passed to that handler together. Requests for slow methods
+run one after another, so that one batch cannot hold up other clients. Responses are in
+the order of the requests.
 """
 
 import asyncio
@@ -40,13 +43,17 @@ logger = logging.getLogger(__name__)
 Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
 Methods: TypeAlias = Mapping[str, Handler]
 BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
-"""A handler that maps the parameters of many requests to a result or RpcError each."""
+"""A handler that serves many requests for one method together. It takes a list with
+each request's parameters, and returns a list with each request's result or RpcError.
+"""
 Proceed: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_ID_CHARACTERS = 256
 BATCH_TIME_S = 30.0
 MAX_BATCH_BYTES = 25_000_000
-"""Maximum total size of a batch's responses. It matches geth, as does BATCH_TIME_S."""
+"""Maximum total size of the responses to one batch. This limit and the time limit
+BATCH_TIME_S are the same as in geth.
+"""
 SLOW = frozenset(
     {
         "eth_call",
@@ -59,23 +66,28 @@ SLOW = frozenset(
 )
 ONE_BY_ONE = "one by one"
 MAX_VALUES = 100_000
-"""Maximum number of JSON values in a message. A two-byte value takes seventy bytes of
-memory once it is parsed.
+"""Maximum number of JSON values in one request or batch. The limit bounds memory: a
+value that takes two bytes as text can take seventy bytes once it is parsed.
 """
 MAX_REFUSED_IDS = 10_000
-"""Maximum number of requests in an oversized batch that get an error with their id."""
+"""When a batch is refused for having too many requests, at most this many of its
+requests get their own error response.
+"""
 STARTED_TOGETHER = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
 SLOW_BULK_CALLS = 32
-"""Maximum number of calls per invocation of a slow bulk handler, which parses them on
-the event loop.
+"""Maximum number of requests for a slow method, such as eth_call, that are passed to
+its handler together. The handler parses them on the event loop, which must not be
+blocked for long.
 """
 MAX_NESTING = 100
 """Maximum nesting depth encoded in one orjson call. orjson's own limit is 254."""
 
 
 class Summary(NamedTuple):
-    """The methods and ids of a message. An invalid request has the method ""."""
+    """The method names and request ids in a JSON-RPC request or batch. An invalid
+    request is listed with an empty method name.
+    """
 
     methods: list[str]
     ids: list[Any]
@@ -83,7 +95,9 @@ class Summary(NamedTuple):
     is_batch: bool
 
     def refusal(self, error: RpcError) -> bytes | None:
-        """Return the error under each id; None if there are only notifications."""
+        """Return an encoded response that fails every request with `error`. Return None
+        if all requests are notifications, which get no response.
+        """
         answers = [_failure(request_id, error) for request_id in self.ids]
         if not answers:
             return None
@@ -91,11 +105,15 @@ class Summary(NamedTuple):
 
 
 async def _never_wait() -> None:
-    """Return immediately, because in-process callers do not share the event loop."""
+    """Do nothing. This is the default for the `proceed` callback of
+    `Dispatcher.answer`, for callers that do not need to yield to other clients.
+    """
 
 
 class Dispatcher:
-    """Answers requests with the given methods."""
+    """Routes each JSON-RPC request to the handler of its method and encodes the
+    response.
+    """
 
     def __init__(
         self,
@@ -109,8 +127,8 @@ class Dispatcher:
         self.requests: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
         self.cache: ResponseCache | None = None
-        """The response cache. Set it only for chains whose state changes only by
-        blocks.
+        """The cache of results for the latest block. Set it only if the chain's state
+        cannot change between blocks.
         """
 
     @property
@@ -123,8 +141,9 @@ class Dispatcher:
         return {name: self._methods[name] for name in names}
 
     def extend(self, methods: Methods) -> None:
-        """Add methods specific to one kind of chain; they replace methods of the same
-        name."""
+        """Add handlers by method name, replacing any existing handlers of the same
+        names.
+        """
         self._methods.update(methods)
         for name in methods:
             self._bulk.pop(name, None)
@@ -149,8 +168,9 @@ class Dispatcher:
         """Return the response to an HTTP body or WebSocket message, or None if it holds
         only notifications.
 
-        `extra` holds per-connection methods (subscriptions). `proceed` is awaited
-        before each call of a batch, so that other work can run in between.
+        `extra` holds the handlers that belong to one connection, such as eth_subscribe.
+        The callback `proceed` is awaited before each request of a batch, so that other
+        work can run in between.
         """
         if _has_too_many_values(body):
             words = f"more than {MAX_VALUES:,} values in {len(body):,} bytes"
@@ -178,7 +198,8 @@ class Dispatcher:
                 batch.put(at, cached)
             else:
                 groups.setdefault(self._group_of(request) or at, []).append(at)
-        if len(groups) == 1:  # Creating a task would cost as much as a short call.
+        # With only one group of requests, avoid the overhead of creating a task.
+        if len(groups) == 1:
             await self._answer_group(*groups.popitem(), batch)
         elif groups:
             async with asyncio.TaskGroup() as tasks:
@@ -190,8 +211,12 @@ class Dispatcher:
         return batch.encoded()
 
     def _group_of(self, request: Any) -> str:
-        """Return the request's bulk method, ONE_BY_ONE for a slow one, or "" for one
-        that runs on its own."""
+        """Return the key by which a request is grouped with others in its batch.
+
+        The key is the method name if the method's handler takes many requests together.
+        It is ONE_BY_ONE for other slow methods, which run sequentially. It is "" for a
+        request that runs independently.
+        """
         name = _method_of(request)
         if name in self._bulk:
             return _name_of(request)
@@ -200,8 +225,9 @@ class Dispatcher:
     async def _answer_group(
         self, name: str | int, group: list[int], batch: "_Batch"
     ) -> None:
-        """Answer a group of requests in chunks, within the batch's time and size
-        limits.
+        """Answer the batch's requests whose indices are in `group`, a few at a time.
+        Once the batch exceeds its time or size limit, the remaining requests get
+        errors.
         """
         is_bulk = isinstance(name, str) and name in self._bulk
         size = 1 if not is_bulk else SLOW_BULK_CALLS if name in SLOW else len(group)
@@ -220,14 +246,16 @@ class Dispatcher:
                 batch.put(part[0], await self._answer_one(request, batch.extra))
 
     async def _answer_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
-        """Answer well-formed requests of one method in one call."""
+        """Answer several valid requests for method `name` with a single call of its
+        handler. `part` holds the requests' indices in the batch.
+        """
         self._count(name, len(part))
         requests = [batch.requests[at] for at in part]
         block = self.cache.block() if self.cache else None
         try:
             found = await self._bulk[name]([each.get("params") for each in requests])
         except Exception:
-            # As for single requests, a bug in a handler must not close the connection.
+            # A bug in a handler must not close the client's connection.
             logger.exception("%s failed for %d requests", name, len(part))
             bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
             found = [bug] * len(part)
@@ -248,7 +276,8 @@ class Dispatcher:
         try:
             if handler is None:
                 raise method_not_found(name)
-            # The handler reads this head's state before any other task can run.
+            # Note the latest block before the handler runs. The result is cached only
+            # if no new block arrives in the meantime.
             block = self.cache.block() if self.cache else None
             result = self._stored(name, params, await handler(params), block)
         except RpcError as error:
@@ -261,7 +290,7 @@ class Dispatcher:
         return _result(request_id, result) if "id" in request else None
 
     def _cached(self, request: Any) -> dict[str, Any] | None:
-        """Return the answer if the cache has it."""
+        """Return the response to a request from the cache, or None on a cache miss."""
         name = _method_of(request)
         if self.cache is None or name not in CACHEABLE_METHODS or "id" not in request:
             return None
@@ -277,7 +306,9 @@ class Dispatcher:
         return _result(request_id, orjson.Fragment(result))
 
     def _stored(self, name: str, params: Any, result: Any, block: Hash32 | None) -> Any:
-        """Cache a result if possible; return it in the form that encodes fastest."""
+        """Cache a method's result if it is cacheable, and return the result. A
+        cacheable result is returned as encoded JSON, so that it is not encoded twice.
+        """
         key = self.cache and self.cache.key(name, params)
         if not (self.cache and key and block) or isinstance(result, RpcError):
             return result
@@ -290,8 +321,9 @@ class Dispatcher:
 
 
 class _Batch:
-    """The requests of a batch and their answers, which are encoded as they arrive and
-    limited in their total size."""
+    """The requests of a batch and their responses. Each response is encoded as soon as
+    it is ready, so that the total size can be limited.
+    """
 
     def __init__(
         self, requests: list[Any], extra: Methods | None, proceed: Proceed
@@ -308,13 +340,15 @@ class _Batch:
         return self._bytes > MAX_BATCH_BYTES
 
     def fail(self, part: list[int], error: RpcError) -> None:
-        """Answer these requests with an error instead of running them."""
+        """Give an error response to the requests whose batch indices are in `part`."""
         for at in part:
             if _expects_answer(self.requests[at]):
                 self._parts[at] = _encode(_failure(_id_of(self.requests[at]), error))
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
-        """Store the response to request number `at`; None means a notification."""
+        """Store the response to the request at index `at` of the batch. `answer` is
+        None for a notification, which gets no response.
+        """
         if answer is None:
             return
         part = _encode(answer)
@@ -339,8 +373,12 @@ _EDGE_BYTES = 512
 
 
 def _summary_by_edges(body: bytes) -> Summary:
-    """Summarize a message that is too large to parse. Clients write the id before or
-    after the parameters, so it is near one end. A batch yields one id, as in geth."""
+    """Extract the request id from a message that is too large to parse.
+
+    Only the first and last bytes are searched, because clients write the id either
+    before or after the large parameters. For a batch, only one id is extracted, as in
+    geth.
+    """
     head, tail = body[:_EDGE_BYTES], body[-_EDGE_BYTES:]
     found = _LEADING_ID.match(head) or _TRAILING_ID.search(tail)
     request_id = None
@@ -412,8 +450,8 @@ def _envelope(request: Any) -> tuple[Any, str, Any]:
 
 
 def _is_too_deep(params: Any) -> bool:
-    """Return whether the parameters are nested deeper than MAX_DEPTH. Strings and
-    objects of strings take a fast path.
+    """Return whether the parameters are nested deeper than MAX_DEPTH. The full check is
+    skipped in the common case that every parameter is a string or an object of strings.
     """
     if type(params) is not list:
         return is_deeper(params, MAX_DEPTH)
@@ -439,14 +477,15 @@ def _failure(request_id: Any, error: RpcError) -> dict[str, Any]:
 def _encode(answer: Any) -> bytes:
     try:
         return orjson.dumps(answer)
-    except orjson.JSONEncodeError:  # nested too deeply, as in traces of deep calls
+    except orjson.JSONEncodeError:  # The value is nested too deeply for orjson.
         return orjson.dumps(_with_parts_encoded(answer))
 
 
 def _with_parts_encoded(answer: Any) -> Any:
-    """Pre-encode the parts of a value that are nested deeper than MAX_NESTING.
+    """Make a deeply nested value encodable by orjson, which limits nesting depth. At
+    every MAX_NESTING levels, the subtrees are replaced in place by their encoded JSON.
 
-    This is iterative, because a call trace can be two thousand levels deep.
+    Recursion is avoided, because a call trace can be two thousand levels deep.
     """
     parts: list[tuple[Any, Any, Any]] = []
     level: list[Any] = [answer]

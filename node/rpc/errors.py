@@ -77,17 +77,21 @@ def server_error(message: str) -> RpcError:
 
 def error_answer(code: int, message: str) -> bytes:
     """Return an encoded error response with a null id, for an invalid request."""
-    # Headers are decoded with surrogates, which JSON cannot hold.
+    # The message may quote an HTTP header. Invalid bytes in a header are decoded as
+    # lone surrogates, which must be replaced before encoding as JSON.
     error = RpcError(code, message.encode(errors="replace").decode()).to_json()
     return orjson.dumps({"jsonrpc": "2.0", "id": None, "error": error})
 
 
-# Wallets and libraries match geth's messages for rejected transactions, so details are
-# only appended. Source: core/error.go and core/txpool/errors.go of go-ethereum.
+# Wallets and libraries recognise a rejected transaction by geth's error text. Our
+# messages therefore start with geth's text and append any details. Source:
+# core/error.go and core/txpool/errors.go of go-ethereum.
 
 TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
 LEGACY_LIST = 0xC0
-"""A first byte of at least this value starts the RLP list of a legacy transaction."""
+"""A raw transaction whose first byte is at least this value is a legacy transaction (a
+plain RLP list). A lower first byte is a transaction type.
+"""
 
 GETH_WORDS = {
     ErrorKind.MALFORMED: "invalid transaction",
@@ -118,10 +122,10 @@ GETH_WORDS = {
 
 
 def unknown_type(raw: bytes, has_blobs: bool = False) -> str:
-    """Return the error message for an unsupported transaction type, or an empty string.
+    """Return an error message if the raw transaction's type is unsupported, else "".
 
-    Only the first byte is checked, because a transaction with its blobs would otherwise
-    be rejected for its size.
+    Only the first byte, the type, is inspected. This check runs first so that a large
+    blob transaction is rejected for its type and not, misleadingly, for its size.
     """
     if not raw or raw[0] >= LEGACY_LIST or raw[0] in TYPES:
         return ""
@@ -134,8 +138,9 @@ def unknown_type(raw: bytes, has_blobs: bool = False) -> str:
 
 
 def refused(error: TxError, more: str = "") -> RpcError:
-    """Return the error for a rejected transaction: geth's message, then the details.
-    Messages from the pool already have this form.
+    """Return the RpcError for a rejected transaction. Its message is geth's wording
+    followed by the details. Errors from the transaction pool already start with geth's
+    wording.
     """
     message, words = error.message, ""
     if isinstance(error.kind, ErrorKind):

@@ -22,8 +22,9 @@ from chandlery.node.rpc.chain import Chain, PooledTransaction
 
 @dataclass(frozen=True, slots=True)
 class PositionInBlock:
-    """The position of a transaction or log in a final block; pending ones have no
-    digest."""
+    """The block and the index at which a transaction was included. All fields are None
+    for a pending transaction.
+    """
 
     digest: Hash32 | None = None
     number: int | None = None
@@ -63,7 +64,9 @@ def header_json(header: Header) -> dict[str, Any]:
 
 
 def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any]:
-    """Format a block, with full transactions only if `senders` is given."""
+    """Format a block as JSON. It lists full transactions if their `senders` are given,
+    and only transaction hashes otherwise.
+    """
     transactions: list[Any]
     if senders is None:
         transactions = [hex_data(h) for h in block.transaction_hashes()]
@@ -162,8 +165,8 @@ def waiting_json(entry: PooledTransaction) -> dict[str, Any]:
 
 
 def admitted_json(chain: Chain, transaction: Hash32) -> dict[str, Any] | None:
-    """Format a recently admitted transaction as pending, even if it is in a block by
-    now. Return None if it was dropped.
+    """Format a transaction that recently entered the pool as a pending transaction,
+    even if a block has included it since. Return None if the pool has dropped it.
     """
     entry = chain.pooled(transaction)
     if entry is not None:
@@ -179,7 +182,9 @@ def admitted_json(chain: Chain, transaction: Hash32) -> dict[str, Any] | None:
 
 @dataclass(frozen=True, slots=True)
 class Before:
-    """Gas used and number of logs of the preceding transactions in a block."""
+    """The total gas used and the number of logs emitted by all transactions that
+    precede a given transaction in its block.
+    """
 
     gas: int = 0
     logs: int = 0

@@ -2,9 +2,10 @@
 
     reply = await gate.answer(body, client_address)
 
-A message is classified by its parsed methods, charged to its client's rate limit with
-one token per call, and queued (`scheduler.py`). A refusal is error -32005 with the id
-of each request, because clients match responses to requests only by id.
+A message is a single request or a batch. Each request in it costs one token of the
+client's rate limit. The message is then queued with a priority that depends on its
+methods (see `scheduler.py`). If a message is refused, each request gets error -32005
+with its own id, because clients match responses to requests only by id.
 """
 
 import math
@@ -26,8 +27,9 @@ MAX_BUCKETS = 4_096
 """Maximum number of client addresses that are tracked for rate limiting."""
 SMALL_REQUEST_BYTES = 16_384
 MAX_REQUESTS_BYTES = 64_000_000
-"""Maximum memory for all requests in progress. The first SMALL_REQUEST_BYTES of each
-are not counted, so that large requests cannot lock out small ones.
+"""Maximum memory for the bodies of all requests in progress. The first
+SMALL_REQUEST_BYTES of each body are not counted, so small requests are still accepted
+when large ones have used up this limit.
 """
 SMALL_RESPONSE_BYTES = 65_536
 MAX_UNREAD_BYTES = 128_000_000
@@ -39,18 +41,24 @@ REFUSALS = {
     "request_memory": "too many large requests at a time",
     "response_memory": "too many large responses have not been read yet",
 }
-"""The message for each label of the metric `chandlery_rpc_refusals_total`."""
+"""The error message for each reason to refuse a request. The keys are also the labels
+of the metric `chandlery_rpc_refusals_total`.
+"""
 
 
 class PendingRequests:
-    """Limits the memory of requests. A single one of any size is always allowed."""
+    """Limits the total memory of the request bodies in progress. A request of any size
+    is allowed if no other large request is in progress.
+    """
 
     def __init__(self) -> None:
         self.held_bytes = 0
 
     def resize(self, old_size: int, new_size: int) -> bool:
-        """Count a request with its new size, which is 0 once it is answered. Return
-        False, and change nothing, if it does not fit."""
+        """Update the memory that is counted for one request from `old_size` to
+        `new_size` bytes. Pass a `new_size` of 0 to release the memory. Return False,
+        and change nothing, if the limit would be exceeded.
+        """
         old = max(0, old_size - SMALL_REQUEST_BYTES)
         more = max(0, new_size - SMALL_REQUEST_BYTES) - old
         is_alone = self.held_bytes == old
@@ -61,14 +69,16 @@ class PendingRequests:
 
 
 class UnreadResponses:
-    """Limits the memory of unread responses. Callers update `held_bytes`."""
+    """Limits the total memory of responses that clients have not read yet. Callers must
+    add and subtract the size of each response in `held_bytes`.
+    """
 
     def __init__(self) -> None:
         self.held_bytes = 0
 
     def fits(self, answer: bytes) -> bool:
-        """Return whether a response fits. Small responses always do, and so does a
-        response of any size when no other is held.
+        """Return whether a response can be buffered within the memory limit. A small
+        response is always allowed. So is a large one if no other response is buffered.
         """
         is_small = len(answer) <= SMALL_RESPONSE_BYTES
         all_bytes = self.held_bytes + len(answer)
@@ -76,7 +86,9 @@ class UnreadResponses:
 
 
 class Reply(NamedTuple):
-    """The encoded response, which is None for notifications."""
+    """The outcome of a JSON-RPC message. `body` is the encoded response, or None if the
+    message held only notifications.
+    """
 
     body: bytes | None
     retry_after_s: int = 0
@@ -84,7 +96,9 @@ class Reply(NamedTuple):
 
 
 class RequestGate:
-    """Answers the messages of one port within its limits."""
+    """Passes the JSON-RPC requests of one port to the dispatcher, and refuses those
+    that exceed the rate, memory or overload limits.
+    """
 
     def __init__(
         self,
@@ -103,10 +117,13 @@ class RequestGate:
     async def answer(
         self, body: bytes, client: str, extra: Methods | None = None
     ) -> Reply:
-        """Answer a message. `extra` holds the methods specific to its connection."""
+        """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
+        the client's connection, such as eth_subscribe.
+        """
         summary = await self._summarize(body)
         if wait_s := self._charge(client, len(summary.methods)):
-            # The refusal is queued too, so that rapid retries cannot saturate the loop.
+            # Make the rate-limited client wait in the queue for its refusal. Otherwise
+            # its rapid retries could saturate the event loop.
             await self.scheduler.admit(Ticket(Priority.READ))
             return self._refusal(summary, "rate", math.ceil(wait_s))
         ticket = Ticket(priority_of(summary.methods))
@@ -119,20 +136,27 @@ class RequestGate:
         return Reply(answer)
 
     async def refuse_for_memory(self, body: bytes) -> Reply:
-        """Refuse a message that has arrived but does not fit into `requests`."""
+        """Return the error response for a message that would exceed the memory limit
+        for requests in progress.
+        """
         return self._refusal(await self._summarize(body), "request_memory")
 
     async def _summarize(self, body: bytes) -> Summary:
-        """Summarize a message without keeping its parsed form, which can take forty
-        times as much memory. Parsing a typical message again takes only microseconds.
+        """Return a message's method names and request ids. The parsed JSON is
+        discarded, because it can take forty times the memory of the text while the
+        message is queued. Parsing a typical message a second time takes only
+        microseconds.
         """
         if len(body) > SMALL_REQUEST_BYTES:
             await self.scheduler.proceed(Ticket(Priority.POLL))
         return self._dispatcher.summarize(body)
 
     def _charge(self, client: str, calls: int) -> float:
-        """Charge the client's rate limit; return 0 or the seconds until it may retry. A
-        batch may overdraw the bucket, so that one larger than the bucket can pass.
+        """Take one token per call from the client's rate-limit bucket. Return 0 on
+        success, or else the seconds until the client may retry.
+
+        A batch needs only one available token and may leave the bucket in debt.
+        Otherwise a batch larger than the bucket's capacity could never be served.
         """
         bucket = self._buckets[client]
         if wait_s := bucket.spend(1):

@@ -1,7 +1,8 @@
-"""HTTP for the JSON-RPC port: aiohttp's low-level server with the limits that it lacks.
+"""The HTTP layer of the JSON-RPC port: aiohttp's low-level server plus resource limits.
 
-`Connection` bounds what one client can hold, `read_body` bounds a request's body, and
-`send` writes a large response piece by piece. Every error is a JSON-RPC response.
+`Connection` limits the memory and time that one client can use. `read_body` limits the
+size of a request body. `send` writes a large response in chunks. HTTP errors are
+returned with a JSON-RPC error as their body.
 """
 
 import asyncio
@@ -35,8 +36,9 @@ KEEPALIVE_S = 75.0
 BODY_TIMEOUT_S = 30.0
 """Time allowed for a request's body to arrive (geth's read timeout)."""
 LINGER_S = 5.0
-"""The rest of a refused body is discarded for this long, so that a client that is still
-sending can read the refusal."""
+"""After refusing a request, the server reads and discards the rest of its body for this
+many seconds. This lets a client that is still sending receive the error response.
+"""
 MAX_HEAD_BYTES = 16_384
 """Maximum total size of the request line and the headers."""
 MAX_PIPELINED_BYTES = 2_000_000
@@ -44,12 +46,18 @@ MAX_PIPELINED_BYTES = 2_000_000
 PIECE_BYTES = 262_144
 """Chunk size for decompressing and writing bodies. Other work runs between chunks."""
 PIECE_TIME_S = 30.0
-"""A client that reads less than PIECE_BYTES in this time is disconnected."""
+"""A client is disconnected if it reads less than PIECE_BYTES of a waiting response in
+this many seconds.
+"""
 HALF_CLOSED_POLL_S = 0.05
-"""Interval at which a half-closed connection is checked, and closed if it is idle."""
+"""After a client has shut down its sending side, the server checks at this interval
+whether all responses are sent and the connection can be closed.
+"""
 MIN_COMPRESSED_BYTES = 16_384
 GZIP_OR_ZLIB, RAW_DEFLATE = 47, -15
-"""Values of zlib's `wbits`."""
+"""Values of zlib's `wbits` argument: detect a gzip or zlib header automatically, or
+expect deflate data without a header.
+"""
 NO_LOG: Any = None
 """Disables aiohttp's access log. It is typed Any because aiohttp's annotation rejects
 None.
@@ -64,16 +72,18 @@ def json_response(body: bytes, status: int = 200) -> web.Response:
 
 
 def refusal(status: int, message: str, code: int = INVALID_REQUEST) -> web.Response:
-    """Return the response to something that is not a valid request."""
+    """Return an HTTP error response whose body is a JSON-RPC error with a null id."""
     return json_response(error_answer(code, message), status)
 
 
 def retry_later(body: bytes, after_s: int = 1) -> web.Response:
-    """Return a refusal that clients retry. ethers retries status 429 only."""
+    """Return an HTTP 429 response that asks the client to retry after `after_s`
+    seconds. The ethers library retries on no other status.
+    """
     response = json_response(body, 429)
-    # ethers reads a number without a leading zero as milliseconds, and would exhaust
-    # its retries immediately. With the zero it backs off exponentially
-    # (utils/fetch.ts).
+    # The leading zero is for the ethers library (utils/fetch.ts). It misreads a plain
+    # number as milliseconds and would use up its retries immediately. With a leading
+    # zero, it ignores the value and backs off exponentially.
     response.headers["Retry-After"] = f"0{after_s}"
     return response
 
@@ -102,7 +112,8 @@ class HttpServer(web.Server):
     async def close(self, timeout_s: float) -> None:
         """Complete the running requests, then end every connection."""
         self.pre_shutdown()
-        await self.shutdown(timeout_s / 2)  # aiohttp applies the timeout twice.
+        # Halve the timeout, because aiohttp may wait for it twice.
+        await self.shutdown(timeout_s / 2)
         for connection in list(self.open):
             connection.abort()
 
@@ -115,11 +126,11 @@ def _new_request(
 
 
 class Connection(web.RequestHandler):
-    """One client's connection.
+    """One client's HTTP connection, with protections that aiohttp lacks.
 
-    aiohttp limits each header but not their sum, waits for ever for a client that does
-    not read, and logs a traceback for every malformed request. This class closes these
-    gaps, and still answers a client that has shut down its sending side.
+    This class limits the total size of the headers, disconnects a client that stops
+    reading, and does not log a traceback for each malformed request. It also still
+    responds to a client that has shut down its sending side.
     """
 
     def __init__(self, server: HttpServer) -> None:
@@ -127,7 +138,8 @@ class Connection(web.RequestHandler):
             server,
             loop=server.loop,
             access_log=NO_LOG,
-            auto_decompress=False,  # `read_body` decompresses within the size limits.
+            # `read_body` decompresses bodies itself, so that it can limit their size.
+            auto_decompress=False,
             keepalive_timeout=KEEPALIVE_S,
             lingering_time=LINGER_S,
             max_line_size=MAX_HEAD_BYTES,
@@ -143,7 +155,9 @@ class Connection(web.RequestHandler):
         self._unread_timer: asyncio.TimerHandle | None = None
 
     def expect(self, size: float, is_idle: bool = False) -> None:
-        """Set how many further bytes the client may send in the present state."""
+        """Allow the client to send `size` more bytes before it is disconnected.
+        `is_idle` means that no request is in progress.
+        """
         self._allowed_bytes, self._is_idle = size, is_idle
 
     def abort(self) -> None:
@@ -166,18 +180,20 @@ class Connection(web.RequestHandler):
         self._release()
 
     def _release(self) -> None:
-        """Reset aiohttp's state once the connection and its task have both ended.
+        """Clear aiohttp's internal state once the socket is closed and the handler task
+        has ended.
 
-        Queued parse errors and a WebSocket's heartbeat refer back to this object. As
-        cycles they would hold megabytes until garbage is collected, which is rare.
+        That state forms reference cycles with this object, through queued parse errors
+        and the WebSocket heartbeat. The cycles would keep megabytes alive until the
+        next garbage collection, which runs rarely.
         """
         if self._socket is None and not self._is_serving:
             super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
             super().connection_lost(None)
             if self._is_malformed or not self._is_idle:
-                # Each parse error leaves a reference cycle that holds its bytes.
-                # Collect it later, because the task's frames refer to it until this
-                # call returns.
+                # An HTTP parse error leaves a reference cycle that holds the received
+                # bytes. Run the garbage collector after this call returns, because the
+                # current stack frames still refer to the cycle.
                 self._server.loop.call_soon(gc.collect, 1)
 
     def data_received(self, data: bytes) -> None:
@@ -187,8 +203,9 @@ class Connection(web.RequestHandler):
             self._end(400, f"the request's target is not a URL: {shown(str(error))}")
         self._allowed_bytes -= len(data)
         if self._allowed_bytes < 0:
-            # Defer the check, so that a request whose headers just completed starts
-            # first.
+            # The client has exceeded its byte allowance, but the data may include the
+            # start of a valid request body. Check again after aiohttp has started that
+            # request, which raises the allowance.
             asyncio.get_running_loop().call_soon(self._check_allowance)
 
     def _check_allowance(self) -> None:
@@ -198,13 +215,17 @@ class Connection(web.RequestHandler):
             self.abort()
 
     def _end(self, status: int, message: str, code: int = INVALID_REQUEST) -> None:
-        """Close the connection, with a refusal unless a response is under way."""
+        """Close the connection. Send an HTTP error first, unless a request is in
+        progress.
+        """
         if self.transport is not None and self._is_idle:
             self.transport.write(last_words(status, message, code))
         self.force_close()
 
     def eof_received(self) -> bool:  # type: ignore[override]
-        """Keep a plain connection open for the responses that are still due."""
+        """Handle a client that has shut down its sending side. Keep a connection
+        without TLS open until the outstanding responses are sent.
+        """
         has_nothing = self._is_idle and self._allowed_bytes == MAX_HEAD_BYTES
         if has_nothing or self.ssl_context is not None:
             return False
@@ -212,7 +233,8 @@ class Connection(web.RequestHandler):
         return True
 
     def _close_if_done(self) -> None:
-        # The client will send no more data.
+        # The client has stopped sending, so close the connection if it is idle or is
+        # waiting for more of a request.
         if self._is_idle or self._allowed_bytes == math.inf:
             self.force_close()
         elif self.transport is not None:
@@ -238,7 +260,7 @@ class Connection(web.RequestHandler):
     async def start(self) -> None:
         try:
             await super().start()
-        except ValueError as error:  # aiohttp's request constructor raises this.
+        except ValueError as error:  # aiohttp could not parse the request's URL.
             self._is_idle = True
             self._end(400, f"the request's target is not a URL: {shown(str(error))}")
         finally:
@@ -253,7 +275,9 @@ class Connection(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         has_ended = request.content.is_eof()
         if not has_ended:
-            resp.force_close()  # the rest of the body is discarded for LINGER_S
+            # The request body was not read completely. Close the connection after the
+            # response, once the rest has been discarded for up to LINGER_S seconds.
+            resp.force_close()
         self.expect(MAX_PIPELINED_BYTES if has_ended else math.inf)
         finished = await super().finish_response(request, resp, start_time)
         if has_ended:
@@ -277,12 +301,12 @@ class Connection(web.RequestHandler):
             self._is_idle = not request.writer.output_size
             self._end(500, "internal error; see the node's log", INTERNAL_ERROR)
         drop_frames(exc)
-        # This stops aiohttp from sending a response of its own.
+        # Raising here stops aiohttp from sending its own error response.
         raise ConnectionError("the connection is closed")
 
 
 class BodyRefused(Exception):
-    """A request's body is not accepted; `response` says why."""
+    """Raised when a request body is refused. `response` is the HTTP error to send."""
 
     def __init__(self, response: web.Response) -> None:
         super().__init__(response.status)
@@ -290,9 +314,11 @@ class BodyRefused(Exception):
 
 
 async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> bytes:
-    """Return the decompressed body, of at most `most` bytes. Raises BodyRefused.
+    """Read and decompress a request body. Raise BodyRefused if it is invalid or larger
+    than `most` bytes.
 
-    The body is counted in `gate.requests` as it grows. The caller releases it.
+    The body's size is added to the memory counter `gate.requests` as it arrives. The
+    caller must subtract that size again when the request is answered.
     """
     too_large = f"the body is larger than {most} bytes"
     if (request.content_length or 0) > most:
@@ -312,7 +338,8 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
             size += len(piece)
     except BaseException:
         gate.requests.resize(size, 0)
-        pieces.clear()  # The traceback keeps this frame alive.
+        # Free the body now, because the traceback keeps local variables alive.
+        pieces.clear()
         raise
     cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
     return b"".join(pieces)
@@ -332,7 +359,8 @@ async def _received(request: web.BaseRequest, most: int) -> AsyncIterator[bytes]
     content, loop = request.content, asyncio.get_running_loop()
     deadline_s = loop.time() + BODY_TIMEOUT_S
     try:
-        while not content.is_eof():  # Most bodies arrive together with their headers.
+        # This loop is usually skipped, because most bodies arrive with their headers.
+        while not content.is_eof():
             async with asyncio.timeout_at(deadline_s):
                 piece = await content.readany()
             if content.total_bytes > most:
@@ -384,8 +412,12 @@ async def _decompressed(
 async def send(
     request: web.BaseRequest, response: web.Response, gate: RequestGate
 ) -> web.StreamResponse:
-    """Return the response that the handler hands to aiohttp. A large one is written
-    here, and counted in `gate.responses` until the client has read it."""
+    """Send a large response in chunks, compressed if the client is a browser. Return
+    the response object for aiohttp, which sends a small response itself.
+
+    A large body counts towards the memory limit `gate.responses` while it is being
+    sent.
+    """
     body = response.body
     if not isinstance(body, bytes) or len(body) < MIN_COMPRESSED_BYTES:
         return response
@@ -410,8 +442,9 @@ async def send(
 
 
 def _wants_gzip(request: web.BaseRequest) -> bool:
-    """Return whether to compress the response. Only browsers get gzip, because they may
-    be on slow links, whereas it would only delay programs close to the node.
+    """Return whether to compress the response with gzip. Only browsers get compressed
+    responses, because they may be on slow links. Other clients are usually close to the
+    node, where compression only adds latency.
     """
     headers = request.headers
     return "Sec-Fetch-Mode" in headers and "gzip" in headers.get("Accept-Encoding", "")

@@ -1,12 +1,17 @@
 """Serves the web pages that packages publish as `chandlery.pages` entry points.
 
-An entry point's name is its page's path on the JSON-RPC port (`shop` is served at
-/shop/), and `chandlery_common.pages` loads its files. Two files are generated here.
-`/NAME/static/config.json` identifies the chain and includes NAME.json from the node's
-directory, where `chandlery shop deploy` records the shop's address.
+The entry point's name is the page's path on the JSON-RPC port: `shop` is served at
+/shop/. `chandlery_common.pages` loads the static files. This module generates two more
+files for each page.
+
+`/NAME/static/config.json` identifies the chain and includes the content of NAME.json
+from the node's directory. For example, `chandlery shop deploy` records the shop's
+address in shop.json.
+
 `/NAME/static/interfaces.json` holds the contract ABIs that packages publish as
-`chandlery.interfaces` (a function that returns a JSON ABI). They are keyed by selector
-and topic, so that a page can decode calls and events without keccak.
+`chandlery.interfaces` entry points (functions that return a JSON ABI). ABI entries are
+keyed by function selector and event topic, so a page can decode calls and events
+without computing Keccak hashes.
 """
 
 import logging
@@ -34,8 +39,8 @@ from chandlery.node.rpc.http import JSON
 INTERFACES = "chandlery.interfaces"
 MAX_NOTE_BYTES = 64 * 1024
 MAX_PUBLISHED = 16
-"""Maximum number of public nodes in the Content-Security-Policy. The shop page queries
-at most this many.
+"""Maximum number of other nodes' public URLs that a page's Content-Security-Policy
+lists. The shop page queries at most this many nodes.
 """
 GENESIS = "genesis.json"
 QUERY_SAFE = "%&=+/:@,;"
@@ -76,8 +81,12 @@ class Pages:
         without: Collection[str] = (),
         public_urls: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """Load every published page except those in `without`. `facts` is this node's
-        part of config.json. `public_urls` returns the URLs that nodes publish.
+        """Load the web pages of all installed packages, except the pages named in
+        `without`.
+
+        `facts` holds values for each page's config.json, such as the chain id.
+        `public_urls` returns the public JSON-RPC URLs that the network's nodes have
+        announced.
         """
         genesis = None if directory is None else directory / GENESIS
         self._genesis = b""
@@ -95,7 +104,9 @@ class Pages:
         return self._pages.keys()
 
     def find(self, request: web.BaseRequest) -> web.Response | None:
-        """Return the response for a page's path, or None for any other path."""
+        """Return the response to a request for a web page's file or for genesis.json.
+        Return None for any other path.
+        """
         name, *below = request.path.removeprefix("/").split("/", 1)
         if name == GENESIS and not below and self._genesis:
             # `chandlery join URL` fetches this file.
@@ -127,8 +138,11 @@ class _Page:
     def answer(
         self, request: web.BaseRequest, path: str, is_folder: bool
     ) -> web.Response:
-        """Return the response for a path relative to the page."""
-        if not is_folder:  # relative URLs need the slash
+        """Return the HTTP response for `path`, which is relative to the page's base
+        URL.
+        """
+        # Redirect /NAME to /NAME/, because the page's relative URLs need the slash.
+        if not is_folder:
             query = quote(
                 request.rel_url.raw_query_string, QUERY_SAFE, errors="replace"
             )
@@ -136,7 +150,8 @@ class _Page:
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
             answer = _json({**self._facts, **self._page_settings()})
-            # The page reads this header to learn which resources it may load.
+            # The page's script reads the Content-Security-Policy from this response to
+            # learn which URLs it may connect to.
             answer.headers[POLICY] = self._policy()
             return answer
         if path == "static/interfaces.json":
@@ -153,9 +168,12 @@ class _Page:
         return _response(body, kind, {**headers, **more})
 
     def _policy(self, file: File | None = None) -> str:
-        """Return the Content-Security-Policy. It allows requests to this node, its
-        siblings, published public ports and any HTTPS URL, which covers nodes that are
-        published later. Wallet icons need `data:` images.
+        """Return the Content-Security-Policy header for the page.
+
+        The page may connect to this node, to the nodes in shop.json, and to the public
+        URLs that nodes have announced. Any HTTPS URL is allowed too, to cover nodes
+        that are announced after the page has loaded. `data:` images are allowed for
+        wallet icons.
         """
         self._siblings.refresh()
         plain = [url for url in self._public_urls() if url.startswith("http:")]
@@ -166,7 +184,9 @@ class _Page:
         return "; ".join(filter(None, parts))
 
     def _page_settings(self) -> dict[str, Any]:
-        """Read the page's NAME.json. It is not cached, so changes need no restart."""
+        """Read the page's settings file, such as shop.json, from the node's directory.
+        The file is read on every request, so that changes need no restart.
+        """
         if self._note is None or not self._note.exists():
             return {}
         try:

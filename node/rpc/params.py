@@ -1,8 +1,8 @@
 """Parses parameters of JSON-RPC methods, as defined by the execution-apis schema.
 
-Every function raises RpcError -32602, naming the argument. The schema forbids leading
-zeros in quantities, but they are accepted, since many clients send some (web3.py
-requests proofs for slot "0x0"); data of odd length is not.
+An invalid parameter raises RpcError -32602 with the argument's name. Hex quantities
+with leading zeros are accepted although the schema forbids them, because many clients
+send them. Hex data with an odd number of digits is rejected.
 """
 
 import binascii
@@ -22,7 +22,7 @@ TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 MAX_UINT256 = 2**256 - 1
 MAX_UINT64 = 2**64 - 1
 MAX_FEE_WEI = 2**128 - 1
-"""The highest fee per gas that the executors support."""
+"""The highest fee per gas that the EVM implementations support."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,9 @@ class Params:
     """The positional parameters of one request."""
 
     def __init__(self, raw: Any, most: int) -> None:
-        """`raw` is the `params` member; `most` is the method's number of parameters."""
+        """`raw` is the request's `params` member. `most` is the maximum number of
+        parameters that the method takes.
+        """
         if raw is None:
             raw = []
         if not isinstance(raw, list):
@@ -63,7 +65,7 @@ class Params:
         return value
 
     def data(self, at: int) -> bytes:
-        """Parse the parameter as hex DATA of any length."""
+        """Parse the parameter as a 0x-prefixed hex string of any number of bytes."""
         return parse_data(self.required(at), f"argument {at}")
 
     def hash(self, at: int) -> Hash32:
@@ -75,7 +77,9 @@ class Params:
         return parse_address(self.required(at), f"argument {at}")
 
     def quantity(self, at: int, most: int = MAX_UINT256) -> int:
-        """Parse the parameter as a QUANTITY of at most `most`."""
+        """Parse the parameter as a hex-encoded integer. `most` is the highest valid
+        value.
+        """
         return parse_quantity(self.required(at), f"argument {at}", most)
 
     def flag(self, at: int) -> bool:
@@ -109,7 +113,8 @@ def parse_data(value: Any, name: str) -> bytes:
     """Parse a 0x-prefixed hex string into bytes."""
     if isinstance(value, str) and value.startswith(PREFIX):
         try:
-            return binascii.unhexlify(value[2:])  # unlike fromhex, it rejects blanks
+            # Use unhexlify, because bytes.fromhex would accept whitespace.
+            return binascii.unhexlify(value[2:])
         except ValueError:
             if HEX.match(value):
                 words = f"invalid {name}: hex string of odd length"

@@ -4,13 +4,14 @@
     if not await scheduler.admit(ticket): ...  # refuse the request
     await scheduler.proceed(ticket)            # between the steps of a long request
 
-Requests get one time slice per iteration of the loop, so that a peer's message never
-waits for more than a slice. Transactions go first, then polls for receipts, then other
-reads, each in the order of arrival.
+All requests together get one time slice per event loop iteration, so they delay a
+consensus message by at most one slice. Transactions are served first, then polls for
+receipts, then other reads. Requests of the same priority are served in arrival order.
 
-There is one overload rule, CoDel (RFC 8289) applied to the loop's lag. The node is
-overloaded when every iteration of the last INTERVAL_S took longer than TARGET_LAG_S.
-Reads are then refused after INTERVAL_S in the queue instead of MAX_QUEUE_DELAY_S.
+Overload is detected by applying CoDel (RFC 8289) to the event loop's lag. The node is
+overloaded when every iteration in the last INTERVAL_S took longer than TARGET_LAG_S.
+Normally, a request is refused after waiting MAX_QUEUE_DELAY_S. Under overload, reads
+are refused after the shorter INTERVAL_S.
 """
 
 import asyncio
@@ -21,26 +22,35 @@ from heapq import heappop, heappush
 from itertools import count
 
 SLICE_S = 0.001
-"""Time budget for requests per loop iteration. Handling a vote takes about as long."""
+"""Seconds per event loop iteration that may be spent on JSON-RPC requests. Handling one
+consensus vote takes about the same time.
+"""
 MIN_SHARE = 1 / 3
-"""When iterations are long, the slice grows to this fraction of the last iteration."""
+"""JSON-RPC requests may use at least this fraction of the previous event loop
+iteration's duration, so that they are not starved when iterations are long.
+"""
 REQUESTS_PER_SLICE = 16
-"""Maximum number of requests started per SLICE_S, in which about this many cached reads
-fit.
+"""Maximum number of requests that are started in one time slice of SLICE_S seconds.
+About this many cached reads can be served in that time.
 """
 LONG_QUEUE = 256
-"""Queues longer than this are served more slowly when the loop lags. It equals the
-number of requests that one WebSocket may have in flight.
+"""A request queue with more entries than this is served more slowly while the event
+loop lags. The value equals the number of requests that one WebSocket client may have in
+flight.
 """
 TARGET_LAG_S = 0.005
 INTERVAL_S = 0.1
-"""CoDel's target and interval, with the values of RFC 8289."""
+"""The node counts as overloaded when event loop iterations keep taking longer than
+TARGET_LAG_S for INTERVAL_S seconds. The values are CoDel's defaults (RFC 8289).
+"""
 MAX_QUEUE_DELAY_S = 1.0
-"""Requests that waited longer are refused. Clients commonly time out after 10 s."""
+"""A request is refused if it has been queued for longer than this many seconds. Clients
+commonly time out after 10 s.
+"""
 
 
 class Priority(IntEnum):
-    """The queues, in the order in which they are served."""
+    """The priority of a request. Requests with a lower value are served first."""
 
     TRANSACTION = 0
     POLL = 1
@@ -53,22 +63,28 @@ PRIORITIES = {
     "eth_getTransactionReceipt": Priority.POLL,
     "eth_getBlockReceipts": Priority.POLL,
     "qbft_getReceiptProof": Priority.POLL,
-    # ethers batches these two with a transaction, and polls eth_blockNumber.
+    # The next two methods get a raised priority because the ethers library sends them
+    # in one batch with a transaction. It also polls eth_blockNumber while it waits for
+    # the receipt.
     "eth_blockNumber": Priority.POLL,
     "eth_chainId": Priority.POLL,
-    # Operators need the status most when the node is overloaded.
+    # Prioritise the status method, which operators need most during an overload.
     "qbft_status": Priority.POLL,
 }
 
 
 def priority_of(methods: Iterable[str]) -> Priority:
-    """Return the priority of a request; a batch has that of its lowest member."""
+    """Return the priority of a request or batch, given its method names. A batch gets
+    the priority of its least urgent request.
+    """
     found = (PRIORITIES.get(name, Priority.READ) for name in methods)
     return max(found, default=Priority.READ)
 
 
 class Ticket:
-    """A request's position in the queues, which it keeps between its steps."""
+    """A request's priority and arrival order. A long request reuses its ticket for each
+    step, so that it keeps its place in the queue.
+    """
 
     __slots__ = ("arrived_s", "number", "priority")
     _numbers = count()
@@ -80,29 +96,38 @@ class Ticket:
 
 
 _Entry = tuple[int, int, Ticket, "asyncio.Future[None]"]
-"""A queue entry: the ticket's number, a tie-breaker for the calls of a batch, the
-ticket, and the future that wakes the request.
+"""An entry of a request queue: the request's arrival number, a tie-breaker between the
+calls of one batch, the request's `Ticket`, and the future that wakes the request.
 """
 
 
 class RequestScheduler:
-    """The queues of one port. Without `sheds_load`, requests wait but never expire."""
+    """Queues the JSON-RPC requests of one port by priority and decides when each may
+    run. Requests that wait too long are refused only if `sheds_load` is true.
+    """
 
     def __init__(
         self, sheds_load: bool = False, on_lag: Callable[[float], None] | None = None
     ) -> None:
-        """`on_lag` receives the duration of each iteration that served requests."""
+        """`on_lag` is called with the duration in seconds of each event loop iteration
+        in which requests were served.
+        """
         self._sheds_load = sheds_load
         self._on_lag = on_lag
         self._queues: list[list[_Entry]] = [[] for _ in Priority]
         self._waiting = [0 for _ in Priority]
-        """Requests per priority that are queued, or woken and not yet running."""
+        """For each priority, the number of requests that are waiting to run. This
+        includes requests that were woken but have not resumed yet.
+        """
         self._unqueued = 0
-        """The number of requests that ran without queueing in this iteration."""
+        """Number of requests that started without queueing in the current event loop
+        iteration.
+        """
         self._entries = count()
         self._window = REQUESTS_PER_SLICE
-        """Requests woken per iteration from a long queue. It drops to one after a slow
-        iteration, and grows by one after each fast one.
+        """Number of requests to wake per event loop iteration from a queue that is
+        longer than LONG_QUEUE. It drops to one after a slow iteration, and grows by one
+        after each fast iteration.
         """
         self._slice_s = SLICE_S
         self._slice_end_s: float | None = None
@@ -111,7 +136,9 @@ class RequestScheduler:
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether the loop's lag has stayed above its target for a whole interval."""
+        """Whether every event loop iteration in the last INTERVAL_S seconds took longer
+        than TARGET_LAG_S.
+        """
         since_s = self._lagging_since_s
         return since_s is not None and time.monotonic() - since_s >= INTERVAL_S
 
@@ -150,7 +177,9 @@ class RequestScheduler:
         return self._sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
     def _has_time(self) -> bool:
-        """Return whether the current slice has time left. The first call starts it."""
+        """Return whether this event loop iteration's time budget for requests is not
+        used up yet. The first call in an iteration starts the clock.
+        """
         now_s = time.monotonic()
         if self._slice_end_s is None:
             self._slice_end_s = now_s + self._slice_s
@@ -163,8 +192,9 @@ class RequestScheduler:
             asyncio.get_running_loop().call_soon(self._on_iteration)
 
     def _on_iteration(self) -> None:
-        """Measure the lag and wake the requests of the next slice. An idle node runs
-        no timer for this."""
+        """Measure how long the last event loop iteration took, and wake the next queued
+        requests. This callback is not scheduled while the node is idle.
+        """
         now_s = time.monotonic()
         assert self._iteration_began_s is not None
         lag_s = now_s - self._iteration_began_s
@@ -184,12 +214,15 @@ class RequestScheduler:
             self._watch_iteration()
 
     def _wake(self) -> None:
-        """Wake the requests of the next slice, by priority.
+        """Wake the queued requests that may run in the next iteration, by priority.
 
-        A longer slice admits more transactions, but not more reads. Every response to a
-        read, even a refusal, triggers the client's next request, so serving more would
-        lengthen the next iteration. Expired requests are woken in every queue;
-        otherwise reads would never get their refusal while polls fill each slice.
+        When the time budget grows, more transactions are woken, but not more reads.
+        Each response to a read prompts the client's next request, so serving more reads
+        would only make the next iteration longer.
+
+        Requests that have waited too long are woken from every queue, so that they can
+        be refused. Otherwise a steady stream of receipt polls would leave reads waiting
+        indefinitely.
         """
         sending, *others = self._queues
         most = round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S)
@@ -207,5 +240,5 @@ class RequestScheduler:
 
 def _wake_first(queue: list[_Entry]) -> None:
     woken = heappop(queue)[3]
-    if not woken.done():  # it may have been cancelled
+    if not woken.done():  # The waiting request may have been cancelled.
         woken.set_result(None)

@@ -1,8 +1,8 @@
 """The JSON-RPC server: HTTP POST and WebSocket on one port, served by aiohttp.
 
-This module accepts connections and routes requests. `access.py` decides who may ask,
-`http.py` bounds connections and bodies, and `gate.py` applies the rate limit and the
-overload rule.
+This module accepts connections and routes requests. `access.py` checks the host, origin
+and token. `http.py` limits the resources of each connection and request body. `gate.py`
+applies the rate limit and sheds load.
 """
 
 import asyncio
@@ -51,18 +51,22 @@ from chandlery.node.rpc.websocket import SocketClient, new_socket
 
 MAX_CONNECTIONS = 4_000
 SHARE_OF_DESCRIPTORS = 3
-"""A port may use a third of the process's descriptors, so that two ports leave a third
-to peers and the disk."""
+"""Each JSON-RPC port may use one third of the process's file descriptors. With both the
+private and the public port open, one third remains for peer connections and files.
+"""
 LEAST_HANDSHAKES = 16
-"""Number of concurrent TLS handshakes still allowed at the connection limit, because
-sending a refusal needs a handshake.
+"""Number of concurrent TLS handshakes that are allowed even at the connection limit. A
+client must complete the handshake before it can be sent the "too many connections"
+error.
 """
 BACKLOG = 1_024
 """The listen backlog: the maximum number of connections waiting to be accepted."""
 
 
 def connection_limit() -> int:
-    """Return the maximum number of connections per port, given the descriptor limit."""
+    """Return the maximum number of connections per port, based on the process's limit
+    on file descriptors.
+    """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS
@@ -72,10 +76,10 @@ def connection_limit() -> int:
 async def listen(
     http: HttpServer, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
 ) -> asyncio.Server:
-    """Listen on a port with a limit on connections. Raises OSError.
+    """Listen on a port, and serve at most `most` connections at a time. Raises OSError.
 
-    Each connection needs a file descriptor, and a node without free ones could reach
-    neither its peers nor its disk. Further clients get an error and are disconnected.
+    Any further client gets an error and is disconnected. The limit keeps file
+    descriptors free for the node's peer connections and files.
     """
 
     def protocol() -> asyncio.Protocol:
@@ -97,10 +101,11 @@ async def listen(
 
 
 class _Handshakes(asyncio.Protocol):
-    """Hands new connections over to TLS, and counts them until they are served.
+    """Starts the TLS handshake on each new connection, and limits the number of
+    unfinished handshakes.
 
-    At the limit the oldest handshake is aborted, so that silent clients cannot lock out
-    others.
+    At the limit, the oldest handshake is aborted. Clients that connect and send nothing
+    therefore cannot lock out other clients.
     """
 
     def __init__(
@@ -113,7 +118,9 @@ class _Handshakes(asyncio.Protocol):
         self._context = context
         self._room = room
         self._unserved: dict[asyncio.Transport, None] = {}
-        """The connections that are not being served yet, oldest first."""
+        """The connections that are still in the TLS handshake or were refused, oldest
+        first.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         while len(self._unserved) >= max(self._room(), LEAST_HANDSHAKES):
@@ -126,7 +133,8 @@ class _Handshakes(asyncio.Protocol):
         application = self._protocol()
 
         def on_end(done: "asyncio.Future[None]") -> None:
-            # A refused client stays counted, because it may never close its side.
+            # Keep tracking a connection that was refused for exceeding the limit. Its
+            # client may never close it, so it may have to be aborted later.
             if done.exception() or not isinstance(application, _Refusing):
                 self._unserved.pop(new, None)
 
@@ -138,7 +146,9 @@ class _Handshakes(asyncio.Protocol):
 
 
 class _Refusing(asyncio.Protocol):
-    """Sends an error and closes the connection."""
+    """The protocol for clients beyond the connection limit: it sends HTTP 503 and
+    disconnects.
+    """
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -153,19 +163,23 @@ class _Refusing(asyncio.Protocol):
 
 SHUTDOWN_TIMEOUT_S = 3.0
 FRONT_PAGES = ("explorer", "shop")
-"""A browser that opens the bare address is sent to the first of these that exists."""
+"""A browser that opens the path / is redirected to the first of these web pages that
+the port serves.
+"""
 IF_TAKEN = "end what uses the port, or choose another; port 0 takes a free one"
 HOW_TO_ASK = "use POST for JSON-RPC, or GET to open a WebSocket"
 
 
 class RpcAddressTaken(Exception):
-    """The JSON-RPC port cannot be bound. The message gives the fix."""
+    """The JSON-RPC port cannot be bound. The message tells the user what to do."""
 
     exit_code = 2
 
 
 class RpcServer:
-    """Serves a dispatcher; `start` binds, `stop` drains and closes."""
+    """Serves JSON-RPC over HTTP and WebSocket on one port. `start` opens the port.
+    `stop` completes running requests and closes it.
+    """
 
     def __init__(
         self,
@@ -234,7 +248,8 @@ class RpcServer:
                 cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
             is_probe = _is_health_check(request)
             priority = Priority.POLL if is_probe else Priority.READ
-            # These requests are served even if their ticket has expired.
+            # Wait in the request queue, but ignore its verdict: page loads, health
+            # checks and WebSocket upgrades are never refused for overload.
             await self.gate.scheduler.admit(Ticket(priority))
             if is_probe:
                 response = _healthy(request)
@@ -281,8 +296,9 @@ class RpcServer:
         return json_response(reply.body)
 
     def _page(self, request: web.BaseRequest) -> web.Response:
-        """Answer a request that is neither JSON-RPC nor a WebSocket upgrade. Redirects
-        are relative, so that they also work under a proxy's sub-path.
+        """Answer a request that is neither JSON-RPC nor a WebSocket upgrade, such as
+        one for a web page. Redirects use relative URLs, so that they also work when a
+        reverse proxy serves the node under a path prefix.
         """
         if request.method == "OPTIONS" and request.path == "/":
             return self._origins.preflight(request)
@@ -327,8 +343,10 @@ class RpcServer:
 
 
 def _is_health_check(request: web.BaseRequest) -> bool:
-    """Return whether the request is a load balancer's health check. These probe / with
-    an arbitrary Host header and no token, which is safe as the response has no data.
+    """Return whether the request looks like a load balancer's health check.
+
+    Health checks request / with an arbitrary Host header and no token. They can safely
+    skip the access checks, because the response contains no data.
     """
     headers = request.headers
     return (

@@ -1,6 +1,7 @@
-"""The JSON-RPC service of a node: all methods, one dispatcher, one server.
+"""The JSON-RPC service of a node: it collects all method handlers and starts the
+servers.
 
-HTTP modules are imported only when the server starts, so that in-process test chains do
+HTTP modules are imported only when a server starts, so that in-process test chains do
 not need them.
 """
 
@@ -39,12 +40,17 @@ class RpcService:
         new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
         more_methods: Methods | None = None,
     ) -> None:
-        """`directory` is the node's directory, for its pages; see node/rpc/pages.py.
-        Each port gets its own scheduler, so that a burst on the public port does not
-        get the operator's requests refused."""
+        """`directory` is the node's directory, which holds the settings of its web
+        pages.
+
+        `new_scheduler` is called once per port. With separate request queues, a burst
+        on the public port cannot cause the operator's requests to be refused.
+        """
         self._new_scheduler = new_scheduler
         self.refusals: Counter[str] = Counter()
-        """Refused messages of both ports by reason, for the metrics."""
+        """Number of refused requests or batches on the private and public ports, by
+        reason. It is exported as a metric.
+        """
         self._public = public if public and public.port else None
         blocks = BlockMethods(chain)
         self._transactions = TransactionMethods(chain, blocks.receipt)
@@ -97,7 +103,8 @@ class RpcService:
         self._servers.append(server)
         self.port = server.port
         if self._public is not None:
-            # The explorer shows peers and pool, which are not public.
+            # Leave the block explorer off the public port, because it shows the node's
+            # peers and transaction pool.
             pages = Pages(facts, folder, ("explorer",), self._public_urls)
             public = self._public_server(self._public, pages)
             await public.start()
@@ -119,7 +126,8 @@ class RpcService:
         dispatcher = Dispatcher(
             self.dispatcher.handlers(names), self._config.max_batch, self._bulk
         )
-        dispatcher.requests = self.dispatcher.requests  # one counter for the metrics
+        # Count the requests of both ports in the same metric.
+        dispatcher.requests = self.dispatcher.requests
         dispatcher.cache = self.dispatcher.cache
         tls = None
         if public.certificate:

@@ -1,5 +1,6 @@
-"""Prepares transactions for signing: default values, the signing payload, and a lock
-per sender, so that concurrent requests do not get the same nonce.
+"""Prepares transactions for signing: fills in missing fields and builds the payload to
+sign. It also provides a lock per sender, so that concurrent requests do not get the
+same nonce.
 """
 
 import asyncio
@@ -129,8 +130,8 @@ async def fill(
 
 
 def _with_blobs(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
-    """Add the request's blobs to the call; the blob fee defaults to twice the current
-    price. Raises RpcError for invalid blobs, before gas is estimated.
+    """Add the request's blob hashes and blob fee to the call. The fee defaults to twice
+    the current blob base fee. Raises RpcError if the blob hashes are invalid.
     """
     call = with_blobs(call, request)
     if not call.blob_hashes:
@@ -225,19 +226,19 @@ async def _estimate(chain: Chain, call: Call) -> int:
 
 
 class SenderLocks:
-    """A fair lock for each sender, on one event loop.
+    """One first-in, first-out lock per transaction sender, for use on one event loop.
 
         async with locks.of(sender):
             ...  # fill the transaction, sign it, give it to the pool
 
-    Between reading the next nonce and adding the transaction to the pool, time passes
-    in which another transaction of the sender would read the same one. Other senders do
-    not wait. Like go-ethereum's AddrLocker (internal/ethapi/addrlock.go).
+    Hold the lock from reading the sender's next nonce until the pool has the
+    transaction. Otherwise two concurrent requests could get the same nonce.
+    go-ethereum's AddrLocker (internal/ethapi/addrlock.go) does the same.
     """
 
     def __init__(self) -> None:
-        # Locks are kept only while held or awaited, as there may be any number of
-        # senders.
+        # Weak references free each lock once no task holds or awaits it, so memory does
+        # not grow with the number of senders.
         self._locks: WeakValueDictionary[Address, asyncio.Lock] = WeakValueDictionary()
 
     def of(self, sender: Address) -> asyncio.Lock:

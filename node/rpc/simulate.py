@@ -1,11 +1,13 @@
-"""eth_simulateV1: blocks of calls on top of an existing one.
+"""eth_simulateV1: executes hypothetical blocks of calls on top of an existing block.
 
-Each call runs on the state after the previous one. Simulated blocks are complete:
-system contracts are called, BLOCKHASH knows simulated and real ancestors, and the
-header has the resulting roots. Only signatures and extra data are empty, so a block's
-hash differs from a real one's. A reverted call is a normal result, but one that no
-block could contain fails the whole request, with the specification's error codes
-(-38010 to -38025).
+Each call runs on the state that the previous call left. A simulated block behaves like
+a real one: system contracts are called, BLOCKHASH covers simulated and real ancestors,
+and the header has the resulting trie roots. Transaction signatures and the header's
+extra data are empty, so the block hash differs from that of a real block.
+
+A call that reverts is a normal result. A call that would be an invalid transaction
+fails the whole request, with the specification's error codes (-38010 to -38025).
+
 Source: execution-apis, eth_simulateV1; go-ethereum internal/ethapi/simulate.go.
 """
 
@@ -87,13 +89,16 @@ FLAGS = ("validation", "traceTransfers", "returnFullTransactions")
 
 @dataclass(frozen=True, slots=True)
 class AskedBlock:
-    """One requested block: its number and time, overrides, and calls (transaction
-    objects)."""
+    """One block that an eth_simulateV1 request asks to simulate: its number, timestamp,
+    overrides and calls.
+    """
 
     number: int
     timestamp: int
     env: Mapping[str, Any]
-    """Block overrides as given, without number, time and beacon root."""
+    """The request's unparsed `blockOverrides`, without `number`, `time` and
+    `beaconRoot`, which have their own fields.
+    """
     accounts: Mapping[Address, AccountOverride]
     calls: tuple[Mapping[str, Any], ...]
     beacon_root: Hash32 = PARENT_BEACON_BLOCK_ROOT
@@ -101,7 +106,7 @@ class AskedBlock:
 
 @dataclass(frozen=True, slots=True)
 class SimulationRequest:
-    """The whole request; the flags are those of the specification."""
+    """A parsed eth_simulateV1 request: the blocks to simulate and the options."""
 
     blocks: tuple[AskedBlock, ...]
     validation: bool = False
@@ -110,7 +115,9 @@ class SimulationRequest:
 
 
 def parse_simulation(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
-    """Parse an eth_simulateV1 request that builds on `base`. Raises RpcError."""
+    """Parse an eth_simulateV1 request. `base` is the header of the real block that the
+    simulated blocks follow. Raises RpcError.
+    """
     listed = raw.get("blockStateCalls")
     if not isinstance(listed, list) or not listed:
         raise invalid_params("empty input: blockStateCalls is a list of blocks")
@@ -164,8 +171,8 @@ def _object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 
 
 def _in_order(blocks: list[AskedBlock], base: Header) -> tuple[AskedBlock, ...]:
-    """Assign numbers and timestamps to the blocks, and fill gaps with empty blocks as
-    geth does. Raises RpcError.
+    """Assign numbers and timestamps to the simulated blocks. If the request skips block
+    numbers, insert empty blocks for them, as geth does. Raises RpcError.
     """
     answer: list[AskedBlock] = []
     number, time = base.number, base.timestamp
@@ -216,8 +223,9 @@ def prepare(
     used: int,
     has_blobs: bool = False,
 ) -> tuple[Call, Transaction]:
-    """Return the call and its unsigned transaction. `gas` is the call's gas cap, and
-    `used` is the gas that the block has used so far. Raises RpcError.
+    """Parse one call of a simulated block, and return it with the equivalent unsigned
+    transaction. `gas` is the most gas that the call may use. `used` is the gas that the
+    block's earlier calls have used. Raises RpcError.
     """
     check_chain(chain_id, request)
     if not has_blobs:
@@ -256,7 +264,9 @@ def _fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
 def check(
     state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> None:
-    """Run geth's pre-execution checks, in geth's order. Raises RpcError."""
+    """Check a simulated transaction's nonce, fee and balance before it runs, in the
+    same order as geth. Raises RpcError.
+    """
     problem = _sender_problem(state, call, tx) if validation else None
     problem = problem or _fee_problem(state, env, call, tx, validation)
     if problem:
@@ -284,8 +294,9 @@ def _sender_problem(
 def _fee_problem(
     state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> tuple[int, str] | None:
-    """Return an error code and message if the fee or balance is too low, else None. The
-    base fee is checked only if fees are given or validation is on.
+    """Return an error code and message if the transaction's maximum fee or the sender's
+    balance is too low, else None. The fee is compared with the base fee only if it is
+    not zero or if the request sets `validation`.
     """
     named = to_checksum_address(call.sender)
     base_fee = env.base_fee_per_gas
@@ -304,7 +315,9 @@ def _fee_problem(
 
 
 def refuse(result: CallResult, call: Call) -> None:
-    """Raise RpcError for a call that could not start or took too long."""
+    """Raise RpcError if the result shows that the call was an invalid transaction or
+    timed out. These failures abort the whole simulation.
+    """
     for words, code in REFUSALS:
         if result.error.startswith(words):
             message = f"err: {result.error} (supplied gas {call.gas})"
@@ -326,10 +339,12 @@ KEEPS_VALUE = ("DELEGATECALL", "CALLCODE", "STATICCALL")
 
 
 def logs_with_transfers(root: Mapping[str, Any]) -> tuple[Log, ...]:
-    """Return the logs and ether transfers of a callTracer tree in order, for
-    `traceTransfers`. Each transfer becomes an ERC-20 Transfer event of the token
-    0xeeee...ee, and failed calls are skipped. Source: go-ethereum
-    internal/ethapi/logtracer.go.
+    """Return the logs of a callTracer result in execution order, with an added log for
+    each ether transfer.
+
+    This implements the `traceTransfers` option. A transfer is reported as an ERC-20
+    Transfer event from the address 0xeeee...ee. Failed calls are skipped. Source:
+    go-ethereum internal/ethapi/logtracer.go.
     """
     return tuple(_walk(root))
 
@@ -368,7 +383,9 @@ CALL_TREE = TracerConfig("callTracer", {"withLog": True})
 
 @dataclass(slots=True)
 class _Done:
-    """One executed call; `logs` include transfers if requested."""
+    """A simulated call and its result. `logs` includes ether transfers if the request
+    set `traceTransfers`.
+    """
 
     transaction: Transaction
     call: Call
@@ -385,7 +402,7 @@ class Simulation:
     rules: HeaderRules
     chain_id: int
     gas_left: int
-    """The remaining gas budget of all calls together."""
+    """The gas that remains for all further calls of the simulation together."""
     view: StateView
     time_s: float = MAX_TIME_S
     has_blobs: bool = False
@@ -546,12 +563,14 @@ def _place(header: Header, position: int) -> PositionInBlock:
 
 
 class SimulationMethods:
-    """Simulated blocks of calls on top of an existing block."""
+    """The handler for eth_simulateV1."""
 
     def __init__(
         self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_MS
     ) -> None:
-        """A simulation may take twice `timeout_ms`, the time limit of a single call."""
+        """`timeout_ms` is the time limit of one eth_call. A whole simulation may take
+        twice as long.
+        """
         self._chain = chain
         self._gas_cap = gas_cap
         self._time_s = 2 * timeout_ms / 1_000

@@ -1,4 +1,6 @@
-"""WebSocket clients of the JSON-RPC port: requests, subscriptions, a bounded queue."""
+"""Serves JSON-RPC requests and subscriptions over WebSocket, with a bounded send queue
+for each client.
+"""
 
 import asyncio
 import contextlib
@@ -27,18 +29,25 @@ from chandlery.node.rpc.params import Params, shown
 Socket: TypeAlias = "web.WebSocketResponse[Literal[False]]"
 
 HEARTBEAT_S = 40.0
-"""A silent client is pinged after this time, and has half as long for its pong."""
+"""The server pings a client that has been silent for this many seconds. The client must
+reply within half that time.
+"""
 CLOSE_TIMEOUT_S = 1.0
-"""Time for a client to answer a close frame, which it may not read at all."""
+"""Seconds to wait for a client's reply to a WebSocket close frame. The client may have
+stopped reading altogether.
+"""
 
 
 def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
     """Return the WebSocket for a handshake, or None if the handshake is invalid."""
-    # aiohttp logs a warning for each subprotocol that it does not know.
+    # Accept the first subprotocol that the client offers. Otherwise aiohttp would log a
+    # warning about an unknown subprotocol.
     offered = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")[0]
     socket: Socket = web.WebSocketResponse(
         timeout=CLOSE_TIMEOUT_S,
-        autoping=False,  # aiohttp would answer a flood of pings without yielding
+        # Answer pings ourselves. aiohttp would answer a flood of pings without ever
+        # yielding to other tasks.
+        autoping=False,
         heartbeat=HEARTBEAT_S,
         protocols=[offered.strip()],
         compress=False,
@@ -54,14 +63,17 @@ def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
 MAX_WAITING_MESSAGES = 20_000
 MAX_WAITING_BYTES = 16_000_000
 ROOM_BYTES = 4_000_000
-"""Once a client has this many unread bytes, its next request waits until it reads."""
+"""When this many bytes are queued for a client, its further requests are not processed
+until it has read some of them.
+"""
 
 
 class SendQueue:
     """The send queue of one WebSocket client, limited in messages and bytes.
 
-    Responses are never dropped: a client that does not read gets no further ones
-    (`has_room`). Notifications that do not fit end the connection (`offer`).
+    Responses are never dropped. Instead, the caller awaits `has_room` before it
+    computes the next response. Subscription notifications are added with `offer`, which
+    fails if the queue is full. The caller then disconnects the client.
     """
 
     def __init__(self, answers: UnreadResponses | None = None) -> None:
@@ -73,7 +85,7 @@ class SendQueue:
         self.waiting_bytes = 0
 
     def put(self, message: bytes) -> None:
-        """Queue a response, whatever is queued already."""
+        """Queue a response, even if the queue is over its limits."""
         self._messages.append(message)
         self._count(len(message))
         self._changed.set()
@@ -92,15 +104,19 @@ class SendQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether `has_room` would wait."""
+        """Whether so many bytes are queued that new responses must wait for the client
+        to read.
+        """
         return not self._room.is_set()
 
     async def has_room(self) -> None:
-        """Wait until the client has read enough for another response."""
+        """Wait until the send queue has drained enough to take another response."""
         await self._room.wait()
 
     async def oldest(self) -> bytes:
-        """Wait for the next message to send and return it. `sent` removes it."""
+        """Wait for the next message to send and return it. It stays queued until the
+        caller calls `sent`.
+        """
         while not self._messages:
             self._changed.clear()
             await self._changed.wait()
@@ -127,15 +143,16 @@ Send = Callable[[bytes], None]
 MAX_CRITERIA = 10_000
 """Maximum total number of addresses and topics in a connection's subscriptions."""
 MAX_HELD_BYTES = 4_000_000
-"""Maximum size of the notifications buffered until a subscription's id is sent."""
+"""Maximum total size of the notifications that are held back for new subscriptions
+whose ids have not been sent to the client yet.
+"""
 
 
 class Subscriptions:
-    """eth_subscribe on a WebSocket connection: new heads, logs, pending transactions,
-    receipts, syncing.
+    """The eth_subscribe subscriptions of one WebSocket connection.
 
-    Notifications use the connection's bounded queue: a client that is too slow is
-    disconnected and can catch up by requesting blocks.
+    Notifications go through the connection's bounded send queue. A client that reads
+    too slowly is disconnected, and must request the blocks that it missed.
     """
 
     def __init__(self, chain: Chain, send: Send, most: int) -> None:
@@ -145,7 +162,9 @@ class Subscriptions:
         self._heads: dict[str, None] = {}
         self._logs: dict[str, Watched] = {}
         self._pending: dict[str, bool] = {}
-        """Per subscription, whether it wants full transactions rather than hashes."""
+        """For each `newPendingTransactions` subscription id, whether the client wants
+        full transactions instead of hashes.
+        """
         self._receipts: dict[str, frozenset[Hash32]] = {}
         self._syncing: dict[str, Any] = {}
         """The sync state that was last reported to each subscription."""
@@ -225,7 +244,8 @@ class Subscriptions:
                 self._notify(name, result)
         self._notify_logs(head, are_removed=False)
         for name, wanted in self._receipts.items():
-            if not self._stops:  # the queue has overflowed
+            # Stop if the send queue overflowed, which closes all subscriptions.
+            if not self._stops:
                 return
             if receipts := matching_receipts(self._chain, head, wanted):
                 self._notify(name, receipts)
@@ -238,7 +258,8 @@ class Subscriptions:
 
     def _notify_logs(self, head: BlockAndReceipts, are_removed: bool) -> None:
         for name, watched in self._logs.items():
-            if not self._stops:  # the queue has overflowed
+            # Stop if the send queue overflowed, which closes all subscriptions.
+            if not self._stops:
                 return
             for log in watched.logs_of(head.block, head.receipts, are_removed):
                 self._notify(name, log)
@@ -262,7 +283,8 @@ class Subscriptions:
         if any(self._pending.values()):
             whole = [admitted_json(self._chain, at) for at in hashes]
         for name, is_whole in self._pending.items():
-            if not self._stops:  # the queue has overflowed
+            # Stop if the send queue overflowed, which closes all subscriptions.
+            if not self._stops:
                 return
             for item in whole if is_whole else map(hex_data, hashes):
                 if item is not None:
@@ -285,15 +307,19 @@ class Subscriptions:
         self._held[name] = []
 
     def release(self, name: str) -> None:
-        """Send the buffered notifications once the client has the subscription's id."""
+        """Send the notifications that were held back for a new subscription. Call this
+        after the response with the subscription's id has been queued.
+        """
         for message in self._held.pop(name, ()):
             self._held_bytes -= len(message)
             self._send(message)
 
 
 class PendingSubscriptions:
-    """The subscriptions requested by one message. Their notifications are held back
-    until it is answered, because the client does not know their ids before."""
+    """The subscriptions that one request or batch creates. Their notifications are held
+    back until the response is queued, because the client learns the subscription ids
+    from that response.
+    """
 
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
@@ -310,7 +336,9 @@ class PendingSubscriptions:
         return name
 
     def answered(self) -> None:
-        """Release the notifications once the response with the ids is queued."""
+        """Send the held-back notifications of the new subscriptions. Call this after
+        the response with their ids has been queued.
+        """
         for name in self._names:
             self._subscriptions.release(name)
 
@@ -319,15 +347,17 @@ logger = logging.getLogger(__name__)
 
 MAX_REQUESTS_IN_FLIGHT = 256
 FRAMES_PER_ITERATION = 64
-"""Maximum number of frames read or written for one client before yielding."""
+"""Maximum number of WebSocket frames that are read or written for one client before
+yielding to other tasks.
+"""
 
 
 class SocketClient:
-    """Serves one WebSocket client: concurrent requests with limited memory.
+    """Serves the requests of one WebSocket client concurrently, with bounded memory.
 
-    If the client leaves too much unread, its requests are answered one by one as it
-    reads. A client that is too slow for its subscriptions is disconnected and can catch
-    up by requesting blocks.
+    While the client's send queue is full, its requests are processed one at a time, as
+    fast as it reads the responses. If its subscription notifications overflow the
+    queue, the client is disconnected.
     """
 
     def __init__(
@@ -354,7 +384,8 @@ class SocketClient:
                 await self._read(subscriptions)
         finally:
             subscriptions.close()
-            del self._stop_notifying  # A reference cycle would retain the last message.
+            # Break a reference cycle that would keep the last message in memory.
+            del self._stop_notifying
             tasks = list(self._tasks)
             for task in tasks:
                 task.cancel()
@@ -399,7 +430,9 @@ class SocketClient:
         return task
 
     async def _serve(self, body: bytes, pending: PendingSubscriptions) -> None:
-        """Compute a response when there is room for it, and queue it."""
+        """Process one JSON-RPC message and queue its response. If the client's send
+        queue is full, wait for it to drain first.
+        """
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(pending.answered)
             if self._outbox.is_full:
@@ -421,7 +454,8 @@ class SocketClient:
     async def _write(self) -> None:
         for number in count(1):
             message = await self._outbox.oldest()
-            # Once the client is gone, draining the queue unblocks `_read`.
+            # Keep emptying the send queue after the client has disconnected. `_read`
+            # may be waiting for space in it and would otherwise never return.
             with contextlib.suppress(ConnectionError):
                 await self._socket.send_frame(message, WSMsgType.TEXT)
             self._outbox.sent()

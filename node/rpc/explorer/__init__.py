@@ -1,8 +1,9 @@
 """The block explorer: a static web page served by the node.
 
-The node finds it through the entry point group `chandlery.pages`, like any other page.
-It uses only the node that serves it, over JSON-RPC and WebSocket. Calls and events are
-decoded with the interfaces that packages publish (`node.rpc.pages`).
+The node discovers the page through the entry point group `chandlery.pages`. The page
+talks only to the node that serves it, by JSON-RPC over HTTP and WebSocket. It decodes
+calls and events with the contract ABIs that installed packages publish (see
+`node.rpc.pages`).
 """
 
 from pathlib import Path

@@ -1,1 +1,3 @@
-"""The JSON-RPC methods by subject; each class returns a table of name -> handler."""
+"""The JSON-RPC methods, grouped by subject. Each class has a `table` method that
+returns its handlers by method name.
+"""

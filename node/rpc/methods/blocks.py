@@ -38,13 +38,15 @@ from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
 SHORT_FEE_HISTORY = 20
-"""Fee histories of up to this many recent blocks, which wallets request, are read
-inline because those blocks are cached.
+"""An eth_feeHistory request for at most this many of the newest blocks is served
+without a worker thread, because those blocks are cached. Wallets send such requests.
 """
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
 FEW_SIGNATURES = 2
-"""Recovering up to this many signatures inline is faster than using a thread."""
+"""Up to this many transaction senders are recovered directly on the event loop, which
+is faster than handing the work to a thread.
+"""
 MAX_REMEMBERED = 64
 
 T = TypeVar("T")
@@ -334,7 +336,9 @@ class BlockMethods:
     def _tips(
         self, block: Block, newest: BlockAndReceipts, percentiles: list[float]
     ) -> list[int]:
-        """Return the effective tips at percentiles of gas used, as geth does."""
+        """Return the priority fee that the block's transactions paid at each
+        percentile. As in geth, transactions are weighted by the gas that they used.
+        """
         pairs = self._tips_paid(block, newest)
         if not pairs:
             return [0] * len(percentiles)
@@ -354,7 +358,8 @@ class BlockMethods:
         """Return (tip, gas used) for each transaction, sorted by tip."""
         pairs = self._paid.get(block.digest)
         if pairs is None:
-            # `newest` may be the pending block.
+            # Use the receipts that came with `newest` for that block. It may be the
+            # pending block, which cannot be looked up by number.
             raws: Sequence[bytes] = newest.receipts
             if block is not newest.block:
                 made = self._chain.made(block.header.number)

@@ -135,9 +135,10 @@ class ChainMethods:
         return hex(chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head)))
 
     async def capabilities(self, raw: Any) -> dict[str, Any]:
-        """Return the history that can be queried, for load balancers: {head, blocks,
-        tx, receipts, logs, state, stateproofs}. The oldest available state is left out,
-        which the specification (execution-apis) allows.
+        """Return which block history this node can serve, as {head, blocks, tx,
+        receipts, logs, state, stateproofs}. Load balancers use this to route requests.
+        The oldest block with available state is not reported, which the execution-apis
+        specification allows.
         """
         Params(raw, 0)
         head = self._chain.head
@@ -152,7 +153,7 @@ class ChainMethods:
         }
 
     async def bad_blocks(self, raw: Any) -> list[Any]:
-        """Return an empty list, because invalid proposals are not stored."""
+        """Return an empty list, because this node does not store invalid blocks."""
         Params(raw, 0)
         return []
 
@@ -229,7 +230,8 @@ class ChainMethods:
             )
             if voted is not None:
                 return [hex_data(address) for address in voted]
-            block_id = LATEST  # pending blocks do not change the set
+            # The pending state has no validator list, so use the latest block's.
+            block_id = LATEST
 
         def find() -> tuple[int, tuple[Address, ...]]:
             number = self._chain.require_block(block_id).header.number
@@ -254,7 +256,8 @@ class ChainMethods:
         - `lastProposedBlockNumber`: its newest block in the range, or 0.
         """
         params, head = Params(raw, 2), self._chain.head.number
-        # The first block's parent is needed to determine the expected proposer.
+        # Start no earlier than the second-oldest stored block, because a block's
+        # expected proposer is derived from its parent.
         earliest = BlockId(
             number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_BLOCKS)
         )
@@ -357,11 +360,13 @@ class ChainMethods:
         return self._chain.public_nodes()
 
 
-# Methods that complete transactions before signing, and describe the chain's rules.
+# Methods that fill in a transaction's missing fields and describe the chain's rules.
 
 MAX_STORAGE_VALUES = 1_024
 NO_BLOBS = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
-"""The blob schedule of a chain without blobs. The fraction is Prague's (EIP-7691)."""
+"""The `blobSchedule` that eth_config reports for a chain without blobs. The update
+fraction is that of the Prague hard fork (EIP-7691).
+"""
 PRECOMPILES = {
     "ECREC": 1,
     "SHA256": 2,
@@ -499,7 +504,9 @@ class FillingMethods:
 
 
 class ProofMethods:
-    """Receipt proofs that `chandlery verify` can check with only the genesis file."""
+    """The handler that returns proofs of transaction receipts. `chandlery verify` can
+    check such a proof with only the genesis file.
+    """
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
@@ -541,8 +548,11 @@ class ProofMethods:
         return {**self._certified(number), "changes": changes}
 
     def _digest_after(self, number: int) -> bytes:
-        """Return the digest of the validator set that signs the next block. It differs
-        from the header's after a recovery from lost keys.
+        """Return the hash of the validator set that signs the block after block
+        `number`.
+
+        The header of block `number` normally holds the same hash. It does not if the
+        operators replaced the validators at that block because their keys were lost.
         """
         members = self._chain.validators(number)
         return digest_of(members) if members else self._header(number).extra_data

@@ -1,8 +1,8 @@
 """Methods for logs and polling filters: eth_getLogs, eth_newFilter and others.
 
-Range queries read only the blocks that the log index names, or whose bloom matches on a
-chain without an index. Filters are limited in number and memory, and expire when they
-are not polled.
+A query over a block range uses the log index to select the blocks to read. Without an
+index, it skips the blocks whose Bloom filter does not match. Polling filters are
+limited in number and memory, and they expire when they are not polled.
 """
 
 import secrets
@@ -44,17 +44,20 @@ polled filters are removed.
 """
 FILTER_LIFETIME_BLOCKS = 3_000
 FILTER_LIFETIME_S = 300.0
-"""A filter expires when it has not been polled for both this time (geth's timeout) and
-FILTER_LIFETIME_BLOCKS. A dev chain can mine thousands of blocks per second.
+"""A filter expires once it has not been polled for this many seconds (geth's timeout)
+and also for FILTER_LIFETIME_BLOCKS blocks. A block count alone is not enough, because a
+development chain can mine thousands of blocks per second.
 """
 MAX_ANSWER_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
 SCAN_TIME_S = 10.0
 HASH_BYTES, ITEM_BYTES = 128, 2_000
-"""Estimated memory of a buffered hash, and of a log or transaction without its data."""
+"""Estimated memory of one item buffered in a filter. HASH_BYTES is for a hash.
+ITEM_BYTES is for a log or transaction, excluding its `data` or `input` field.
+"""
 CRITERIA_FACTOR = 4
-"""Memory per byte of a filter's request. Addresses and topics are stored both as text
-and as bytes.
+"""A filter's memory use is estimated as this multiple of the size of its JSON request,
+because its addresses and topics are stored both as text and as bytes.
 """
 
 
@@ -139,8 +142,11 @@ class LogMethods:
         return first, min(last, head)
 
     def _heights(self, criteria: Criteria, first: int, last: int) -> Iterable[int]:
-        """Return the heights to read. With an index, a query for an address or topic
-        may span the whole chain, and the limit applies to the blocks actually read.
+        """Return the numbers of the blocks that may contain matching logs.
+
+        Raise RpcError if the range is too wide. The width is not limited if the chain
+        has a log index and the query names an address or topic. In that case the caller
+        limits the number of blocks that it actually reads.
         """
         chain = self._chain
         if isinstance(chain, IndexesLogs) and len(criteria):
@@ -176,7 +182,7 @@ class LogMethods:
         answer: list[dict[str, Any]] = []
         size, until = 0, time.monotonic() + SCAN_TIME_S
         for count, number in enumerate(self._heights(criteria, first, last), 1):
-            time.sleep(0)  # hands the GIL to the event loop if that is waiting
+            time.sleep(0)  # Release the GIL, so that the event loop's thread can run.
             if time.monotonic() > until:
                 raise RpcError(
                     LIMIT_EXCEEDED,
@@ -292,7 +298,9 @@ class LogMethods:
         self._make_room()
 
     def _on_removed(self, gone: Sequence[BlockAndReceipts]) -> None:
-        """Report reverted logs as removed, in their original order, as geth does."""
+        """Handle a chain rollback: report the logs of the removed blocks to each log
+        filter with `removed: true`. The logs keep their original order, as in geth.
+        """
         for known in self._filters.values():
             if known.watched is None:
                 continue
@@ -324,7 +332,9 @@ class LogMethods:
         self._held_bytes += size
 
     def _take(self, known: _Filter) -> list[Any]:
-        """Return and clear the pending items."""
+        """Return the items that a filter has buffered since its last poll, and clear
+        them.
+        """
         items, known.items = known.items, []
         self._held_bytes -= known.items_bytes
         known.items_bytes = 0

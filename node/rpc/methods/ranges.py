@@ -8,7 +8,9 @@ from chandlery.node.rpc.criteria import Criteria
 
 @runtime_checkable
 class KnowsEmptyBlocks(Protocol):
-    """A chain that can skip its empty blocks, of which it may have millions."""
+    """A chain that can list which blocks have transactions, so that a search can skip
+    millions of empty blocks.
+    """
 
     def heights_with_transactions(self, heights: range) -> Sequence[int]: ...
 

@@ -16,7 +16,9 @@ from chandlery.node.rpc.formats import receipts_json
 from chandlery.node.rpc.params import parse_hash
 
 MAX_HASHES = 200
-"""Maximum number of transactions that one subscription names, as in geth."""
+"""Maximum number of transaction hashes in the filter of one `transactionReceipts`
+subscription, as in geth.
+"""
 
 Encoded: TypeAlias = dict[Hash32, tuple[int, orjson.Fragment]]
 """Each transaction's index in the block and its encoded receipt, keyed by hash."""
@@ -25,7 +27,9 @@ _NEWEST: WeakKeyDictionary[Chain, tuple[Hash32, Encoded]] = WeakKeyDictionary()
 
 
 def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
-    """Parse a subscription's transaction hashes; empty means all. Raises RpcError."""
+    """Parse the transaction hashes whose receipts a subscription asks for. An empty set
+    means all receipts. Raises RpcError.
+    """
     hashes = request.get("transactionHashes") or []
     if not isinstance(hashes, list) or len(hashes) > MAX_HASHES:
         raise invalid_params(f"transactionHashes is a list of at most {MAX_HASHES}")

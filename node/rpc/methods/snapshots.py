@@ -1,7 +1,8 @@
 """The methods by which `chandlery snapshot` reads the state of a running node.
 
-They are not offered on the public port. The node only exports the state: the command
-reads the blocks from the node's folder and writes the file in its own process.
+They are not offered on the public port. The node exports only the account state. The
+`chandlery snapshot` process reads the blocks directly from the node's directory and
+writes the snapshot file.
 """
 
 import asyncio
@@ -24,7 +25,9 @@ from chandlery.node.rpc.params import Params, parse_data
 
 MAX_EXPORTS = 4
 IDLE_S = 60.0
-"""An export pins its state in memory; an abandoned one ends after this time."""
+"""A state export is cancelled after this many seconds without a request, because it
+keeps the exported state in memory.
+"""
 
 
 class SnapshotMethods:
@@ -42,8 +45,8 @@ class SnapshotMethods:
         }
 
     async def begin(self, raw: Any) -> dict[str, str]:
-        """Pin the latest block's state for `chandlery snapshot`, and return {id,
-        number, hash}.
+        """Start exporting the latest block's state for `chandlery snapshot`. Return the
+        export's id and the block as {id, number, hash}.
         """
         Params(raw, 0)
         if len(self._exports) >= MAX_EXPORTS:
@@ -58,9 +61,9 @@ class SnapshotMethods:
         return {"id": name, "number": hex(head.number), "hash": hex_data(head.digest)}
 
     async def read(self, raw: Any) -> dict[str, Any]:
-        """Return the next chunk of a pinned state as {accounts, codes, next}, with
-        accounts and codes in base64. Params: [id, cursor]. `next` is the next cursor,
-        or null in the last chunk, which ends the export.
+        """Return the next chunk of a state export as {accounts, codes, next}. Params:
+        [id, cursor]. `accounts` and `codes` are in base64. `next` is the cursor of the
+        following chunk. It is null in the last chunk, which ends the export.
         """
         params = Params(raw, 2)
         name, cursor = str(params.required(0)), parse_data(params.required(1), "cursor")

@@ -43,13 +43,18 @@ T = TypeVar("T")
 RECENT_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
 TURN_S = 0.005
-"""Time slice for which the calls of one batch may occupy a worker thread."""
+"""Seconds for which the eth_call requests of one batch may occupy a worker thread
+before other work gets a turn.
+"""
 BRIEF_GAS = 300_000
-"""Gas limit for calls that run on the event loop. A typical call below it is faster
-than a hand-off to a thread, and the worst case takes as long as a small block.
+"""Gas limit for an eth_call that runs directly on the event loop. A typical call within
+this limit takes less time than handing it to a thread. The slowest takes as long as
+executing a small block.
 """
 PLAIN = frozenset({"from", "to", "data", "input"})
-"""The only fields of a plain contract read, as web pages send it."""
+"""An eth_call may run directly on the event loop only if its transaction object has no
+fields but these. Web pages read contracts with such calls.
+"""
 KNOWN_CALLS = 128
 
 
@@ -78,7 +83,9 @@ class StateMethods:
         }
 
     def bulk(self) -> Mapping[str, BulkHandler]:
-        """Return the bulk handlers, which process many requests in one call."""
+        """Return the handlers that serve many requests of a batch together, by method
+        name.
+        """
         return {"eth_call": self.call_many}
 
     async def get_balance(self, raw: Any) -> str:
@@ -93,7 +100,7 @@ class StateMethods:
         account, block_id = params.address(0), params.block(1)
         if (
             block_id.tag == "pending"
-        ):  # pending transactions are counted without running them
+        ):  # Take the nonce from the pool, without executing its transactions.
             return hex(await self._chain.read(lambda: self._chain.next_nonce(account)))
         return hex(await self._chain.read_state(block_id, lambda v: v.nonce(account)))
 
@@ -120,7 +127,9 @@ class StateMethods:
         header, view = await self._chain.state_at(params.block(1))
 
         def read() -> dict[str, str]:
-            root = ZERO_HASH  # A forked chain holds only part of an account's storage.
+            # Report a zero storage root if there is no proof. A chain that was forked
+            # from a remote one holds only part of an account's storage.
+            root = ZERO_HASH
             with suppress(RemoteFailed):
                 root = view.proof(account, []).storage_root
             return {
@@ -133,7 +142,10 @@ class StateMethods:
         return await self._with_trie(header.number, read)
 
     def _with_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
-        """Run work that needs a block's trie, which is slow to rebuild if it is old."""
+        """Run `work`, which needs the state trie of block `number`, off the event loop.
+        For an old block it is scheduled as an expensive query, because the trie is slow
+        to rebuild.
+        """
         is_recent = self._chain.head.number - number < RECENT_BLOCKS
         return self._chain.blocking(work) if is_recent else self._chain.scan(work)
 
@@ -188,8 +200,10 @@ class StateMethods:
         return await self._chain.blocking(lambda: _output(asked))
 
     def call_at_once(self, params: bytes) -> bytes | None:
-        """Run a short, plain eth_call inline at the head. Parameters and result are
-        encoded JSON. Return None if `call` must handle it. Requires local state.
+        """Try to run a cheap eth_call on the latest state without a worker thread.
+
+        The parameters and the result are encoded JSON. Return None if the request needs
+        the regular eth_call handler. The state must be stored locally.
         """
         call = _plain_call(params, min(BRIEF_GAS, self._limits.gas))
         if call is None:
@@ -200,8 +214,9 @@ class StateMethods:
         return None if output is None else b'"0x%b"' % hexlify(output)
 
     async def call_many(self, raws: list[Any]) -> list[Any]:
-        """Return the output or RpcError of each call. The calls go to a worker thread
-        together, because the hand-off costs more than a short call.
+        """Run many eth_call requests, and return the output or RpcError of each. They
+        are handed to a worker thread together, because one hand-off costs more than a
+        short call.
         """
         answers: list[Any] = []
         calls: list[PreparedCall] = []
@@ -215,7 +230,9 @@ class StateMethods:
         return [next(outputs) if answer is None else answer for answer in answers]
 
     async def _outputs(self, calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-        """Run the calls in time slices, within a batch's time and size limits."""
+        """Run the calls on a worker thread, a few at a time, and return their outputs.
+        Once the batch's time or size limit is exceeded, the remaining calls get errors.
+        """
         found: list[str | RpcError] = []
         until, size = time.monotonic() + BATCH_TIME_S, 0
         while len(found) < len(calls):
@@ -233,10 +250,13 @@ class StateMethods:
     async def _some_outputs(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
-        """Return the outputs of as many leading calls as fit into one time slice."""
+        """Run calls from the start of the list on a worker thread for about TURN_S
+        seconds. Return the outputs of the calls that ran.
+        """
         try:
             return await self._chain.blocking(partial(_outputs_of, calls))
-        # For example, a fork's upstream chain did not respond.
+        # The whole group of calls failed, for example because the remote node behind a
+        # forked chain did not respond. Retry with the first call alone.
         except RpcError as error:
             return [error] if len(calls) == 1 else await self._some_outputs(calls[:1])
 
@@ -245,9 +265,9 @@ class StateMethods:
         return await self._prepare(params, params.block(1))
 
     async def estimate_gas(self, raw: Any) -> str:
-        """Return the gas that a transaction needs. Without a block, the estimate is for
-        the next block, as in anvil, because a transaction may depend on that block's
-        time or fee, or on a pending transaction.
+        """Return the gas that a transaction needs. If no block is given, the estimate
+        is for the next block, as in anvil. The transaction may depend on the next
+        block's timestamp or base fee, or on a pending transaction.
         """
         params = Params(raw, 4)
         block_id = None if params.raw(1) is None else params.block(1)
@@ -291,7 +311,9 @@ class StateMethods:
 
 @lru_cache(KNOWN_CALLS)
 def _plain_call(params: bytes, gas: int) -> Call | None:
-    """Return the call if the parameters are a plain read at the head, else None."""
+    """Parse the encoded parameters of a simple eth_call: one for the latest block, with
+    only the fields in PLAIN and no overrides. Return None for any other call.
+    """
     match orjson.loads(params):
         case [dict(asked)] | [dict(asked), "latest"] if asked.keys() <= PLAIN:
             with suppress(RpcError):
@@ -300,7 +322,7 @@ def _plain_call(params: bytes, gas: int) -> Call | None:
 
 
 def _outputs_of(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-    """Run calls until the time slice (TURN_S) ends, and return their outputs."""
+    """Run calls in order until TURN_S seconds have passed, and return their outputs."""
     found: list[str | RpcError] = []
     until = time.monotonic() + TURN_S
     for asked in calls:
@@ -321,6 +343,8 @@ def _output(asked: PreparedCall) -> str:
 
 
 def _proof_key(key: Any) -> Any:
-    """Format a proof's key as geth does: echo a full word, else return a quantity."""
+    """Format a storage key for eth_getProof as geth does. A key that was given as 32
+    full bytes is returned unchanged. A shorter key is returned as a hex quantity.
+    """
     is_word = isinstance(key, str) and len(key) == 66
     return key if is_word else hex(parse_slot(key, "storage key"))

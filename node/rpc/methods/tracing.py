@@ -1,13 +1,13 @@
 """Methods for traces of transactions, blocks and calls: debug_trace* and trace_*.
 
-A transaction is traced by re-executing its block up to that transaction, so the
-parent's state must be available ([storage] archive). The executor limits the duration
-and the size of a trace.
+A transaction is traced by re-executing its block up to that transaction. This needs the
+state after the parent block, which only `[storage] archive = true` keeps for old
+blocks. The executor limits the duration and the size of a trace.
 
-geth's prestateTracer is derived from the accounts that execution touched
-(`TOUCH_TRACER`). It reports their state before the transaction, or only the changes
-with `diffMode`. Parity's format, which ape and explorers read, has one row per call
-with its position in the call tree, and omits calls to precompiles.
+The output of geth's prestateTracer is computed from the executor's record of the
+accounts that a transaction accessed (`TOUCH_TRACER`). The trace_* methods use Parity's
+flat format, which the Ape framework and block explorers read. That format has one entry
+("row") per call, with its position in the call tree, and omits calls to precompiles.
 
 Sources: go-ethereum eth/tracers/native/{prestate,call_flat}.go; OpenEthereum's trace
 module, whose `trace_replay*` responses Blockscout reads.
@@ -56,14 +56,17 @@ from chandlery.node.rpc.params import (
 )
 
 Touched = Mapping[str, Any]
-"""The output of `TouchTracer`: {"accounts": {address: {"before", "after", "slots"}}}.
+"""The accounts that a transaction accessed, with their state before and after it, as
+`TouchTracer` reports them: {"accounts": {address: {"before", "after", "slots"}}}.
 """
 
 PRESTATE_OPTIONS = ("diffMode", "disableCode", "disableStorage", "includeEmpty")
 
 
 def prestate_of(touched: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the touched accounts into the output of geth's prestateTracer."""
+    """Convert the record of the accounts that a transaction accessed into the output of
+    geth's prestateTracer.
+    """
     accounts = {at: touched["accounts"][at] for at in sorted(touched["accounts"])}
     if options.get("diffMode"):
         return _difference(accounts, options)
@@ -108,7 +111,9 @@ def _before(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _after(entry: Touched, options: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return an account's changed fields, or None. Slots set to zero are omitted."""
+    """Return the new values of the account fields that a transaction changed, or None
+    if it changed none. Storage slots that were set to zero are omitted.
+    """
     before, after = entry["before"], entry["after"]
     answer: dict[str, Any] = {}
     if after["balance"] != before["balance"]:
@@ -132,8 +137,10 @@ def _code_hash(account: Mapping[str, str]) -> str:
 
 
 def _storage(entry: Touched, at: int) -> dict[str, str]:
-    """Return sorted storage before (`at` 0) or after (`at` 1) execution. Zero values
-    are omitted from the latter.
+    """Return an account's accessed storage slots and their values, sorted by slot.
+
+    With `at=0`, the values are those before the transaction. With `at=1`, they are
+    those after it, and zero values are omitted.
     """
     words = {
         f"0x{int(slot, 16):064x}": int(pair[at], 16)
@@ -162,7 +169,8 @@ WORDS = {
     "stack limit reached": "Out of stack",
     "write protection": "Mutable Call In Static Context",
 }
-"""Parity's error messages, keyed by the prefix of geth's. Other errors are unchanged.
+"""Maps the start of a geth error message to Parity's message for the same error. Errors
+that are not listed keep geth's message.
 """
 REPLAYED = ("trace", "stateDiff")
 """The trace types that `trace_replay*` supports."""
@@ -174,7 +182,9 @@ HIDDEN_SINCE_OSAKA = HIDDEN | {hex_data(P256VERIFY)}
 def flat_rows(
     root: Mapping[str, Any], parity_words: bool, fork: Hardfork = Hardfork.PRAGUE
 ) -> list[dict[str, Any]]:
-    """Flatten a call tree into Parity rows, with callers before callees."""
+    """Flatten a tree of calls into Parity's trace format: a list with one entry per
+    call, in which each caller precedes its callees.
+    """
     hidden = HIDDEN_SINCE_OSAKA if fork >= Hardfork.OSAKA else HIDDEN
     rows = list(_rows(root, [], hidden))
     if parity_words:
@@ -187,7 +197,9 @@ def flat_rows(
 def placed(
     rows: list[dict[str, Any]], block: Block, position: int
 ) -> list[dict[str, Any]]:
-    """Add a transaction's block and position to its rows, as plain JSON numbers."""
+    """Add the block hash, block number, transaction hash and transaction index to each
+    entry of a Parity-format trace. The numbers are JSON numbers, not hex strings.
+    """
     place = {
         "blockHash": hex_data(block.digest),
         "blockNumber": block.header.number,
@@ -302,11 +314,15 @@ NOT_OPTIONS = (
     "blockOverrides",
     "txIndex",
 )
-"""The keys of geth's trace configuration that are not struct logger options."""
+"""The keys of geth's trace configuration that are not passed as options to the default
+opcode-level tracer (geth's "struct logger").
+"""
 MAX_FILTERED_BLOCKS = 10_000
 MAX_FILTERED_ROWS = 50_000
 FILTER_TIME_S = 10.0
-"""The limits of one trace_filter request."""
+"""Limits on the blocks searched, the traces returned and the duration of one
+trace_filter request.
+"""
 PRESTATE_TRACER = "prestateTracer"
 FLAT_TRACER = "flatCallTracer"
 CALL_TREE = TracerConfig("callTracer")
@@ -416,7 +432,9 @@ class TracingMethods:
                 break
             if time.monotonic() > until:
                 raise _too_much(f"more than {FILTER_TIME_S:g} s")
-            await asyncio.sleep(0)  # empty blocks are read without yielding
+            # Yield to other tasks explicitly, because reading an empty block never
+            # yields.
+            await asyncio.sleep(0)
             found += filter(is_wanted, await self.rows_of_block([hex(height)]))
             if len(found) > MAX_FILTERED_ROWS:
                 raise _too_much(f"more than {MAX_FILTERED_ROWS} traces")
@@ -463,8 +481,9 @@ class TracingMethods:
     async def _parity_rows(
         self, block: Block, only: int | None = None
     ) -> list[tuple[list[dict[str, Any]], Mapping[str, Any]]]:
-        """Return each transaction's Parity rows and touched accounts. Unlike in geth's
-        tracer, the top-level call's gas excludes the intrinsic gas.
+        """For each transaction, return its trace in Parity's format and the accounts
+        that it accessed. The gas of the top-level call excludes the transaction's
+        intrinsic gas, whereas geth's tracer includes it.
         """
         trees = await self._trace(block, CALL_TREE, only)
         traces: list[Any] = await self._converted(PARITY, trees, block.header.number)
@@ -512,7 +531,9 @@ class TracingMethods:
     async def _trace(
         self, block: Block, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
-        """Trace all transactions of a block, or just the one at index `only`."""
+        """Trace the transactions of a block. If an index is passed as `only`, trace
+        just that transaction.
+        """
         parent = BlockId(digest=block.header.parent_hash)
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
@@ -579,10 +600,13 @@ def page_of(request: Mapping[str, Any]) -> slice:
 
 
 def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
-    """Return a predicate for rows that match fromAddress or toAddress, or both in
-    "intersection" mode. An empty list imposes no condition. Raises RpcError.
+    """Return a predicate that selects traces by the `fromAddress` and `toAddress` lists
+    of a trace_filter request.
+
+    By default a trace must match either list. In "intersection" mode it must match
+    both. An empty list is ignored. Raises RpcError.
     """
-    mode = request.get("mode") or "union"  # as in anvil
+    mode = request.get("mode") or "union"  # The default is the same as in anvil.
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
     lists = [_addresses(request, name) for name in ("fromAddress", "toAddress")]
@@ -610,7 +634,10 @@ def _too_much(what: str) -> RpcError:
 
 
 def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
-    """Return the executor's tracer that provides the data for the requested one."""
+    """Return the tracer that the executor must run for the tracer that a client
+    requested. flatCallTracer and prestateTracer are computed from the output of other
+    tracers.
+    """
     if tracer.name == FLAT_TRACER:
         return CALL_TREE
     return TracerConfig(TOUCH_TRACER) if tracer.name == PRESTATE_TRACER else tracer

@@ -54,7 +54,9 @@ class TransactionMethods:
         }
 
     def bulk(self) -> Mapping[str, BulkHandler]:
-        """Return the bulk handlers, which process many requests in one call."""
+        """Return the handlers that serve many requests of a batch together, by method
+        name.
+        """
         return {"eth_sendRawTransaction": self.send_raw_many}
 
     async def send_raw(self, raw: Any) -> str:
@@ -101,7 +103,8 @@ class TransactionMethods:
         final: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters[submitted].append(final)
         try:
-            # The transaction may have been included since it was admitted.
+            # Look for the receipt before waiting, because a block may already have
+            # included the transaction.
             receipt = await self._receipt(submitted)
             if receipt is None:
                 await asyncio.wait_for(final, timeout_ms / 1000)
@@ -167,8 +170,8 @@ class TransactionMethods:
         } | found
 
     async def status(self, raw: Any) -> dict[str, str]:
-        """Return the number of executable and other pooled transactions as {pending,
-        queued}.
+        """Return the number of transactions in the pool as {pending, queued}. Pending
+        transactions are executable, and queued ones wait for an earlier nonce.
         """
         Params(raw, 0)
         content = self._chain.pool_content()
@@ -176,8 +179,8 @@ class TransactionMethods:
         return {"pending": hex(executable), "queued": hex(len(content) - executable)}
 
     async def content(self, raw: Any) -> dict[str, Any]:
-        """Return the pooled transactions as {pending, queued}, each by sender and
-        nonce.
+        """Return the pool's transactions as {pending, queued}. Each group is keyed by
+        sender and then by nonce.
         """
         Params(raw, 0)
         return self._grouped(self._chain.pool_content(), waiting_json)
@@ -188,15 +191,15 @@ class TransactionMethods:
         return [waiting_json(e) for e in self._chain.pool_content() if e.executable]
 
     async def inspect(self, raw: Any) -> dict[str, Any]:
-        """Return what `txpool_content` does, with a one-line summary for each
-        transaction.
+        """Return the pool's transactions in the structure of `txpool_content`, but with
+        each transaction shortened to a one-line summary.
         """
         Params(raw, 0)
         return self._grouped(self._chain.pool_content(), _summary)
 
     async def content_from(self, raw: Any) -> dict[str, Any]:
-        """Return one sender's pooled transactions as {pending, queued}, each by nonce.
-        Params: [address].
+        """Return one sender's transactions in the pool as {pending, queued}. Each group
+        is keyed by nonce. Params: [address].
         """
         sender = Params(raw, 1).address(0)
         entries = [e for e in self._chain.pool_content() if e.info.sender == sender]
@@ -227,7 +230,9 @@ def receipt_timeout_ms(params: Params) -> int:
 def not_final(
     digest: str, timeout_ms: int, status: Mapping[str, Any] | None = None
 ) -> RpcError:
-    """Return error 4 of EIP-7966, with the hash and the reason, if one is known."""
+    """Return the timeout error of eth_sendRawTransactionSync (code 4, EIP-7966). It
+    includes the transaction hash and, if known, why the transaction is not in a block.
+    """
     message = f"the transaction was accepted but is not final after {timeout_ms} ms"
     if status and status["message"]:
         message += f" ({status['status']}: {status['message']})"
