@@ -1,9 +1,11 @@
-"""The shop on centralized architectures, from a single server to a CDN.
+"""Runs the shop on centralized architectures, from a single server to a CDN.
 
-Code and commands call each topology a "rung".
+Each architecture is a deployment topology. The code and the commands call a topology a
+"rung".
 """
 
-# The package was imported from a checkout under its former top-level name.
+# Earlier releases imported this package as `central_baseline`. Redirect such an import
+# to `chandlery.central_baseline`.
 if __name__ == "central_baseline":
     from chandlery.common.former import hand_over
 

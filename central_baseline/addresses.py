@@ -18,8 +18,8 @@ def claim_port(port: int | None, host: str = LOOPBACK) -> int:
     if port is None:
         return free_ports(1, host)[0]
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # Set SO_REUSEADDR as the servers do, so that a connection in TIME_WAIT does not
-        # block the port.
+        # The servers set SO_REUSEADDR, so this test socket sets it too. Without the
+        # option, a connection in TIME_WAIT would make the port look taken.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -53,7 +53,10 @@ class SettingsFields(Fields):
 
 
 def check_dsn(dsn: str) -> None:
-    """Raise UsageError if the shop cannot use the URL. The error never echoes it."""
+    """Raise UsageError if `dsn` is not a usable PostgreSQL URL.
+
+    The error message does not include the URL, which may contain a password.
+    """
     try:
         Dsn.parse(dsn)
     except InvalidDsn as error:
@@ -64,7 +67,9 @@ def check_dsn(dsn: str) -> None:
 
 
 def shop_names(name: str | None, dsn: str | None) -> ShopNames:
-    """Return the database and role names for `--database-name`. Raises UsageError."""
+    """Return the names of the shop's database and roles, derived from the option
+    `--database-name`. Raises UsageError if the option is invalid.
+    """
     if name is None:
         return DEFAULT_NAMES
     if dsn is None:
@@ -76,7 +81,9 @@ def shop_names(name: str | None, dsn: str | None) -> ShopNames:
 
 
 def socket_of(dsn: str) -> str | None:
-    """Return the directory of the server's Unix socket, if the URL names one."""
+    """Return the Unix socket directory in the PostgreSQL URL `dsn`, or None if the URL
+    has no socket directory.
+    """
     host, _ = Dsn.parse(dsn).servers[0]
     return host if host.startswith("/") else None
 

@@ -1,16 +1,17 @@
-"""`chandlery central bench`: compares the shop's order throughput with pgbench's on the
-same database, and each route's CPU time with that of a static file.
+"""Implements `chandlery central bench`, which runs two benchmarks.
 
-pgbench runs the SQL statement of a single purchase (`place_order`) on the same cluster,
-with as many connections as the shop has clients. The shop adds HTTP, sessions, the load
-balancer, the web tier and the business rules, but it batches concurrent purchases into
-one statement. The two run alternately, so that changes in the machine's speed affect
-both. On a shared machine, the CPU time ratio is more reliable than the throughput
-ratio, because the side with more connections gets a larger share of the CPU.
+The first compares the shop's order throughput with that of pgbench. pgbench runs the
+SQL statement of a single purchase (`place_order`) on the same database, with as many
+connections as the shop has clients. The shop also has to handle HTTP, sessions, load
+balancing and business rules, but it batches concurrent purchases into one statement.
+The shop and pgbench run alternately, so that changes in the machine's speed affect
+both. On a shared machine, compare their CPU times rather than their throughputs,
+because whichever has more connections gets a larger share of the CPU.
 
-The static file is the baseline: it shows the cost of the web stack and sockets without
-the shop. Each route is requested in a closed loop over several connections, because a
-mostly idle server spends more CPU time per request.
+The second measures the CPU time per request of each HTTP route. A static file is the
+baseline, which shows the cost of the web stack and sockets alone. Requests are sent
+back to back over several connections, because a mostly idle server spends more CPU time
+per request.
 
 The load generator runs on the same machine. Its CPU time is reported separately, under
 the key `GENERATOR`.
@@ -133,15 +134,15 @@ def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:
     return "".join(f"{line}\r\n" for line in lines).encode()
 
 
-# Purchases are spread over this many designs, because buyers contend for the lock on
-# each design's row.
+# Number of candle designs over which the benchmark spreads its purchases. Each purchase
+# locks its design's database row, so a single design would be a bottleneck.
 DESIGNS = 8
 GENERATOR = "generator"
 
 
 @dataclass(frozen=True)
 class Candle:
-    """One design and its price."""
+    """A candle design (shape, size and scent) and its price."""
 
     shape: int
     size: int
@@ -149,7 +150,9 @@ class Candle:
     price: int
 
     def purchase(self) -> bytes:
-        """Return a purchase request body, with `%s` in place of the reference."""
+        """Return the JSON body of a purchase request. The caller replaces the `%s` in
+        the body with a unique order reference, in hex.
+        """
         body = {
             "reference": "0x%s",
             "design": {"shape": self.shape, "size": self.size, "scent": self.scent},
@@ -161,8 +164,9 @@ class Candle:
 
 
 class RungClient:
-    """A client for the topology running in a directory. Its constructor raises
-    CentralError if none is running.
+    """A benchmark client for the shop deployment that is running in a directory.
+
+    The constructor raises CentralError if no deployment is running there.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -181,16 +185,19 @@ class RungClient:
         self.dsn = auditor.replacing(
             user=role, password="", target_session_attrs="read-write"
         ).url
-        # Behind a connection pooler, pgbench must avoid prepared statements, as the
-        # shop does.
+        # Prepared statements do not work through a connection pooler. The shop avoids
+        # them in that case, so pgbench must avoid them too.
         self.query_mode = "extended" if self._admin.get("pooled") else "prepared"
         self.password = layout.secrets().shop
-        self.accounts: list[tuple[int, str]] = []  # Each entry is (id, session token).
+        # Each entry is (account id, session token).
+        self.accounts: list[tuple[int, str]] = []
         self.candles: list[Candle] = []
         self.catalogue_version = 0
 
     async def prepare(self, shoppers: int) -> None:
-        """Provision `shoppers` new accounts, and pick the best-stocked designs."""
+        """Create as many customer accounts as `shoppers` specifies, and select the
+        candle designs that have the most stock.
+        """
         body = {
             "prefix": f"bench{os.urandom(4).hex()}-",
             "count": shoppers,
@@ -217,7 +224,9 @@ class RungClient:
         return await HttpClient.connect(self.host, self.port)
 
     async def cpu_s(self) -> dict[str, float]:
-        """Return the CPU seconds used so far by each role and by the load generator."""
+        """Return the CPU seconds used so far by each server role (such as "web" or
+        "database") and by the load generator.
+        """
         listing = await ask(self._control, "list")
         spent: dict[str, float] = defaultdict(float)
         for entry in listing["components"]:
@@ -233,14 +242,16 @@ ROUTE_SHOPPERS = 8
 ROUTE_S = 1.5
 ROUTE_WARMUP_S = 0.3
 
-# The values are microseconds per request, keyed by route and then by role.
+# CPU microseconds per request, keyed by HTTP route and then by server role.
 Costs = Mapping[str, Mapping[str, float]]
 Request = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
 
 
 def measure_routes(folder: Path, seconds: float = ROUTE_S) -> Costs:
-    """Measure each route's CPU cost on the topology running in `folder`, loading each
-    route for `seconds`.
+    """Measure the CPU time per request of each HTTP route.
+
+    `folder` is the directory of a running shop deployment. `seconds` is the duration of
+    the measurement for each route.
     """
     return uvloop.run(_measure_routes(RungClient(folder), seconds))
 
@@ -273,8 +284,9 @@ def report_routes(costs: Costs) -> list[str]:
 
 
 async def ask_for(rung: RungClient, route: str, seconds: float) -> int:
-    """Request a route in a closed loop from every account, and return the number of
-    responses. Raises CentralError if a request fails.
+    """Send back-to-back requests to one HTTP route from every benchmark account.
+
+    Return the number of responses. Raises CentralError if a request fails.
     """
     requests = [await _request_of(rung, route, n) for n in range(len(rung.accounts))]
     until = time.monotonic() + seconds
@@ -295,7 +307,9 @@ async def _shopper(rung: RungClient, request: Request, until: float) -> int:
 
 
 async def _request_of(rung: RungClient, route: str, number: int) -> Request:
-    """Return the function that sends one request to `route` for account `number`."""
+    """Return a function that sends one request to `route`. The request is made as the
+    benchmark account with the index `number`.
+    """
     host, token = f"{rung.host}:{rung.port}", rung.accounts[number][1]
     candle = rung.candles[number % len(rung.candles)]
     buying, purchase = head_of("/api/orders", host, token), candle.purchase()
@@ -343,9 +357,10 @@ class Measured:
     shop: tuple[float, ...]
     pgbench: tuple[float, ...]
     generator_cores: float
-    # The shop's CPU time is keyed by role, plus "generator".
+    # CPU microseconds per shop order, keyed by server role or "generator" (the load
+    # generator).
     cpu_us_per_order: Mapping[str, float]
-    # This is the CPU time of all servers per pgbench order.
+    # CPU microseconds that all servers together spend per order placed by pgbench.
     cpu_us_per_statement: float
 
     @property
@@ -355,7 +370,9 @@ class Measured:
 
     @property
     def cpu_ratio(self) -> float:
-        """The servers' CPU time per shop order divided by that per pgbench order."""
+        """The servers' CPU time for an order placed through the shop, divided by their
+        CPU time for an order placed by pgbench.
+        """
         servers = (us for r, us in self.cpu_us_per_order.items() if r != GENERATOR)
         return sum(servers) / max(1.0, self.cpu_us_per_statement)
 

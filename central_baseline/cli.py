@@ -255,7 +255,9 @@ def add_place(parser: argparse.ArgumentParser) -> None:
 
 
 def add_existing(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments that select an existing topology."""
+    """Add the arguments that select an existing shop deployment, by topology name or by
+    directory.
+    """
     parser.add_argument(
         "rung",
         metavar="RUNG",
@@ -282,7 +284,8 @@ def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
     folder: Path | None = arguments.dir
     if named is not None and named not in RUNGS and folder is None:
         if not Path(named).is_dir():
-            # This raises an error that lists the valid topologies.
+            # The argument is neither a topology name nor a directory. This call raises
+            # a UsageError that lists the valid topology names.
             default_folder(named)
         folder = Path(named)
         named = None
@@ -305,7 +308,8 @@ def run_up(arguments: argparse.Namespace) -> int:
     """Start a topology, in the foreground or as a daemon."""
     from chandlery.central_baseline.servers.binaries import check_system
 
-    # Check the platform first, because some modules below fail to import outside Linux.
+    # Check the operating system before the imports below, because some of those modules
+    # can only be imported on Linux.
     check_system()
     from chandlery.central_baseline import daemon
     from chandlery.central_baseline.composition.detection import detection_for
@@ -315,7 +319,7 @@ def run_up(arguments: argparse.Namespace) -> int:
     settings = Settings(
         rung=arguments.rung,
         folder=(arguments.dir or default_folder(arguments.rung)).absolute(),
-        # Port 0 means any free port, as in the other commands.
+        # `--port 0` means any free port, as in the other `chandlery` commands.
         port=arguments.port or None,
         servers=arguments.servers,
         replicas=arguments.replicas,
@@ -359,7 +363,9 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """Print the state of each component. Return 1 unless all are running."""
+    """Print the state of each server component. Return the exit code, which is 0 if all
+    components are running and 1 otherwise.
+    """
 
     from chandlery.central_baseline import operations as operating
 
@@ -426,7 +432,9 @@ def run_switchover(arguments: argparse.Namespace) -> int:
 
 
 def run_restart(arguments: argparse.Namespace) -> int:
-    """Restart components one by one, printing each when it is done."""
+    """Restart the server components one at a time, and print each component's name
+    after its restart.
+    """
     from chandlery.central_baseline import operations as operating
 
     _, folder = existing_rung(arguments)
@@ -441,7 +449,7 @@ def run_restart(arguments: argparse.Namespace) -> int:
 
 
 def run_copy(arguments: argparse.Namespace) -> int:
-    """Copy all orders into another topology, and print their number."""
+    """Copy all orders to another shop deployment, and print the number of orders."""
     from chandlery.central_baseline import operations as operating
 
     _, folder = existing_rung(arguments)

@@ -1,8 +1,8 @@
-"""A topology's command-line settings, and the files in its directory.
+"""The command-line settings of a shop deployment, and the files in its data directory.
 
-The directory outlives the processes and always belongs to the same topology. Starting a
-different topology in it is refused, so that existing orders cannot be mistaken for
-those of a new shop.
+The directory persists after the servers stop, and is tied to one topology (such as
+"single" or "replicated"). Starting another topology in the directory is refused, so
+that existing orders cannot be mistaken for those of a new shop.
 """
 
 import fcntl
@@ -21,8 +21,8 @@ from chandlery.common.ports import free_ports
 
 MAX_SERVERS = 8
 MAX_REPLICAS = 4
-# The kernel allows 107 bytes, and HAProxy needs a few more than the path for a
-# temporary name.
+# Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
+# appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH = 96
 FORMAT = 1
 
@@ -37,12 +37,13 @@ class Settings:
     servers: int | None = None
     replicas: int | None = None
     dcs: str = "raft"
-    # This is the maximum number of app servers. None disables autoscaling.
+    # Maximum number of app servers that the autoscaler may run. None disables
+    # autoscaling.
     autoscale: int | None = None
     # This is a superuser's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
-    detection_s: float | None = None  # This is the failure detection timeout.
-    # This names the shop's database on an existing PostgreSQL server.
+    detection_s: float | None = None  # Failure detection timeout, in seconds.
+    # Name of the database to use on an existing PostgreSQL server.
     database_name: str | None = None
     balancers: int | None = None
 
@@ -80,7 +81,8 @@ class Settings:
 
     def save(self, path: Path) -> None:
         document = {**asdict(self), "folder": str(self.folder)}
-        # The file is private, because the DSN may contain a password.
+        # `write_json` makes the file readable only by its owner. This matters because
+        # the database URL may contain a password.
         write_json(path, document)
 
     @classmethod
@@ -101,7 +103,7 @@ def read_document(path: Path) -> dict[str, Any]:
 
 
 def read_if_there(path: Path) -> dict[str, Any] | None:
-    """Read a JSON object as `read_document` does, or return None without a file."""
+    """Read a JSON object from a file, or return None if the file does not exist."""
     return read_document(path) if path.exists() else None
 
 
@@ -146,7 +148,10 @@ class Layout:
 
     @property
     def control(self) -> Path:
-        """The control socket's path. Raises UsageError if the path is too long."""
+        """The path of the Unix socket on which the process supervisor accepts commands.
+
+        Raises UsageError if the path is too long for a Unix socket.
+        """
         inside = self.run / "control.sock"
         if len(os.fsencode(inside)) <= MAX_SOCKET_PATH:
             return inside
@@ -159,7 +164,9 @@ class Layout:
         return self.logs / f"{name}.log"
 
     def rung(self) -> str | None:
-        """Return the name of the directory's topology, or None if it has none yet."""
+        """Return the name of the topology that uses this directory, or None if no
+        topology has been started in it.
+        """
         named = (read_if_there(self._rung) or {}).get("rung")
         if named is None:
             return None
@@ -181,8 +188,8 @@ class Layout:
                         "choose another --dir"
                     )
                 write_json(self._rung, {"format": FORMAT, "rung": rung}, 0o644)
-                # This keeps `git add .` from committing the passwords, wherever the
-                # directory is.
+                # Make Git ignore this directory, so that the passwords in it are not
+                # committed by accident.
                 (self.folder / ".gitignore").write_text("*\n")
             elif self.rung() != rung or known.get("format") != FORMAT:
                 held = self.rung()
@@ -199,8 +206,10 @@ class Layout:
             ) from error
 
     def lock(self) -> IO[str]:
-        """Take the supervisor lock and return its open file. Raises RefusedError if
-        another supervisor holds the lock.
+        """Lock the directory for this supervisor process, and return the open lock
+        file.
+
+        Raises RefusedError if another supervisor already holds the lock.
         """
         holder = self._lock.open("a")
         try:
@@ -217,7 +226,7 @@ class Layout:
         return holder
 
     def supervisor_pid(self) -> int | None:
-        """Return the pid of the process that holds the lock, or None."""
+        """Return the pid of the supervisor running in this directory, or None."""
         if not self.is_locked():
             return None
         text = self._lock.read_text()

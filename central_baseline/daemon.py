@@ -1,8 +1,9 @@
-"""Runs one topology, as a daemon or in the foreground, until it is stopped.
+"""Runs a shop deployment, as a daemon or in the foreground, until it is stopped.
 
-The supervisor process claims the directory, starts the servers, publishes the
-descriptor and serves control requests. It stops every server before it exits, whether
-the cause is Ctrl-C, SIGTERM, `down` or a failed start.
+A supervisor process locks the data directory, starts the servers, writes their
+addresses to descriptor.json, and accepts commands on a control socket. The supervisor
+stops every server before it exits, whether the cause is Ctrl-C, SIGTERM, `chandlery
+central down` or a failed start.
 """
 
 import asyncio
@@ -77,7 +78,8 @@ def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
     if reply is None or "error" in reply:
         daemon.wait()
         raise _start_error(reply, layout)
-    # The daemon is meant to outlive this process, so suppress Popen's ResourceWarning.
+    # Popen emits a ResourceWarning if its process is still running when the object is
+    # discarded. The daemon is meant to keep running, so pretend that it exited.
     daemon.returncode = 0
     return {
         "rung": settings.rung,
@@ -109,7 +111,8 @@ def down(folder: Path) -> list[str] | None:
     """
     layout = Layout(folder)
     if not layout.is_locked():
-        # A killed supervisor may have left processes behind.
+        # No supervisor is running. If one was killed, its servers may still be running,
+        # so stop any that remain.
         return ["leftovers"] if sweep(layout.folder) else None
     pid = layout.supervisor_pid()
     reply = call_control(layout.control, "shutdown", DOWN_TIMEOUT_S)
@@ -125,7 +128,10 @@ def down(folder: Path) -> list[str] | None:
 
 
 def _await_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
-    """Read the daemon's start report, or return None if it exited without one."""
+    """Read the JSON message in which the daemon reports whether it started.
+
+    Return None if the daemon exited without sending the message.
+    """
     ready, _, _ = select.select([listening], [], [], timeout_s)
     if not ready:
         raise StartError(f"the topology was not up after {timeout_s:.0f} s")
@@ -147,8 +153,8 @@ def _start_error(reply: dict[str, Any] | None, layout: Layout) -> CentralError:
 
 async def run_rung(settings: Settings, on_ready: OnReady) -> list[str]:
     """Run a topology until shutdown, and return the names of the stopped components."""
-    # This import is deferred because it loads all server modules, which other commands
-    # do not need.
+    # Import `compose` here, because it loads all the server modules. Commands that
+    # start no servers should not pay for that.
     from chandlery.central_baseline.composition.compose import compose
 
     layout = Layout(settings.folder)

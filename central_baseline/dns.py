@@ -1,12 +1,13 @@
-"""A GeoDNS name server that returns the nearest healthy edge.
+"""A GeoDNS name server that directs clients to the nearest healthy edge server.
 
     python -m chandlery.central_baseline.dns SETTINGS.json
 
-The server is authoritative for one name, and returns one IPv4 address that depends on
-the client's region. The region is derived from the EDNS client subnet if the resolver
-sends one, and otherwise from the resolver's own address. If no edge is healthy, the
-server returns the origin, so that the shop stays reachable. An edge is removed after
-two failed health checks, and restored after one successful check.
+An edge server is a region's public entry point: a cache or a load balancer. The name
+server is authoritative for one domain name, and returns one IPv4 address that depends
+on the client's region. The region is derived from the EDNS client subnet if the
+resolver sends one, and otherwise from the resolver's own address. An edge server counts
+as down after two failed health checks, and as up after one successful check. If all are
+down, the answer is the origin server's address, so that the shop stays reachable.
 
 Other record types get an empty answer, subdomains get NXDOMAIN, and other names and
 classes are refused. UPDATE and NOTIFY are not implemented, and malformed messages are
@@ -54,7 +55,9 @@ from chandlery.common.documents import Unreadable, did_you_mean, read_json
 from chandlery.common.ports import why_taken
 from chandlery.common.settings import Form
 
-TTL_S = 1  # The TTL is short so that clients leave a failed edge quickly.
+# The DNS TTL is short so that clients quickly stop using the address of a failed
+# server.
+TTL_S = 1
 
 
 def _is_ipv4(value: object) -> bool:
@@ -86,7 +89,9 @@ NETWORKS = Form(
 
 @dataclass(frozen=True)
 class Edge:
-    """An edge's region, its IP address, and the port for its health check."""
+    """An edge server (a region's public entry point): its region, its IP address, and
+    the port used for health checks.
+    """
 
     region: str
     host: Annotated[str, IPV4]
@@ -107,7 +112,8 @@ class ZoneSettings:
     distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS]
     default_region: str
     origin_host: Annotated[str, IPV4]
-    look_every_s: Annotated[float, SECONDS] = 0.5  # Edges are checked at this interval.
+    # Seconds between health checks of the edge servers.
+    look_every_s: Annotated[float, SECONDS] = 0.5
     look_patience_s: Annotated[float, SECONDS] = 1.0
 
     @cached_property
@@ -132,7 +138,9 @@ class ZoneSettings:
         }
 
     def longest_prefix(self, address: str) -> int:
-        """Return the number of leading address bits that can affect the region."""
+        """Return the longest prefix length among the configured networks that have the
+        same IP version as `address`. Later bits of an address never affect its region.
+        """
         lengths = self.by_length[_address(address).version]
         return lengths[0][0] if lengths else 0
 
@@ -151,8 +159,10 @@ def region_of(settings: ZoneSettings, address: str) -> str:
 
 
 def answer_for(settings: ZoneSettings, address: str, healthy: Set[str]) -> str:
-    """Return the IP address to give a client at `address`. `healthy` is the set of
-    regions with a healthy edge.
+    """Return the IP address that the DNS answer should contain for a client at
+    `address`.
+
+    `healthy` is the set of regions whose edge server passes its health checks.
     """
     hosts = {edge.region: edge.host for edge in settings.edges}
     for region in settings.distances[region_of(settings, address)]:
@@ -167,8 +177,9 @@ def settings_document(settings: ZoneSettings) -> dict[str, Any]:
 
 
 def settings_from(document: object) -> ZoneSettings:
-    """Parse and validate settings from JSON. Raises UsageError for any setting that
-    could leave a query unanswered.
+    """Parse and validate the name server's settings from a JSON document.
+
+    Raises UsageError if a setting is invalid.
     """
     zone = SettingsFields(document, "the zone").record(ZoneSettings)
     regions = list(zone.distances)
@@ -243,12 +254,14 @@ def shop_name(value: object) -> str:
 
 
 NOTHING_TTL_S = 60  # Resolvers may cache a negative answer for this long.
-# All but the last value matter only to secondary servers, and this zone has none.
+# The SOA record's serial, refresh, retry, expire and negative caching TTL. The first
+# four are used only by secondary name servers, which this zone does not have.
 SOA_TIMES = (1, 3600, 600, 86400, NOTHING_TTL_S)
 # A UDP payload of this size avoids IP fragmentation on almost all networks.
 UDP_BYTES = 1232
 CLIENT_SUBNET = 8
-# This is the extended part (the upper 8 bits) of the response code BADVERS, 16.
+# The DNS response code BADVERS is 16. The EDNS record holds only the bits above the
+# lowest four, so the value to store there is 1.
 BAD_VERSION = 1
 ANY_CLASS = 255
 DNSSEC_OK = 0x8000
@@ -265,7 +278,8 @@ class Subnet:
     """An EDNS client subnet option, in which a resolver names the client's network."""
 
     family: int
-    bits: int  # This is the source prefix length.
+    # Prefix length of the client's network ("source prefix length" in RFC 7871).
+    bits: int
     address: bytes
 
     @classmethod
@@ -288,8 +302,8 @@ class Subnet:
         return str(ipaddress.ip_address(whole))
 
     def option(self, scope: int) -> EDNSOption:
-        """Return the response option for an answer that is valid for a prefix of
-        `scope` bits.
+        """Build the EDNS client subnet option for the response. `scope` is the prefix
+        length of the client network for which resolvers may reuse the answer.
         """
         head = self.family.to_bytes(2) + bytes((self.bits, scope))
         return EDNSOption(CLIENT_SUBNET, head + self.address)
@@ -298,7 +312,9 @@ class Subnet:
 def reply_to(
     settings: ZoneSettings, data: bytes, address: str, healthy: set[str]
 ) -> bytes | None:
-    """Return the response to a message from `address`, or None if it is not a query."""
+    """Return the response to the DNS message `data`, which was received from `address`.
+    Return None if the message is not a valid query.
+    """
     try:
         asked = DNSRecord.parse(data)
     except (DNSError, ValueError, IndexError, UnicodeError):
@@ -314,7 +330,9 @@ def reply_to(
     except Malformed:
         reply.header.rcode = RCODE.FORMERR
     else:
-        scope = 0  # Scope 0 marks the answer as valid for all clients.
+        # An EDNS scope prefix length of 0 tells resolvers that the answer is valid for
+        # all clients.
+        scope = 0
         # A prefix length of 0 asks the server to ignore the client's subnet.
         if subnet is not None and subnet.bits:
             address, scope = subnet.host, settings.longest_prefix(subnet.host)
@@ -382,7 +400,7 @@ LOG = logging.getLogger("chandlery.dns")
 
 
 class Health:
-    """Runs health checks and tracks which regions have a healthy edge."""
+    """Runs health checks and tracks which regions have a healthy edge server."""
 
     def __init__(self, settings: ZoneSettings) -> None:
         self._settings = settings
@@ -397,7 +415,7 @@ class Health:
         }
 
     async def watch(self) -> None:
-        """Check every edge periodically, until cancelled."""
+        """Check the health of every edge server periodically, until cancelled."""
         while True:
             await asyncio.gather(*(self._look(edge) for edge in self._settings.edges))
             await asyncio.sleep(self._settings.look_every_s)
@@ -433,8 +451,9 @@ class Answers(asyncio.DatagramProtocol):
 
 
 class Conversations:
-    """The DNS-over-TCP server (RFC 7766), which resolvers use when they distrust a UDP
-    response. A connection carries any number of length-prefixed queries.
+    """Serves DNS over TCP (RFC 7766), which resolvers use as a fallback for UDP.
+
+    One connection can carry any number of length-prefixed queries.
     """
 
     def __init__(self, settings: ZoneSettings, health: Health) -> None:
@@ -445,7 +464,9 @@ class Conversations:
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Answer queries until the client idles for `IDLE_S` or sends a bad one."""
+        """Answer the DNS queries on one TCP connection. Close the connection when the
+        client sends an invalid query or is idle for `IDLE_S` seconds.
+        """
         self._count += 1
         address = writer.get_extra_info("peername")[0]
         try:

@@ -39,16 +39,16 @@ _DRIVER_OPTIONS = {
     *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version"),
 }
-# These client options are not passed on, because the shop sets them itself or asyncpg
-# does not use them.
+# These libpq options are accepted in a URL but not forwarded in the URL for asyncpg.
+# Either the shop configures them separately, or asyncpg does not use them.
 _TUNING = {
     *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
     *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
     *("load_balance_hosts", "min_protocol_version", "max_protocol_version"),
 }
-# asyncpg does not support these options. Each maps to the values that are safe to
-# ignore.
+# asyncpg does not support these libpq options. Each option maps to the values for which
+# ignoring it is harmless, and any other value is an error.
 _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     "channel_binding": ("disable", "prefer"),
     "gssencmode": ("disable", "prefer"),
@@ -58,8 +58,8 @@ _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("scram_client_key", "scram_server_key", "oauth_issuer"), ()),
     **dict.fromkeys(("oauth_client_id", "oauth_client_secret", "oauth_scope"), ()),
 }
-# asyncpg itself reads the other environment variables, such as PGPASSWORD and
-# PGSSLMODE.
+# Environment variables that supply defaults for connection options. PGPASSWORD,
+# PGSSLMODE and the rest are not listed, because asyncpg reads those itself.
 _VARIABLES = {
     "host": "PGHOST",
     "hostaddr": "PGHOSTADDR",
@@ -69,7 +69,9 @@ _VARIABLES = {
 
 
 class InvalidDsn(ValueError):
-    """A URL or name is malformed, or requires a feature that the driver lacks."""
+    """A PostgreSQL URL or database name is malformed, or the URL requires a feature
+    that asyncpg lacks.
+    """
 
 
 @dataclass(frozen=True, repr=False)
@@ -82,7 +84,10 @@ class Dsn:
 
     @classmethod
     def parse(cls, url: str) -> "Dsn":
-        """Parse a URL, including the service that it names. Raises InvalidDsn."""
+        """Parse a PostgreSQL URL. Raises InvalidDsn if the URL is invalid.
+
+        If the URL has a `service` option, defaults are read from libpq's service file.
+        """
         parts = _URL.fullmatch(url.strip())
         if parts is None:
             raise InvalidDsn("it does not begin with postgresql://")
@@ -128,7 +133,7 @@ class Dsn:
 
     @property
     def address(self) -> str:
-        """The hosts and ports as text that is safe to display."""
+        """The hosts and ports as text that is safe to show, with no password."""
         return ",".join(
             f"{_bracketed(host) or 'localhost'}:{port}" for host, port in self.servers
         )
@@ -206,12 +211,14 @@ class Dsn:
 
 @dataclass(frozen=True)
 class ShopNames:
-    """The name of a shop's database, and the role names derived from it."""
+    """The shop's database name, and the PostgreSQL role names derived from it."""
 
     database: str = "shop"
 
     def __post_init__(self) -> None:
-        # PostgreSQL truncates names to 63 bytes, and reserves the prefix pg_ for roles.
+        # PostgreSQL truncates names to 63 bytes, so the limit of 55 leaves room for the
+        # role suffix "_auditor". PostgreSQL also reserves role names that start with
+        # pg_.
         is_plain = re.fullmatch(r"(?!pg_)[a-z_][a-z0-9_-]{0,54}", self.database)
         if not is_plain or self.database in ("auditor", "public", "none"):
             raise InvalidDsn(
@@ -221,7 +228,7 @@ class ShopNames:
 
     @property
     def web(self) -> str:
-        """The role of the web tier, which reads and writes rows."""
+        """The PostgreSQL role that the app servers use to read and write rows."""
         return self.database
 
     @property
@@ -275,7 +282,9 @@ def _options_in(query: str) -> dict[str, str]:
 
 
 def _service(name: str) -> dict[str, str]:
-    """Look up a service in the user's service file, and then in the system's."""
+    """Return the connection options of a named libpq service. The user's service file
+    (~/.pg_service.conf) is searched first, and then the system-wide file.
+    """
     paths = [Path(os.environ.get("PGSERVICEFILE") or Path.home() / ".pg_service.conf")]
     if folder := os.environ.get("PGSYSCONFDIR"):
         paths.append(Path(folder) / "pg_service.conf")

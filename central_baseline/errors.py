@@ -1,7 +1,8 @@
-"""User-facing errors of `chandlery central`, each one line that says what to do next.
+"""User-facing errors of `chandlery central`.
 
-The exit codes are the same as for all `chandlery` commands: 1 for a failed check, 2 for
-a usage error, 3 for a safety refusal and 4 for a storage error.
+Each error message is one line that tells the user what to do next. The exit codes are
+the same as for all `chandlery` commands: 1 for a failed check, 2 for a usage error, 3
+for a command refused as unsafe, and 4 for a storage error.
 """
 
 from chandlery.common.processes.children import StartError, SupervisionError

@@ -1,4 +1,4 @@
-"""Compatibility names from earlier releases that have no current equivalent."""
+"""Functions and constants kept only so that code written for earlier releases works."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,9 +7,10 @@ _BY_REFERENCE = "SELECT * FROM orders WHERE account_id = $1 AND reference = $2"
 
 
 async def by_reference(database: Any, account_id: int, reference: bytes) -> list[Any]:
-    """Return a list with the buyer's order for this reference, or an empty list.
+    """Return a list with the buyer's order that has the idempotency key `reference`.
 
-    Unlike `db.orders.settled`, this does not wait for a purchase in progress.
+    The list is empty if there is no such order. Unlike `db.orders.settled`, this
+    function does not wait for a purchase that is still in progress.
     """
     from chandlery.central_baseline.db.orders import stored_order
 

@@ -1,18 +1,18 @@
-"""Operator tasks on a running topology: status, switchover, rolling restart, password
-reset codes, and copying the data to another topology.
+"""Operator tasks on a running shop deployment: status, database switchover, rolling
+restart, password reset codes, and copying the data to another deployment.
 
-The status explains the effect of each component that is down: what is still served, and
-what one more failure would stop. It adds no explanation when everything is running.
+For each server that is down, the status report explains what still works and what one
+more failure would break.
 
-Maintenance loses no acknowledged order. If a component is redundant, restarting it
+Switchovers and restarts lose no acknowledged order. Restarting a redundant server
 interrupts service for at most one leader election. A database node is restarted only
-after the previous one is a synchronous standby again. An unhealthy cluster is left
-unchanged, and the error says why.
+after the previously restarted node is a synchronous standby again. If the database
+cluster is unhealthy, the operation is refused with an error that says why.
 
 Copying uses PostgreSQL's own tools. `pg_dump` reads a snapshot of the old shop, and
 `psql` loads it in one transaction into a new shop that has no orders. Orders placed in
-the old shop after the snapshot are not copied, so the operator must stop its traffic
-first.
+the old shop after the snapshot are not copied, so the operator must stop the old shop's
+traffic first.
 
 Source: Patroni 4.1 documentation, "REST API" (/cluster, /switchover).
 """
@@ -57,11 +57,11 @@ from chandlery.common.processes.control import ask, call_control
 
 
 def rung_status(folder: Path) -> dict[str, Any]:
-    """Return the status of the topology in `folder`.
+    """Return the status of the shop deployment in `folder`, as a dict.
 
-    The keys are "up", "urls", "components" (as listed by the control socket) and
-    "meaning" (sentences that explain any outages). A cluster with a primary also has
-    "primary" and "copies", its synchronous standbys.
+    The keys are "up", "urls", "components" (the state of each server) and "meaning"
+    (sentences that explain any outages). If there is a database cluster with a primary,
+    "primary" holds the primary's name and "copies" lists its synchronous standbys.
     """
     layout = Layout(folder)
     if not layout.is_locked():
@@ -70,7 +70,8 @@ def rung_status(folder: Path) -> dict[str, Any]:
     urls: list[str] = []
     agents: dict[str, str] = {}
     known = read_if_there(layout.descriptor)
-    # The descriptor is missing while the topology is still starting.
+    # The file descriptor.json, which lists the shop's URLs, does not exist until all
+    # servers have started.
     if known is not None:
         urls = [endpoint["url"] for endpoint in known["endpoints"]]
         agents = (read_if_there(layout.admin) or {}).get("agents", {})
@@ -110,8 +111,10 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
 def meaning(
     components: Sequence[Mapping[str, Any]], copies: Copies | None = None
 ) -> list[str]:
-    """Return sentences that explain the effect of stopped components and missing
-    standbys. `components` is the list from the control socket.
+    """Return sentences that tell the operator how stopped servers and missing standbys
+    affect the shop.
+
+    `components` is the supervisor's list of servers and their states.
     """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
@@ -130,8 +133,8 @@ def meaning(
 
 
 Members = Mapping[str, bool]
-# Each role has two messages: one for when all its components are down, and one for when
-# only some are.
+# Outage messages for each kind of server. The first message is shown when all servers
+# of that kind are down, and the second when only some are.
 _SENTENCES = {
     "server": ("nothing is served until {dead} is back", ""),
     "balancer": (
@@ -159,8 +162,10 @@ _SENTENCES = {
 
 
 def _cluster(nodes: Members, copies: Copies | None) -> list[str]:
-    """Explain the cluster's state. A purchase needs a primary, which a majority elects,
-    and one synchronous standby.
+    """Return sentences that explain whether the database cluster can accept orders.
+
+    Accepting orders requires a primary and one synchronous standby. Electing a primary
+    requires a majority of the nodes.
     """
     alive = [name for name, runs in nodes.items() if runs]
     needed = len(nodes) // 2 + 1
@@ -206,19 +211,24 @@ def _listed(names: Sequence[str]) -> str:
 HEALTHY_TIMEOUT_S = 90.0
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.2
-# A rolling restart handles the roles in this order, dependencies first.
+# A rolling restart goes through the kinds of servers in this order, so that each server
+# restarts after the servers that it depends on.
 ROLLING = ("database", "cache", "web", "balancer", "edge", "dns")
 
 
 def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
-    """Make `to`, or by default a synchronous standby, the primary. Return the names of
-    the old and the new primary.
+    """Promote a standby to primary, and return the names of the old and the new
+    primary.
+
+    The parameter `to` names the standby. By default, any synchronous standby is used.
     """
     return asyncio.run(_Operator(folder).switchover(to))
 
 
 def rolling_restart(folder: Path, only: list[str] | None = None) -> Iterator[str]:
-    """Restart components one at a time, yielding each name once it is ready again."""
+    """Restart the servers one at a time, and yield each server's name once that server
+    is ready again.
+    """
     operator = _Operator(folder)
     for name in operator.order(only or []):
         asyncio.run(operator.restart(name))
@@ -254,7 +264,8 @@ class _Operator:
             name
             for role in ROLLING
             for name in roles
-            # A single cache can be restarted, because reads only get slower without it.
+            # Restart the cache even though there is only one. Without the cache, the
+            # shop keeps working and reads are only slower.
             if roles[name] == role and (counts[role] > 1 or role == "cache")
         ]
         if not found:
@@ -270,7 +281,9 @@ class _Operator:
         return found
 
     async def restart(self, name: str) -> None:
-        """Restart one component, after a switchover if it is the primary."""
+        """Restart one server. If that server is the primary database, first promote a
+        standby in its place.
+        """
         if name in self._agents and len(self._agents) > 1:
             members = await self._until_healthy()
             if _leader(members) == name:
@@ -406,9 +419,11 @@ def sentence(code: dict[str, Any]) -> str:
     )
 
 
-# A dump is retried for this long, because the cluster may be electing a primary.
+# Seconds for which a failing `pg_dump` is retried, because the cluster may be electing
+# a new primary.
 DUMP_RETRY_S = 40.0
-# This table is not copied, because each topology records its own migrations.
+# This table is left out when copying a shop's data, because the target database has its
+# own record of applied migrations.
 VERSIONS = "schema_versions"
 HAS_ORDERS = "it has orders of its own"
 MAKE_ROOM = f"""DO $$ BEGIN
@@ -430,7 +445,7 @@ def copy_orders(source: Path, target: Path) -> int:
     """
     for rung in (source, target):
         _check(Layout(rung))
-    # The dump goes through a file, because it may not fit in memory.
+    # Write the database dump to a temporary file, because it may not fit in memory.
     with tempfile.TemporaryDirectory() as scratch:
         book = Path(scratch) / "book.sql"
         _dump(Layout(source), book)
@@ -458,10 +473,12 @@ def _check(layout: Layout) -> None:
 
 
 def _dump(layout: Layout, book: Path) -> None:
-    """Dump all rows as SQL into `book`, retrying while there is no primary."""
+    """Dump the shop's data as SQL to the file at the path `book`. Retry while the
+    database has no primary.
+    """
     deadline = time.monotonic() + DUMP_RETRY_S
-    # Triggers are disabled for the restore, because the old shop has already validated
-    # these rows.
+    # Make the dump disable triggers while it is loaded, because the source database has
+    # already validated these rows.
     rows = ("--data-only", "--disable-triggers", f"--exclude-table={VERSIONS}")
     while (done := run_tool(layout, "pg_dump", *rows, f"--file={book}")).returncode:
         if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
-"""The centralized topologies ("rungs"), defined as data.
+"""Defines the centralized deployment topologies, which the code calls "rungs".
 
-Every topology may use all cores, except `database`, which models two small servers with
-one core each.
+Every topology may use all CPU cores, except the one named `database`. That topology
+models two small servers with one core each.
 """
 
 import os
@@ -15,13 +15,13 @@ MAX_BALANCERS = 2
 
 @dataclass(frozen=True)
 class ServerSize:
-    """The size of a web server."""
+    """The number of worker processes and database connections of a web server."""
 
     workers: int = 1  # This is the number of worker processes.
-    # Each worker has this many connections for writes to the primary, and as many to
-    # each replica.
+    # Size of each worker's connection pool for writes to the primary database. The
+    # worker also has one pool of this size for each replica.
     connections: int = 16
-    # Each worker has this many connections for reads from the primary.
+    # Size of each worker's connection pool for reads from the primary database.
     reading_connections: int = 8
 
 
@@ -37,7 +37,10 @@ class DatabaseSize:
 
 @dataclass(frozen=True)
 class Rung:
-    """A topology's components and their counts. `lesson` says what it demonstrates."""
+    """A deployment topology: which servers it has, and how many of each.
+
+    `lesson` is a sentence that describes what the topology demonstrates.
+    """
 
     name: str
     lesson: str
@@ -45,25 +48,30 @@ class Rung:
     database: DatabaseSize
     # True if the web server and the database are each pinned to one core.
     pinned: bool = False
-    # True if the web server and the database run and fail as one component.
+    # True if the web server and the database share one simulated machine, so that they
+    # start and fail together.
     together: bool = False
     servers: int = 1
-    # True if HAProxy is in front of the app servers, so that they can be scaled.
+    # True if there is an HAProxy load balancer in front of the app servers.
     balanced: bool = False
-    # This is the number of standbys. With any standby, Patroni elects the primary.
+    # Number of standby databases. If it is above zero, the database runs as a Patroni
+    # cluster with automatic failover.
     replicas: int = 0
     cached: bool = False
-    # Each of these regions has an edge cache, which clients find through DNS.
+    # Regions that have a CDN edge cache. DNS directs each client to the nearest one.
     regions: tuple[str, ...] = ()
-    # Each load balancer has its own IP address. The count applies only if `balanced`.
+    # Number of load balancers, each with its own IP address. It is ignored unless the
+    # field `balanced` is true.
     balancers: int = 1
-    # Each of these regions has a load balancer and app servers, which clients find
-    # through DNS.
+    # Regions that have their own load balancer and app servers. DNS directs each client
+    # to the nearest one.
     web_regions: tuple[str, ...] = ()
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
-        """The regions whose edges or load balancers the name servers return."""
+        """The regions to which DNS can direct clients: those with an edge cache, or
+        else those with a load balancer.
+        """
         return self.regions or self.web_regions
 
     @property
@@ -106,7 +114,9 @@ def _all_cores() -> int:
 
 
 def _for_workers(count: int) -> int:
-    """Return `max_connections` for `count` workers, plus a reserve for admin tasks."""
+    """Return PostgreSQL's `max_connections` setting for `count` web worker processes,
+    including spare connections for administration.
+    """
     size = ServerSize()
     return 25 + count * (size.connections + size.reading_connections)
 

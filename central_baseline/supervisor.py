@@ -1,9 +1,9 @@
-"""The supervisor of a topology, which starts, scales and stops its components and runs
-its periodic tasks.
+"""The process supervisor of a shop deployment. It starts, scales and stops the servers,
+and runs periodic tasks such as autoscaling.
 
-The supervisor knows the topology only through a `Plan`. It restarts a failed component
-after one second, with backoff while starts keep failing, unless the component was
-stopped on purpose.
+A `Plan` tells the supervisor which servers to run. A failed server is restarted after
+one second, with backoff if the restart keeps failing. A server that was stopped on
+purpose is not restarted.
 """
 
 import asyncio
@@ -20,7 +20,9 @@ from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSuperv
 
 
 class Fleet(Protocol):
-    """The supervised components, as seen by a scaler."""
+    """The part of the supervisor's interface that is needed to add and remove servers
+    when scaling.
+    """
 
     components: dict[str, Component]
 
@@ -32,7 +34,7 @@ class Fleet(Protocol):
 
 
 class Scaler(Protocol):
-    """Changes the number of components that have one role."""
+    """Changes the number of running servers of one kind, such as app servers."""
 
     async def scale(self, fleet: Fleet, count: int) -> None:
         """Scale until `count` components are ready. Raises UsageError for an invalid
@@ -50,7 +52,9 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class Link:
-    """A connection between two components, and its address."""
+    """A network connection from one server to another. `address` is the target's
+    host:port.
+    """
 
     source: str
     target: str
@@ -71,10 +75,11 @@ async def _at_once() -> bool:
 
 @dataclass
 class Plan:
-    """The components of a topology, and the order in which they start.
+    """The servers of a shop deployment, and the order in which they start.
 
-    Start groups start concurrently. Within a group, the stages start in sequence, and
-    the components of a stage start together.
+    `start_groups` is a list of groups, which all start concurrently. Each group is a
+    list of stages, which start one after another. Each stage is a list of components
+    (servers), which start together.
     """
 
     rung: str
@@ -90,13 +95,15 @@ class Plan:
     admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
     # This runs before any component starts, for example to set up an existing database.
     before: Callable[[], Awaitable[None]] = _nothing
-    # This is polled after all components have started, because they may still be
-    # connecting to each other.
+    # Returns True once the shop can serve requests. It is polled after all servers have
+    # started, because they may still be connecting to each other.
     is_serving: Callable[[], Awaitable[bool]] = _at_once
 
     @property
     def stages(self) -> Stages:
-        """The stages of all start groups. They are stopped in reverse order."""
+        """All startup stages as one flat list. Each stage is a list of servers that
+        start together.
+        """
         return [stage for group in self.start_groups for stage in group]
 
 
@@ -121,7 +128,10 @@ class Supervisor(ComponentSupervisor):
                 self.adopt(component)
 
     async def start(self) -> None:
-        """Start all groups and wait until the shop serves. Raises StartError."""
+        """Start all servers and wait until the shop can serve requests.
+
+        Raises StartError if the start fails or times out.
+        """
         await self.plan.before()
         groups = [
             asyncio.ensure_future(self._start(group))
@@ -153,16 +163,18 @@ class Supervisor(ComponentSupervisor):
             await asyncio.sleep(SERVING_POLL_S)
 
     def stop(self) -> "asyncio.Future[list[str]]":
-        """Stop all components, last stage first. The returned future resolves to their
-        names.
+        """Stop all components in reverse start order. Return a future that resolves to
+        the names of the stopped components.
         """
         for task in self._background:
             task.cancel()
         return super().stop()
 
     def stop_order(self) -> list[list[Component]]:
-        """Return the stages in reverse order. A component added by scaling joins the
-        stage of its role.
+        """Return the groups of components to stop, in reverse start order.
+
+        A server that was added by scaling is stopped together with the other servers of
+        its kind.
         """
         known = {c.name for stage in self.plan.stages for c in stage}
         added = [c for c in self.components.values() if c.name not in known]
@@ -200,7 +212,9 @@ class Supervisor(ComponentSupervisor):
         return {"count": count}
 
     async def _keep(self, work: PeriodicTask) -> None:
-        """Run a task every `TASK_EVERY_S`. A failure is logged and does not stop it."""
+        """Call `work` every `TASK_EVERY_S` seconds. If a call fails, log the error and
+        continue.
+        """
         while True:
             try:
                 await work(self)

@@ -53,7 +53,9 @@ PeriodicTask = Callable[[Fleet], Awaitable[None]]
 
 
 def compose(settings: Settings, layout: Layout) -> Plan:
-    """Build the plan for one `up` command, without starting anything."""
+    """Build the `Plan` that lists the servers for `chandlery central up` to start. This
+    function does not start them.
+    """
     settings.check()
     rung = rung_named(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets()
@@ -110,8 +112,9 @@ def compose(settings: Settings, layout: Layout) -> Plan:
 
 
 def _origins(rung: Rung, port: int) -> tuple[str, ...]:
-    """Return the origins that the storefront can fail over between, or () if the shop
-    has only one.
+    """Return the shop's public base URLs, between which the browser can fail over.
+
+    The result is empty if the shop has only one public URL.
     """
     hosts = (*balancer_hosts(rung).values(), *edge_hosts(rung.regions).values())
     return tuple(f"http://{host}:{port}" for host in hosts if len(hosts) > 1)

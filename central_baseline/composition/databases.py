@@ -1,9 +1,10 @@
-"""Builds a topology's database: a single PostgreSQL server, a Patroni cluster, or a
-connection to an existing server.
+"""Builds the database layer of a shop deployment.
 
-The web tier sees each of them as a `DatabasePart`, which says where to write, where to
-read, and which proxy each app server needs. On an existing server, the shop is only
-installed (db/installation.py). That server is not started, stopped or measured.
+The database is a single PostgreSQL server, a Patroni cluster, or an existing server
+that the user provides. In each case a `DatabasePart` tells the app servers where to
+write, where to read, and which proxy process to run. On an existing server, only the
+shop's database and roles are installed (see db/installation.py). An existing server is
+not started, stopped or measured.
 """
 
 import asyncio
@@ -72,17 +73,20 @@ class Access:
 
 @dataclass(repr=False)
 class DatabasePart:
-    """The interface between a topology's database and its other components."""
+    """The processes, addresses and connection URLs of a deployment's database."""
 
-    # These are the processes of a single database, in start order. A cluster has none.
+    # Processes of a single-server database, in start order. The list is empty for a
+    # Patroni cluster.
     servers: list[ServerProcess]
-    components: list[Component]  # The list is empty for an existing server.
-    addresses: dict[str, str]  # The keys are component names.
+    # This list is empty if the user provides an existing PostgreSQL server.
+    components: list[Component]
+    addresses: dict[str, str]  # Maps each database component's name to its host:port.
     audit_dsn: str
     durability: str
-    access: Callable[[str], Access]  # The argument is the app server's name.
+    # Given an app server's name, returns how that app server connects to the database.
+    access: Callable[[str], Access]
     replica_dsns: tuple[str, ...] = ()
-    # This maps each node to the URL of its Patroni API.
+    # Maps each cluster node's name to the URL of its Patroni REST API.
     agents: dict[str, str] = field(default_factory=dict)
 
 
@@ -157,10 +161,11 @@ def elected_cluster(
 
 
 class ClusterSetup:
-    """Sets up a cluster through its current primary.
+    """Initializes a Patroni cluster by connecting to its current primary.
 
-    It creates the roles, database and schema. It also updates the cluster's stored
-    Patroni settings, which would otherwise keep their values from the first start.
+    The setup creates the roles, the database and the schema. It also updates the
+    settings that Patroni stores for the cluster, because Patroni otherwise keeps the
+    values from the cluster's first start.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -176,8 +181,8 @@ class ClusterSetup:
                 try:
                     await self._on_primary()
                 except (OSError, TimeoutError, asyncpg.PostgresError) as error:
-                    # The primary may be in the middle of a promotion or demotion, so
-                    # retry.
+                    # Retry until the deadline, because the cluster may be in the middle
+                    # of changing its primary.
                     if time.monotonic() > deadline:
                         raise StartError(
                             f"the cluster has no primary: {error}"
@@ -199,7 +204,8 @@ def _places(layout: Layout, count: int) -> list[NodePlace]:
     places = []
     for number in range(1, count + 1):
         name = f"db{number}"
-        # The cluster's stored state contains these ports, so they must not change.
+        # Reuse the same ports on every start, because Patroni saves them in the
+        # cluster's persistent state.
         postgres, rest, raft = layout.kept_ports(name, 3)
         folder = layout.folder / name
         log = layout.log(name)
@@ -242,8 +248,9 @@ _NOT_READY = (
 def existing_database(
     dsn: str, secrets: Secrets, names: ShopNames = DEFAULT_NAMES
 ) -> DatabasePart:
-    """Describe the shop's database on the existing server that the superuser URL `dsn`
-    names. Raises UsageError if the URL is invalid.
+    """Return a `DatabasePart` for an existing PostgreSQL server.
+
+    `dsn` is a superuser's URL for that server. Raises UsageError if the URL is invalid.
     """
     server = _server_of(dsn)
     access = Access(names.login(server, names.web, secrets.shop).url)
@@ -276,7 +283,9 @@ async def check_server(dsn: str) -> str:
 async def install_shop(
     dsn: str, passwords: Passwords, names: ShopNames = DEFAULT_NAMES
 ) -> Installation:
-    """Install the shop through the superuser URL `dsn` (see db/installation.py)."""
+    """Create the shop's database and roles on a PostgreSQL server. `dsn` is a
+    superuser's URL for that server. See db/installation.py for details.
+    """
     by_role = {names.web: passwords.shop, names.auditor: passwords.auditor}
     return await install(_server_of(dsn), names, by_role)
 

@@ -20,22 +20,27 @@ from chandlery.central_baseline.servers.haproxy import (
 from chandlery.central_baseline.servers.patroni import LEASE_S, SILENCE_S
 
 SHORTEST_S, LONGEST_S = 1.0, 600.0
-# Detection takes up to four waits: an interval, a failed check, another interval and a
-# second failed check.
+# The detection timeout is divided into this many equal parts. Detecting a failure takes
+# two failed health checks, and each involves two waits: the interval before the check,
+# and the check's own timeout.
 PARTS = 4
 
 
 @dataclass(frozen=True)
 class Detection:
-    """A topology's timeouts. The defaults apply when `--detection-s` is not given."""
+    """The failure detection timeouts of a shop deployment. The defaults apply when
+    `--detection-s` is not given.
+    """
 
     lease_s: int = LEASE_S  # This is the duration of Patroni's leader lease.
-    # This is the replication timeout between the primary and a standby.
+    # Seconds of silence before a replication connection between the primary and a
+    # standby is considered dead.
     silence_s: float = SILENCE_S
     balancer: HealthChecks = APP_CHECKS
-    # The database proxy uses these checks to find the primary.
+    # Health check timing of the proxy that routes connections to the primary database.
     proxy: HealthChecks = PRIMARY_CHECKS
-    # Name servers check the health of edges at this interval.
+    # Seconds between the DNS servers' health checks of the regional entry points (edge
+    # caches or load balancers).
     look_every_s: float = 0.5
     look_patience_s: float = 1.0
 
@@ -57,8 +62,10 @@ DEFAULT_DETECTION = Detection()
 
 
 def detection_for(rung: Rung, seconds: float | None) -> Detection:
-    """Return timeouts that detect a failure within `seconds`, or the defaults for None.
-    Raises UsageError if the topology cannot meet the limit.
+    """Return timeouts that detect a failure within the given number of seconds.
+
+    If `seconds` is None, return the default timeouts. Raises UsageError if the topology
+    cannot detect failures within that time.
     """
     if seconds is None:
         return DEFAULT_DETECTION

@@ -1,25 +1,24 @@
-"""Builds the customer-facing part of a topology: app servers, load balancers, regional
-edge caches and name servers.
+"""Builds the customer-facing servers of a shop deployment: app servers, load balancers,
+regional edge caches and name servers.
 
 App servers and name servers are Python programs of this package, and each reads its
-settings from a file. The storefront's configuration names the backend and its
-durability guarantee. The private key for delivery addresses stays in the topology's
-directory, readable only by its owner. No server needs that key, but the addresses
-cannot be decrypted without it.
+settings from a file. Customers' delivery addresses are encrypted in the browser. The
+private key stays in the deployment's directory, readable only by its owner. No server
+needs that key, but the addresses cannot be decrypted without it.
 
 App servers behind a load balancer can be added and removed without failing a request,
 either on command or by the autoscaler. A new server is started and then added to the
 balancer. To scale in, the newest server is drained and then stopped.
 
-The autoscaler uses the algorithm of the Kubernetes HorizontalPodAutoscaler: wanted =
-ceil(servers x load per server / target). It ignores changes within a tolerance. It
-scales out immediately, at most doubling the count, and scales in only to the highest
-count wanted during a stabilization window. The load is HAProxy's number of active and
-queued requests, averaged over a window.
+The autoscaler uses the algorithm of the Kubernetes HorizontalPodAutoscaler: desired
+servers = ceil(servers x load per server / target load). It ignores small deviations
+from the target. It scales out immediately, at most doubling the number of servers. It
+never scales in below the highest number that was desired during a recent time window.
+The load is HAProxy's average number of active and queued requests.
 
-All addresses are on loopback. Edges use 127.0.1.N, a second balancer uses 127.0.2.1,
-and the customers of region N use 127.N.0.0/16. There is no latency between regions
-unless it is injected.
+All IP addresses are on loopback. Edge caches use 127.0.1.N, a second load balancer uses
+127.0.2.1, and the customers of region N use 127.N.0.0/16. There is no latency between
+regions unless it is injected.
 
 Source: kubernetes.io, "Horizontal Pod Autoscaling", algorithm details.
 """
@@ -117,7 +116,9 @@ class PythonServer:
         self._log = log
 
     async def prepare(self, run: RunJob) -> None:
-        """Write the settings to a private file, because they may contain passwords."""
+        """Write the server's settings to a file that only its owner can read, because
+        the settings may contain passwords.
+        """
         await asyncio.to_thread(write_json, self._file, self._document)
 
     def command(self) -> Command:
@@ -126,7 +127,7 @@ class PythonServer:
         return Command(argv, cores=self.cores, log=self._log)
 
     async def after_ready(self) -> None:
-        """Do nothing by default."""
+        """Hook that runs once the server is ready. Subclasses may override it."""
 
 
 class WebServer(PythonServer):
@@ -144,8 +145,8 @@ class WebServer(PythonServer):
         cores: frozenset[int] | None = None,
         joined: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Create the server. `joined` is awaited after each start, for example to wait
-        until a load balancer sends it traffic.
+        """Create the web server. `joined` is an optional callback that is awaited after
+        each start, for example to wait until a load balancer routes to this server.
         """
         super().__init__(settings, folder / f"{settings.name}-{name}.json", log)
         self.name = name
@@ -154,10 +155,13 @@ class WebServer(PythonServer):
         self._joined = joined
 
     async def is_ready(self) -> bool:
-        """Return True if /health succeeds. The database need not be reachable, because
-        restarting the web server would not fix that.
+        """Return True if a request to /health succeeds.
+
+        This check ignores whether the database is reachable, because restarting the web
+        server would not fix a database outage.
         """
-        # Check the admin port, because workers may share the public port.
+        # Query this worker's own admin port. Several workers may share the public port,
+        # so another worker could respond there.
         settings = self.settings
         status = await http_status(settings.admin_host, settings.admin_port, "/health")
         return status == 200
@@ -177,7 +181,9 @@ class NameServer(PythonServer):
         self._settings = settings
 
     async def is_ready(self) -> bool:
-        """Return True if the server answers DNS queries, even if every edge is down."""
+        """Return True if the server answers DNS queries, whatever the health of the
+        edge caches that it points to.
+        """
         settings = self._settings
         found = await resolve(settings.name, [(settings.host, settings.port)])
         return found is not None
@@ -185,8 +191,9 @@ class NameServer(PythonServer):
 
 Join = Callable[[str], Awaitable[None]]
 
-# Draining must outlast two of the balancer's health checks, which run every half
-# second.
+# Seconds for which a stopping app server keeps serving requests. The load balancer
+# checks its health every half second, and needs two failed checks to stop routing to
+# it.
 DRAIN_S = 1.5
 
 
@@ -202,13 +209,15 @@ class WebTier:
     cache_address: str | None = None
     detection: Detection = DEFAULT_DETECTION
     admin_urls: list[str] = field(default_factory=list)
-    join: Join | None = None  # Each app server awaits this after it starts.
-    # These are the shop's public origins, if it has more than one.
+    # Optional callback, awaited after an app server starts. It waits until the load
+    # balancer routes to that server.
+    join: Join | None = None
+    # The shop's public base URLs. Empty if the shop has only one.
     origins: tuple[str, ...] = ()
 
     def servers(self, name: str, port: int) -> list[ServerProcess]:
-        """Return the processes of one app server: its sidecars, and its web workers,
-        which share `port`.
+        """Return the processes of one app server: any sidecar (the database proxy) and
+        the web workers. All web workers listen on `port`.
         """
         access = self.database.access(name)
         size = self.rung.web
@@ -251,7 +260,9 @@ class WebTier:
         return True
 
     def component(self, name: str, port: int) -> Component:
-        """Build one app server as a component whose processes fail together."""
+        """Build one app server as a `Component`, a group of processes that start, stop
+        and fail together.
+        """
         return Component(name, "web", self.servers(name, port))
 
 
@@ -262,10 +273,10 @@ MakeServer = Callable[[str, int], Component]
 
 
 class Balancers:
-    """A client that sends each runtime API call to all of a topology's load balancers.
+    """A client that sends each HAProxy runtime API call to every load balancer.
 
-    A balancer that is down is skipped, because it reads the current members when it
-    restarts.
+    A load balancer that is down is skipped. It does not miss the change, because it
+    reads the current list of app servers when it restarts.
     """
 
     def __init__(self, runtimes: Sequence[Runtime]) -> None:
@@ -305,8 +316,10 @@ class WebScaler:
     def __init__(
         self, members: dict[str, str], balancer: Runtime | Balancers, make: MakeServer
     ) -> None:
-        """Create a scaler that keeps `members` up to date. A restarted balancer reads
-        its configuration from that mapping.
+        """Create the scaler.
+
+        `members` maps app server names to addresses, and the scaler modifies it in
+        place. A load balancer that restarts is configured from this mapping.
         """
         self._members = members
         self._balancer = balancer
@@ -314,7 +327,7 @@ class WebScaler:
         self._busy = asyncio.Lock()
 
     async def scale(self, fleet: Fleet, count: int) -> None:
-        """Add or remove app servers until `count` are in rotation."""
+        """Add or remove app servers until `count` of them receive traffic."""
         if not 1 <= count <= MAX_SERVERS:
             raise UsageError(
                 f"there must be between 1 and {MAX_SERVERS} app servers, not {count}"
@@ -336,7 +349,8 @@ class WebScaler:
             await self._balancer.add_server(name, f"{LOOPBACK}:{port}")
             await self._balancer.until_in_rotation(name)
         except Exception:
-            # On any failure, do not leave a server behind that is not in rotation.
+            # The new app server failed to start or to join the load balancer. Stop it,
+            # so that it does not keep running unused.
             await fleet.discard(name)
             raise
         self._members[name] = f"{LOOPBACK}:{port}"
@@ -367,7 +381,7 @@ class ScalingRule:
     most: int
     target: float = 3.0
     tolerance: float = 0.1
-    window_s: float = 3.0  # The load is averaged over this window.
+    window_s: float = 3.0  # The load is averaged over this many seconds.
     # The load must stay low this long before servers are removed.
     stabilization_s: float = 30.0
 
@@ -408,8 +422,8 @@ def _drop_before(
 
 
 def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
-    """Return (servers in rotation, active or queued requests) from HAProxy's `show
-    stat` rows.
+    """Return the number of healthy app servers and the number of active or queued
+    requests, given the output rows of HAProxy's `show stat` command.
     """
     rows = [row for row in stats if row["pxname"] == BACKEND]
     servers = [row for row in rows if row["svname"] != "BACKEND"]
@@ -420,9 +434,10 @@ def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
 
 
 class Autoscaler:
-    """Scales the app servers with the load, and logs each change to the file `bill`.
+    """Adjusts the number of app servers to the load.
 
-    The supervisor calls `look` periodically.
+    The process supervisor calls the method `look` periodically. Each change is logged
+    to the file at the path `bill`.
     """
 
     def __init__(
@@ -440,7 +455,10 @@ class Autoscaler:
         self._looked_at: float | None = None
 
     async def look(self, fleet: Fleet) -> None:
-        """Scale to the current load. Raises StartError if no balancer responds."""
+        """Measure the current load, and add or remove app servers to match it.
+
+        Raises StartError if no load balancer responds.
+        """
         now_s = time.monotonic()
         count = sum(c.role == ROLE for c in fleet.components.values())
         if self._looked_at is not None:
@@ -521,8 +539,8 @@ def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
 
 NAME = "shop.test"
 NAME_SERVERS = 2
-# This environment variable overrides the address at which each edge reaches the origin.
-# Its format is edge-eu=host:port,...
+# This environment variable overrides the origin server address to which each edge cache
+# forwards requests. Its format is "edge-eu=host:port,edge-us=host:port".
 UPSTREAMS_SETTING = "CHANDLERY_EDGE_UPSTREAMS"
 # For each region, this lists all regions from nearest (itself) to farthest.
 DISTANCES = {
@@ -534,18 +552,21 @@ DISTANCES = {
 
 @dataclass
 class EdgePart:
-    """The components, endpoints and links that edges and DNS add to a topology."""
+    """The edge caches and DNS servers of a deployment, with their public endpoints and
+    their network links.
+    """
 
     edges: list[Component] = field(default_factory=list)
     name_servers: list[Component] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
     links: list[Link] = field(default_factory=list)
-    # These DNS details are published in admin.json.
+    # Details of the DNS setup (domain name, name server addresses and client networks),
+    # which are written to admin.json.
     addresses: dict[str, object] = field(default_factory=dict)
 
 
 def edge_hosts(regions: tuple[str, ...]) -> dict[str, str]:
-    """Return the IP address of each region's edge."""
+    """Return the IP address of each region's edge cache."""
     return {region: f"127.0.1.{n}" for n, region in enumerate(regions, start=1)}
 
 
@@ -557,8 +578,8 @@ def edge_part(
 ) -> EdgePart:
     """Build an edge cache for each region, and the name servers.
 
-    The edges listen on the origin's port number, so that the shop's name can resolve to
-    any of them or to the origin.
+    A DNS answer contains no port. The edge caches therefore listen on the same port
+    number as the origin server, so that the shop's domain can resolve to any of them.
     """
     part = EdgePart()
     edges = {}
@@ -586,7 +607,9 @@ def edge_part(
 def regional_dns(
     layout: Layout, rung: Rung, port: int, detection: Detection = DEFAULT_DETECTION
 ) -> EdgePart:
-    """Build name servers that return the nearest healthy region's load balancer."""
+    """Build DNS servers that resolve the shop's domain to the nearest healthy load
+    balancer.
+    """
     hosts = balancer_hosts(rung)
     entrances = {
         name: Edge(region, hosts[name], port)
@@ -599,7 +622,7 @@ def regional_dns(
 
 
 def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """Return `DISTANCES` restricted to the given regions."""
+    """For each of the given regions, list those regions from nearest to farthest."""
     return {
         region: tuple(near for near in DISTANCES[region] if near in regions)
         for region in regions
@@ -609,8 +632,10 @@ def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
 def _add_name_servers(
     part: EdgePart, layout: Layout, edges: Mapping[str, Edge], detection: Detection
 ) -> None:
-    """Add name servers to `part`. `edges` maps component names to the entry points that
-    the name servers check and return.
+    """Add the DNS servers to `part`.
+
+    `edges` holds the regional entry points (edge caches or load balancers) by component
+    name. The DNS servers check their health and answer queries with their addresses.
     """
     regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}

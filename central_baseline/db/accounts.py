@@ -1,16 +1,16 @@
 """SQL for accounts: names, sessions, passwords, roles, balances and shop ownership.
 
 Names are case-insensitive, so "Nina" and "nina" cannot both register. A database from
-an earlier release may contain both. Each is then found by its exact name, and any other
-spelling finds the older account. Session tokens are stored only as SHA-256 hashes, and
-expiry uses the database's clock.
+an earlier release may contain both names. In that case an exact match wins, and any
+other spelling finds the older account. Session tokens are stored only as SHA-256
+hashes, and sessions expire by the database's clock.
 
 Changing the password or closing the account ends all its sessions. A closed account
 keeps its id, orders and payments for accounting, but its name, password and addresses
 are erased. Registering the name again creates a new account.
 
-Ownership is a role, and is transferred by an offer and its acceptance. Revenue earned
-before the transfer still belongs to the old owner.
+To transfer the shop's ownership, the owner makes an offer and the recipient accepts it.
+Revenue earned before the transfer still belongs to the old owner.
 """
 
 import hashlib
@@ -34,13 +34,14 @@ from chandlery.shop_contract.rules.orders import FINAL, Ownership, accept, offer
 SESSION_HOURS = 12
 TOKEN_BYTES = 24
 TILL = "till"
-# This query finds the open account named $1. $2 must be `login_of($1)`.
+# This query finds an account that has not been closed, by name. $1 is the name as
+# typed, and $2 is its case-folded form from `login_of`.
 NAMED = """
 SELECT id FROM accounts WHERE (name = $1 OR login = $2) AND closed_at_s IS NULL
     AND name <> 'till' ORDER BY name = $1 DESC LIMIT 1
 """
-# Each login also deletes a batch of expired sessions, so that the table cannot grow
-# without limit. Locked rows are skipped.
+# This SQL fragment deletes a batch of expired sessions, skipping locked rows. It runs
+# with every login, so that the `sessions` table cannot grow without limit.
 SWEPT = """
 swept AS (
     DELETE FROM sessions WHERE token_hash IN (
@@ -57,7 +58,8 @@ WITH {SWEPT}, made AS (
 )
 SELECT id FROM made
 """
-# `login` stays NULL if another account has the same name in a different case.
+# This statement creates or updates accounts in bulk. The `login` column (the
+# case-folded name) is left NULL if another account already has the same value.
 _PROVISION = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
@@ -170,8 +172,8 @@ async def session_account(database: Readable, token: str) -> Account | None:
 
 
 async def read_changes(database: Readable) -> tuple[int, list[int]]:
-    """Return the count of session and role changes so far, and the ids of the most
-    recently affected accounts.
+    """Return a counter of all session and role changes, and the ids of the accounts
+    that the most recent changes affected.
     """
     rows = await database.read("SELECT changes, changed_accounts FROM shop_state")
     return rows[0]["changes"], rows[0]["changed_accounts"]
@@ -188,8 +190,8 @@ async def close_session(database: Database, token: str) -> None:
 
 
 async def read_profile(database: Readable, account_id: int) -> Profile:
-    """Return an account's profile, which is empty if the account has not reached this
-    standby yet.
+    """Return an account's profile. When reading from a standby to which the account has
+    not been replicated yet, return an empty profile.
     """
     rows = await database.read(
         "SELECT delivery, profile_version FROM accounts WHERE id = $1", account_id
@@ -215,14 +217,17 @@ async def change_delivery(
 
 
 async def read_owed(database: Readable, account: Account) -> int:
-    """Return an account's balance. An owner's includes the shop's revenue."""
+    """Return the amount that the shop owes an account. For the shop's owner, the amount
+    includes the shop's revenue.
+    """
     rows = await database.read(
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
         Party.OWNER in account.roles,
         TILL,
     )
-    # The sum is NULL if the account has not reached this standby yet.
+    # The sum is NULL when reading from a standby to which the account has not been
+    # replicated yet.
     owed: int = rows[0]["owed"] or 0
     return owed
 
@@ -286,7 +291,7 @@ def account_from(row: Row) -> Account:
 
 
 CODE_HOURS = 24
-# Characters that are easily confused are left out.
+# Characters used in password reset codes. Look-alikes such as 0/o and 1/l are left out.
 CODE_ALPHABET = "abcdefghjkmnpqrstuvwxyz23456789"
 _CHANGE = """
 WITH changed AS (
@@ -339,7 +344,9 @@ async def issue_code(database: Database, name: str) -> Code | None:
 
 
 async def by_code(database: Readable, name: str, text: str) -> Account | None:
-    """Return the account named `name` if `text` is its valid reset code, or None."""
+    """Return the account called `name` if `text` is a valid password reset code for
+    that account. Otherwise return None.
+    """
     row = await database.read_row(
         f"SELECT id, name, roles FROM accounts WHERE id = ({NAMED}) "
         "AND code_hash = $3 AND code_expires_at > now()",
@@ -367,8 +374,9 @@ async def close_account(database: Database, account_id: int) -> None:
     balance, or owns the shop.
     """
     async with database.transaction() as connection:
-        # Lock `shop_state` before the account, in the same order as an ownership
-        # transfer, to avoid deadlocks.
+        # `note_change` locks the `shop_state` row, and the account row is locked
+        # afterwards. Ownership transfers lock in the same order, which avoids
+        # deadlocks.
         await connection.execute("SELECT note_change($1)", account_id)
         await connection.execute(
             "UPDATE shop_state SET offered_by = NULL, offered_to = NULL "
@@ -378,8 +386,8 @@ async def close_account(database: Database, account_id: int) -> None:
         account = await connection.fetchrow(
             "SELECT owed, roles FROM accounts WHERE id = $1 FOR UPDATE", account_id
         )
-        # While the account's row is locked, it has no purchase in progress and cannot
-        # start one.
+        # The account's row is now locked, which blocks purchases by this account. No
+        # new order can therefore appear after open orders are counted here.
         waiting = await connection.fetchval(
             "SELECT count(*) FROM orders WHERE account_id = $1 AND status <> ALL($2)",
             account_id,
@@ -414,7 +422,8 @@ def _code_digest(text: str) -> bytes:
 
 _LOCK = "SELECT FROM shop_state FOR UPDATE"
 _IS_OWNER = "SELECT 'owner' = ANY(roles) FROM accounts WHERE id = $1"
-# An ownership offer is void once the account that made it is no longer the owner.
+# This query returns the pending offer to transfer the shop's ownership. It ignores an
+# offer made by an account that no longer owns the shop.
 _OFFER = """
 SELECT s.offered_by, s.offered_to FROM shop_state s
 JOIN accounts a ON a.id = s.offered_by AND 'owner' = ANY(a.roles)
@@ -434,8 +443,9 @@ WHERE id = $1 RETURNING id, name, roles
 async def offer_shop(
     database: Database, account: Account, to: str | None
 ) -> Rejected | None:
-    """Offer the shop's ownership to the account named `to`, or withdraw the offer with
-    None.
+    """Offer the shop's ownership to another account, whose name is given in `to`.
+
+    If `to` is None, withdraw the pending offer.
     """
     async with database.transaction() as connection:
         await connection.execute(_LOCK)

@@ -1,7 +1,8 @@
-"""SQL for the catalogue, which anyone can read and only the owner can change.
+"""SQL for the product catalogue, which anyone can read and only the owner can change.
 
-Changes to options and prices lock the single `shop_state` row, so that the version
-increases one step at a time. Sales do not take this lock.
+A change to the prices or to the candle options (shapes, sizes and scents) increments
+the catalogue version. Such changes lock the single `shop_state` row, so they run one at
+a time. Purchases do not take this lock.
 """
 
 from collections.abc import Sequence
@@ -52,10 +53,10 @@ class IdempotencyKey:
     reference: bytes
 
     async def is_made(self, connection: asyncpg.Connection) -> bool:
-        """Return True if the change has already been applied.
+        """Return True if a change with this idempotency key has already been applied.
 
-        While another transaction with this key is in progress, the enclosing
-        transaction fails with StillUnderWay.
+        If another transaction with the same key is still in progress, the caller's
+        transaction fails with the exception StillUnderWay.
         """
         mine = (self.account_id, self.reference)
         await connection.execute("SELECT take_turns($1, ARRAY[$2::bytea])", *mine)
@@ -78,10 +79,11 @@ async def read_catalogue(database: Readable) -> tuple[Catalogue, bool]:
 
 
 async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[int]]:
-    """Return the result of `read_catalogue` plus the ids of the `NEWEST_ORDERS` latest
-    orders in the same snapshot, highest first.
+    """Return the catalogue, whether the shop is paused, and the latest order ids.
 
-    The ids show which purchases the stock levels already reflect.
+    There are up to `NEWEST_ORDERS` ids, highest first. They come from the same database
+    snapshot as the catalogue, so they show which purchases have already been subtracted
+    from the stock levels.
     """
     row = (await database.read(_WITH_NEWEST_ORDERS))[0]
     return catalogue_of(row), row["paused"], row["newest"]
@@ -102,7 +104,8 @@ async def change_prices(
             "INSERT INTO skus (shape, size, scent, price, stock) "
             "VALUES ($1, $2, $3, $4, 0) "
             "ON CONFLICT (shape, size, scent) DO UPDATE SET price = excluded.price",
-            # Update rows in key order, as purchases do, to avoid deadlocks.
+            # Update the rows in primary key order. Purchases lock rows in the same
+            # order, which avoids deadlocks.
             [
                 (*key_of(design), after.skus[design].price)
                 for design in sorted({design for design, _ in prices})
@@ -153,7 +156,7 @@ async def change_stock(
 async def change_options(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
 ) -> int | Rejected:
-    """Append an option, and return the catalogue's new version."""
+    """Add a candle shape, size or scent, and return the catalogue's new version."""
     async with database.transaction() as connection:
         repeated = once is not None and await once.is_made(connection)
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
@@ -208,8 +211,10 @@ def _sku_of(shape: str, size: str, scent: str, price: str, stock: str) -> Sku:
 
 
 def key_of(design: Design) -> tuple[int, int, int]:
-    """Return a design's primary key. An index outside the smallint range becomes -1,
-    which matches no option.
+    """Return the primary key (shape, size, scent) of a candle design.
+
+    A value that is negative or too large for a smallint column is replaced by -1, which
+    matches no row.
     """
     shape, size, scent = (
         part if 0 <= part <= MAX_SMALLINT else -1

@@ -4,25 +4,26 @@ replicas.
 `write` returns only after the server has committed durably. A statement that may be
 waiting to commit is never cancelled. After `STATEMENT_TIMEOUT_S` its outcome is
 reported as unknown, and its connection stays in use until the server ends the
-statement. The outcome is also unknown if PostgreSQL warns that it cancelled the wait
-for a synchronous standby. If no connection is free within `ACQUIRE_S`, the request is
+statement. The outcome is also unknown if PostgreSQL warns that it stopped waiting for a
+synchronous standby. If no connection is free within `ACQUIRE_S`, the request is
 rejected and has no effect.
 
-Every error says whether the write may have happened. Either this request had no effect
-and the client may retry elsewhere, or it may have committed and the client must retry
-with the same reference. An error says nothing about earlier requests with that
-reference.
+The type of each exception says whether the write may have happened. If the request had
+no effect, the client may retry on another server. If it may have committed, the client
+must retry with the same idempotency key (called the "reference"). An exception
+describes only the current request, not earlier requests with the same key.
 
-A read from a replica is at most `STALE_S` behind the primary. The primary's WAL
-position is recorded twice a second, and a replica stays in rotation only while it has
-replayed the position from the previous check. An account that wrote within the last
-`STALE_S` reads from the primary. Replicas that fail or stall are skipped, and replicas
-in another region are used only when the primary does not respond.
+A read from a replica is at most `STALE_S` seconds behind the primary. To ensure this,
+the primary's WAL position is recorded twice a second. A replica is used only if it has
+replayed the position recorded by the previous check. An account that wrote within the
+last `STALE_S` seconds reads from the primary. Replicas that fail or stall are skipped,
+and replicas in another region are used only when the primary does not respond.
 
-During a leader election, replicas keep serving reads for at most `ELECTION_S`. Only the
-most advanced replicas are used, because they hold the last acknowledged writes. Public
-data can be served for up to `LAST_RESORT_S` by any node that has reached the last
-recorded position of the primary, including the former primary (shop/catalogue_view.py).
+While the cluster elects a new primary, replicas keep serving reads for at most
+`ELECTION_S` seconds. Only the replicas with the highest WAL position are used, because
+they hold the last acknowledged writes. The public catalogue stays readable for longer,
+up to `LAST_RESORT_S` seconds, from any node that has reached the primary's last
+recorded position (see shop/catalogue_view.py).
 
 Source: PostgreSQL manual, 26.2.8 (a cancelled wait returns success with a warning), and
 syncrep.c, SyncRepWaitForLSN (the wait ends when a standby confirms, the statement is
@@ -73,10 +74,11 @@ _IS_URGENT = ContextVar("is_urgent", default=False)
 
 @contextmanager
 def urgent() -> Iterator[None]:
-    """Let statements in this block skip the queue for a connection.
+    """Give statements in this block first place in the queue for a pooled connection.
 
-    Use this for the few reads that all requests depend on. If they queued during an
-    overload, healthy databases would appear dead and every catalogue read would wait.
+    Use this for the few reads that all requests depend on, such as health checks and
+    catalogue refreshes. If those reads queued during an overload, healthy databases
+    would appear dead and every catalogue request would be delayed.
     """
     token = _IS_URGENT.set(True)
     try:
@@ -89,14 +91,17 @@ class Pool(Generic[C]):
     """A bounded connection pool that reuses the most recently returned connection
     first.
 
-    asyncpg's own pool creates two tasks and a proxy and resets the connection on every
-    use, which is a third of the web tier's CPU time per order. The shop never changes
-    session state, so this pool reuses connections without a reset. Waiting for a
-    connection has a timeout, and a cancelled waiter never leaks its slot.
+    It replaces asyncpg's pool for speed. On every use, that pool creates two tasks and
+    a proxy object and resets the connection, which costs a third of the web server's
+    CPU time per order. The shop never changes session state, so this pool skips the
+    reset. Waiting for a connection has a timeout, and cancelling the wait does not
+    reduce the pool's capacity.
     """
 
     def __init__(self, connect: Callable[[], Awaitable[C]], most: int) -> None:
-        """Create a pool of up to `most` connections, which `connect` opens lazily."""
+        """Create the pool. `most` is the maximum number of connections, and the
+        callback `connect` opens a new connection when one is needed.
+        """
         self._connect = connect
         self._most = most
         self._free_slots = most
@@ -148,7 +153,8 @@ class Pool(Generic[C]):
                 await slot
         except BaseException:
             if slot.done() and not slot.cancelled():
-                # The slot was granted just as the wait was interrupted.
+                # The wait timed out or was cancelled just after this task was granted a
+                # pool slot. Give the slot back.
                 self._return_slot()
             with suppress(ValueError):
                 self._waiting.remove(slot)
@@ -188,7 +194,9 @@ class StillUnderWay(OutcomeUnknown):
 
 
 class ReferenceClosed(Exception):
-    """The reference was closed or used for another change, so nothing was written."""
+    """Nothing was written, because the request's idempotency key (its "reference") was
+    cancelled or had already been used for a different change.
+    """
 
 
 class PremiseFailed(Exception):
@@ -204,9 +212,9 @@ _BY_SQLSTATE: dict[str, type[Exception]] = {
     "SH002": StillUnderWay,
     "SH003": ReferenceClosed,
 }
-# These errors occur before any commit, for example because the server is starting,
-# stopping, read-only or out of disk space. (If the WAL disk is full, PostgreSQL crashes
-# instead.)
+# These errors guarantee that the statement did not commit. They occur when the server
+# is starting, stopping, read-only or out of disk space, for example. (If the WAL disk
+# is full, PostgreSQL crashes instead of returning an error.)
 _NOT_DONE = (
     asyncpg.DiskFullError,
     asyncpg.OutOfMemoryError,
@@ -237,9 +245,10 @@ STATEMENT_FAILURES = (asyncpg.PostgresError, *_CONNECTION_LOST)
 
 
 def outcome_of(error: BaseException) -> Exception | None:
-    """Translate a write's error to the exception that describes its outcome.
+    """Convert a database error to an exception that says whether the write may have
+    committed.
 
-    Return None for an unexpected error, which the caller must propagate.
+    Return None for an unexpected error, which the caller must re-raise.
     """
     ours = _BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
     if ours is not None:
@@ -263,8 +272,10 @@ def is_refused(error: BaseException) -> bool:
 
 @contextmanager
 def one_at_a_time() -> Iterator[None]:
-    """Turn a lock timeout in this block into StillUnderWay, because an earlier request
-    for the same change may hold the lock.
+    """Convert a lock timeout in this block to the exception StillUnderWay.
+
+    The lock may be held by an earlier attempt at the same change, and that attempt may
+    still commit.
     """
     try:
         yield
@@ -276,14 +287,17 @@ def one_at_a_time() -> Iterator[None]:
 
 ACQUIRE_S = 2.0  # A request waits at most this long for a free connection.
 CONNECT_S = 2.0
-# A write waits at most this long for its commit, which may need a standby to return.
+# Maximum seconds to wait for a statement. A commit can take this long when it is
+# waiting for a synchronous standby that is down.
 STATEMENT_TIMEOUT_S = 10.0
-# A lock wait is safe to abort, because it happens before the commit.
+# Maximum wait for a database lock. Aborting this wait is safe, because the transaction
+# has not started to commit.
 LOCK_TIMEOUT_MS = 3000
 STATEMENT_CACHE = 200
 
-# TCP keepalive settings (seconds and probe count) detect a silent server. They are
-# needed because a commit has no timeout of its own.
+# TCP keepalive settings: idle seconds, seconds between probes, and number of probes. A
+# commit is never cancelled, so only keepalives free its connection if the server goes
+# silent.
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
@@ -316,10 +330,11 @@ def retried_on_conflict(
 
 
 def session_settings() -> dict[str, str]:
-    """Return the session settings that the shop's SQL needs on any server.
+    """Return the PostgreSQL session settings that the shop's SQL depends on.
 
-    The SQL functions take a lock and then read what the previous holder committed. At a
-    stricter isolation level, they would read an older snapshot instead.
+    The isolation level must be READ COMMITTED. The shop's SQL functions take a lock and
+    then read what the lock's previous holder committed. At a stricter isolation level,
+    they would read an older snapshot instead.
     """
     return {
         "lock_timeout": f"{LOCK_TIMEOUT_MS}ms",
@@ -330,7 +345,9 @@ def session_settings() -> dict[str, str]:
 
 @asynccontextmanager
 async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
-    """Open a connection for administration, which also works through a pooler."""
+    """Open a single connection for administrative tasks. Statement caching is off, so
+    that the connection also works through a connection pooler.
+    """
     arguments = {"timeout": STATEMENT_TIMEOUT_S, **dsn.driver_arguments()}
     connection = await asyncpg.connect(**arguments, statement_cache_size=0)
     try:
@@ -342,8 +359,9 @@ async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
 async def is_pooled(connection: asyncpg.Connection, first: str = "") -> bool:
     """Return True if the connection goes through a pooler such as PgBouncer.
 
-    A pooler announces a process id that differs from the backend's. The statements in
-    `first` run in the same round trip.
+    A pooler is recognized because the process id that it announces differs from
+    `pg_backend_pid()`. `first` is optional SQL to run before the check, in the same
+    round trip.
     """
     query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
     status: str = await connection.execute(first + query)
@@ -361,22 +379,26 @@ class Database:
         patience_s: float | None = None,
         is_primary: bool = False,
     ) -> None:
-        """Create the pool. `patience_s` is the timeout of a read, and setting it
-        disables the retry of failed reads.
+        """Create the connection pool.
 
-        With `is_primary`, read-only servers are rejected. A proxy may still route to a
-        former primary, which can lack recently acknowledged writes.
+        `patience_s` is the read timeout in seconds. If it is set, failed reads are not
+        retried.
+
+        If `is_primary` is true, connections to read-only servers are rejected. This
+        guards against a proxy that still routes to a former primary, which may lack
+        recently acknowledged writes.
         """
         self._dsn = dsn
         self._wanted = "read-write" if is_primary else None
         self._statement_cache = STATEMENT_CACHE
-        # The last connection error is kept so that it is logged only once.
+        # Text of the last connection error, kept to avoid logging the same error
+        # repeatedly.
         self._refusal = ""
         self._patience_s = patience_s
         self._name = name
         self._pool = Pool(self._connect, connections)
-        # A replication warning received on a connection makes its commit's outcome
-        # unknown.
+        # Synchronous replication warnings from PostgreSQL, by connection. After such a
+        # warning, it is unknown whether the commit reached a standby.
         self._warnings: dict[asyncpg.Connection, str] = {}
         self._given_up: set[asyncio.Task[Any]] = set()
 
@@ -390,7 +412,7 @@ class Database:
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
         """Run a read-only statement and return its rows. A failed read is retried once,
-        unless the pool has a `patience_s`.
+        unless the pool was created with a read timeout (`patience_s`).
         """
         try:
             return await self._read_once(sql, *values)
@@ -445,12 +467,12 @@ class Database:
     async def _commit(
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
     ) -> T:
-        """Await a commit. Raises OutcomeUnknown after `STATEMENT_TIMEOUT_S`.
+        """Wait for a commit. Raises OutcomeUnknown after `STATEMENT_TIMEOUT_S` seconds.
 
-        The connection stays in use until the statement ends. A server that is waiting
-        for a standby does not notice that its client has disconnected. If each
-        abandoned write freed its slot for a new connection, the server would soon run
-        out of connections.
+        After a timeout, the connection stays in use until the statement ends. Closing
+        it would not free it on the server, because PostgreSQL does not notice a
+        disconnect while it waits for a standby. Opening replacement connections would
+        then exhaust the server's connection limit.
         """
         running = asyncio.create_task(self._run(connection, statement))
         try:
@@ -512,7 +534,9 @@ class Database:
             raise DatabaseUnavailable(str(error)) from error
 
     def _give_back(self, connection: asyncpg.Connection) -> str | None:
-        """Release a connection, and return its replication warning if it had one."""
+        """Return a connection to the pool. If PostgreSQL sent a synchronous replication
+        warning on it, close the connection and return the warning's text.
+        """
         warning = self._warnings.pop(connection, None)
         if warning is not None:
             connection.terminate()
@@ -533,8 +557,8 @@ class Database:
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error
         if has_pooler and statement_cache:
-            # A pooler may run each transaction on another server connection, which
-            # does not have this client's prepared statements.
+            # Reconnect without prepared statements. A connection pooler may run each
+            # transaction on a different server connection, where they do not exist.
             connection.terminate()
             self._statement_cache = 0
             return await self._connect()
@@ -544,11 +568,13 @@ class Database:
     async def _prepare(self, connection: asyncpg.Connection) -> bool:
         """Configure a new connection, and return True if it goes through a pooler."""
         connection.add_log_listener(self._on_notice)
-        # Use SET, because poolers reject these settings as startup parameters.
+        # Apply the session settings with SET, because connection poolers reject them as
+        # startup parameters.
         settings = "".join(f"SET {n} = '{v}'; " for n, v in session_settings().items())
         try:
             _enable_keepalive(connection)
-            # Amounts are integers, so decode them as int instead of Decimal.
+            # Amounts of money are always whole numbers, so decode `numeric` columns as
+            # int instead of Decimal.
             await connection.set_type_codec(
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
@@ -561,7 +587,8 @@ class Database:
     def _on_notice(
         self, connection: asyncpg.Connection, notice: asyncpg.PostgresLogMessage
     ) -> None:
-        # The message text may be translated, so also match on the source file name.
+        # Recognize PostgreSQL's warnings about synchronous replication. Their text may
+        # be localized, so also check which server source file issued them.
         if (
             getattr(notice, "server_source_filename", None) == "syncrep.c"
             or "synchronous replication" in notice.message
@@ -571,7 +598,9 @@ class Database:
 
 @contextmanager
 def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
-    """Translate database errors in this block with `outcome_of`."""
+    """Convert database errors in this block to exceptions that say whether the write
+    may have committed (see `outcome_of`).
+    """
     try:
         yield
     except STATEMENT_FAILURES as error:
@@ -580,12 +609,13 @@ def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
             raise
         lost = isinstance(outcome, DatabaseUnavailable | OutcomeUnknown)
         if lost and not isinstance(outcome, StillUnderWay):
-            # The server may no longer be the primary. A new connection will reach the
-            # current one.
+            # Close the connection, because its server may no longer be the primary. The
+            # next connection will be opened to the current primary.
             connection.terminate()
         raise outcome from error
     except asyncio.CancelledError:
-        connection.terminate()  # The connection's state is unknown.
+        # A statement may still be running on the connection, so it cannot be reused.
+        connection.terminate()
         raise
 
 
@@ -601,18 +631,23 @@ def _enable_keepalive(connection: asyncpg.Connection) -> None:
 
 STALE_S = 3.0
 CHECK_INTERVAL_S = 0.5
-FRESH_S = 1.0  # A successful check keeps a replica in rotation for this long.
-CHECK_TIMEOUT_S = 0.5  # A check of a database's WAL position times out after this long.
-LATENCY_SAMPLES = 8  # A database's latency is the minimum over this many recent checks.
-# A replica whose latency exceeds the primary's by this much counts as remote.
+# After a successful replication lag check, a replica may serve reads for this many
+# seconds.
+FRESH_S = 1.0
+CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
+# A database's latency is estimated as the minimum of this many recent measurements.
+LATENCY_SAMPLES = 8
+# A replica is assumed to be in another region if its latency exceeds the primary's by
+# more than this many seconds.
 REMOTE_LATENCY_S = 0.01
 ELECTION_S = 30.0
 LAST_RESORT_S = 3600.0
 REPLICA_TIMEOUT_S = 1.0
 MAX_WRITERS = 50_000
-NOBODY = 0  # Reads without a session use this account id.
+NOBODY = 0  # Placeholder account id for requests from visitors who are not logged in.
 
-# A proxy may still route to a former primary. This query returns no row there.
+# This query returns the primary's WAL position. It returns no row on a standby, which
+# it can reach if the proxy still routes to a former primary.
 _PRIMARY_POSITION = """
 SELECT pg_current_wal_lsn() AS position WHERE NOT pg_is_in_recovery()
 """
@@ -662,7 +697,8 @@ class ReadRouter:
         # This is the primary's WAL position at the last successful check.
         self._noted: int | None = None
         self._noted_at = -math.inf
-        # These flags show which nodes were standbys at that check of the primary.
+        # For each cluster node, whether it was a standby when the primary last
+        # responded to a health check.
         self._followed = [False] * len(self._replicas)
         self._has_primary = True  # Assume that there is a primary until a check fails.
         self._last_resort: list[Database] = []
@@ -680,27 +716,32 @@ class ReadRouter:
 
     @property
     def copies(self) -> Sequence[Database]:
-        """A direct pool to each cluster node, in the order of the settings. The list is
-        empty if there are no replicas.
+        """One connection pool per cluster node, in the configured order. These pools
+        bypass the database proxy. The list is empty if there are no replicas.
         """
         return self._replicas
 
     @property
     def is_dark(self) -> bool:
-        """True if there is no primary and no replica that may serve reads of orders."""
+        """True if orders cannot be read at all, because no primary responds and no
+        replica is known to be up to date.
+        """
         return not self._has_primary and not self._in_rotation(time.monotonic())
 
     @property
     def unseen_s(self) -> float:
-        """The seconds since a primary last responded, or infinity if none has."""
+        """Seconds since a primary last responded to a health check, or infinity if no
+        primary has ever responded.
+        """
         return time.monotonic() - self._noted_at
 
     def last_resort(self) -> list[Database]:
-        """Return the nodes that can serve public data while there is no primary.
+        """Return the database nodes that can serve the catalogue while there is no
+        primary.
 
-        They have reached the primary's last recorded WAL position, and the most
-        advanced comes first. Their later WAL entries may be rolled back, so orders must
-        not be read from them.
+        These nodes have reached the primary's last recorded WAL position, and are
+        sorted by position, highest first. Do not read orders from them, because changes
+        after that position may still be rolled back.
         """
         return self._last_resort if self.unseen_s <= LAST_RESORT_S else []
 
@@ -709,17 +750,20 @@ class ReadRouter:
             await database.close()
 
     def wrote(self, account_id: int) -> None:
-        """Record a write, so that this account's next reads see it."""
+        """Record that an account has just written, so that its next reads go to the
+        primary and see the write.
+        """
         self._writers[account_id] = time.monotonic()
         self._writers.move_to_end(account_id)
         while len(self._writers) > MAX_WRITERS:
             self._writers.popitem(last=False)
 
     def reader(self, account_id: int, written_ago_s: float | None = None) -> Readable:
-        """Choose the database for a read by this account.
+        """Choose the primary or a replica for a read by the given account.
 
-        `written_ago_s` is the time since the client's last write, as reported by the
-        client. Another app server may have handled that write.
+        `written_ago_s` is the number of seconds since the client's last write, as
+        reported by the client. It is needed because another app server may have handled
+        that write.
         """
         now = time.monotonic()
         ago_s = now - self._writers.get(account_id, -STALE_S)
@@ -728,8 +772,9 @@ class ReadRouter:
         fresh = self._in_rotation(now)
         if not fresh or ago_s < STALE_S:
             return self._primary
-        # An account keeps using the same replica while it is in rotation, so that data
-        # does not disappear between reads (monotonic reads).
+        # Use a nearby replica, and the same one for all reads of an account. Switching
+        # to a replica with more lag could make data that the account has already seen
+        # disappear.
         fresh = [replica for replica in fresh if not self._is_far(replica)]
         if not fresh:
             return self.newest()
@@ -738,7 +783,9 @@ class ReadRouter:
         return WithFallback(fresh[chosen % len(fresh)], self._primary)
 
     def newest(self) -> Readable:
-        """Return a reader that uses the primary and falls back to a fresh replica."""
+        """Return a reader that uses the primary, and falls back to an up-to-date
+        replica if the primary fails.
+        """
         fresh = self._in_rotation(time.monotonic())
         if not fresh:
             return self._primary
@@ -760,15 +807,20 @@ class ReadRouter:
         ]
 
     async def watch(self) -> None:
-        """Check all nodes every `CHECK_INTERVAL_S`, until cancelled."""
+        """Check the WAL position of every database node once per `CHECK_INTERVAL_S`,
+        until the task is cancelled.
+        """
         while self._replicas:
             began = time.monotonic()
             await self.look()
             await asyncio.sleep(max(0.0, CHECK_INTERVAL_S - (time.monotonic() - began)))
 
     async def look(self) -> None:
-        """Check all nodes once. Keep in rotation the replicas that have replayed the
-        primary's position from the previous check.
+        """Query each database node's WAL position, and decide which replicas may serve
+        reads.
+
+        A replica qualifies if it has replayed the WAL up to the position that the
+        primary had at the previous check.
         """
         primary, *seen = await asyncio.gather(
             self._position(self._primary, _PRIMARY_POSITION),
@@ -802,7 +854,9 @@ class ReadRouter:
     def _replicas_at(
         self, wanted: int | None, replayed: list[int | None]
     ) -> list[Database]:
-        """Return the replicas that have replayed `wanted`, most advanced first."""
+        """Return the replicas that have replayed the WAL up to the position `wanted`,
+        sorted by position, highest first.
+        """
         found = [
             (at, number)
             for number, at in enumerate(replayed)

@@ -2,14 +2,15 @@
 
     installed = await install(Dsn.parse(url), ShopNames("candles"), passwords)
 
-A shop consists of one database and two login roles. Each has a COMMENT that marks it as
-created by chandlery. All three names are checked before anything is created, and an
-object without the mark is never changed. Earlier releases left no mark, so their
-database is recognized by its first migration, and their roles are used unchanged.
+A shop consists of one database and two login roles. Each of the three gets an SQL
+COMMENT saying that chandlery created it. The installer first checks whether the three
+names exist, and refuses to touch objects that belong to another application. Earlier
+releases wrote no COMMENT. Their database is recognized by its first recorded migration,
+and their roles are used unchanged.
 
-The name identifies the shop. A new directory with the same database name therefore
-takes over a stopped shop and resets its roles' passwords. This is refused while the
-shop is running.
+A shop is identified by its database name. Installing again under the same name, even
+from a new data directory, takes over the existing shop and resets its roles' passwords.
+The takeover is refused while the existing shop is running.
 """
 
 import base64
@@ -33,7 +34,9 @@ from chandlery.central_baseline.errors import RefusedError, StartError
 from chandlery.common.showing import shown_error
 
 OLDEST_VERSION = 14
-"""The schema needs SQL-standard function bodies, which PostgreSQL 14 introduced."""
+"""Oldest supported major version of PostgreSQL. The schema uses SQL-standard function
+bodies, which version 14 introduced.
+"""
 DURABLE = ("fsync", "full_page_writes", "synchronous_commit")
 SCRAM_ITERATIONS = 1024
 
@@ -53,16 +56,19 @@ FROM pg_roles WHERE rolname = current_user
 
 @dataclass(frozen=True)
 class ServerFacts:
-    """What one connection reports about its server and session."""
+    """A PostgreSQL server's version and settings, as seen through one connection."""
 
     version: str
-    settings: Mapping[str, str]  # These are the settings that affect durability.
+    # PostgreSQL settings that affect durability, such as fsync.
+    settings: Mapping[str, str]
     is_pooled: bool
 
 
 @dataclass(frozen=True)
 class Installation:
-    """The number of migrations applied, and the server as the web role sees it."""
+    """The result of installing the shop: the number of migrations applied, and the
+    PostgreSQL server's version and settings.
+    """
 
     migrations: int
     server: ServerFacts
@@ -71,16 +77,18 @@ class Installation:
 async def install(
     admin: Dsn, names: ShopNames, passwords: Mapping[str, str]
 ) -> Installation:
-    """Create or update the shop. `passwords` has an entry for each of `names.roles`.
+    """Create or update the shop's database and roles.
 
-    Raises RefusedError if that would change objects that the shop does not own, or if
-    the server is unsuitable. Raises StartError if the web role cannot log in.
+    `passwords` maps each role name to its password. Raises RefusedError if the database
+    or a role belongs to another application, or if the server is unsuitable. Raises
+    StartError if the role that the app servers use cannot log in.
     """
     if "target_session_attrs" not in admin.options:
         admin = admin.replacing(target_session_attrs="read-write")
     async with connected(admin) as connection:
-        # A role or database may override synchronous_commit, so that setting is checked
-        # later, as the web role.
+        # `synchronous_commit` can be overridden per role and per database. It is
+        # therefore not checked here, but later on a connection with the app servers'
+        # role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
         await _Installer(connection, admin, names, passwords).run()
     applied = await migrate(admin.replacing(dbname=names.database).url, names=names)
@@ -178,7 +186,9 @@ class _Installer:
             for name, comment in comments.items()
             if comment != self._mark
         ]
-        # Earlier releases left no mark, and a restored dump may have lost it.
+        # An object without chandlery's identifying SQL COMMENT may still belong to the
+        # shop. Earlier releases wrote no COMMENT, and restoring a dump can lose it. So
+        # also look for the shop's tables before refusing.
         if foreign and not (database and await self._holds_a_shop()):
             raise RefusedError(
                 f"the server already has {' and '.join(foreign)}, which the shop did "
@@ -211,11 +221,16 @@ class _Installer:
             ):
                 return True
         except STATEMENT_FAILURES:
-            # `install` reports the error if resetting the passwords does not fix it.
+            # The caller now tries to reset the role's password. If logging in still
+            # fails after that, `install` reports the error.
             return False
 
     async def _renew_passwords(self, marked: list[str]) -> None:
-        """Take over a stopped shop. Roles without the mark keep their passwords."""
+        """Set new passwords for the roles of an existing shop that is not running.
+
+        `marked` lists the roles whose SQL COMMENT shows that chandlery created them.
+        Other roles keep their passwords.
+        """
         names = self._names
         if await self._connection.fetchval(
             "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web
@@ -240,8 +255,10 @@ class _Installer:
         )
 
     async def _store_session_settings(self) -> None:
-        """Store the session settings as the role's defaults, because a pooler in
-        transaction mode does not preserve a client's SET commands.
+        """Store the shop's session settings as defaults of its PostgreSQL role.
+
+        This is needed behind a connection pooler in transaction mode, which does not
+        preserve a client's SET commands.
         """
         names = self._names
         for name, value in session_settings().items():

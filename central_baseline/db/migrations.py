@@ -55,8 +55,9 @@ GRANT SELECT ON shop_state, options, skus, orders, events, withdrawals, schema_v
 GRANT SELECT (id, name, roles, delivery, profile_version, owed) ON accounts
     TO "{auditor}";
 """
-# PostgreSQL 18 introduced the cast from bytea to bigint. Older servers get an
-# equivalent expression; the file cannot change, because its digest is recorded.
+# Migration SQL contains this cast from bytea to bigint, which needs PostgreSQL 18. For
+# older servers, it is replaced at run time by an equivalent expression. The migration
+# file cannot be edited instead, because existing databases store its checksum.
 _BYTEA_CAST = "substr(buyer_reference, 1, 8)::bigint"
 _PORTABLE_CAST = (
     "('x' || encode(substr(buyer_reference, 1, 8), 'hex'))::bit(64)::bigint"
@@ -124,8 +125,11 @@ async def migrate(
 
 
 async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
-    """Return True if any release of this program created the database's tables, and
-    each of the shop's roles that exists has access to them.
+    """Return True if the database holds a shop installed by any release of this
+    program.
+
+    The result is False if one of the shop's roles exists but cannot read the shop's
+    `schema_versions` table.
     """
     try:
         return bool(
@@ -148,7 +152,7 @@ _NOT_YET = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
 async def is_behind(database: Readable) -> bool:
     """Return True if the database lacks migrations that this program needs.
 
-    An unreachable database gives False.
+    Return False if the database is unreachable.
     """
     try:
         [row] = await database.read(

@@ -1,8 +1,9 @@
 """SQL for placing, updating and auditing orders, with optimistic concurrency control.
 
-The shop's rules decide on a snapshot: a `Snapshot` for a new order, or a `StoredOrder`
-for a later action. The statement that writes the decision checks the snapshot's values
-again. No lock is held while Python runs, and nothing is written based on stale data.
+The caller first reads the relevant data: a `Snapshot` for a new order, or a
+`StoredOrder` for an existing one. It then applies the shop's business rules in Python,
+without holding a lock. The statement that writes the result checks that the data has
+not changed since it was read, and fails if it has.
 """
 
 from collections.abc import Sequence
@@ -59,8 +60,9 @@ _DELIVERY_OF = (
 _SETTLED = "SELECT * FROM settled_orders($1, $2)"
 _CLOSE = "SELECT * FROM close_reference($1, $2)"
 REPLAY = "SELECT * FROM replay_orders($1, $2)"
-# FOR UPDATE waits for a concurrent action on the order to finish. It also makes the
-# query a write, as in `settled_orders`.
+# This query reads an order after any concurrent update of it has finished, because FOR
+# UPDATE waits for the row lock. Taking the lock also makes the query a write
+# transaction.
 _BY_ID_SETTLED = f"{_BY_ID} FOR UPDATE"
 _PAGE_OF_ACCOUNT = (
     "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
@@ -78,7 +80,9 @@ _PAGE_OF_STATUS = (
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The state of one design and one buyer at one moment."""
+    """The data needed to validate a purchase of one candle design by one buyer, read at
+    a single point in time.
+    """
 
     catalogue_version: int
     paused: bool
@@ -89,8 +93,10 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class StoredOrder:
-    """A row of the `orders` table: the order, its id, and the status and deadline from
-    the first response, which a retry returns again.
+    """A row of the `orders` table.
+
+    `first_status` and `first_deadline_s` are the values from when the order was placed.
+    They are kept so that a retried purchase request gets the original response.
     """
 
     id: int
@@ -102,10 +108,10 @@ class StoredOrder:
 
 @dataclass(frozen=True)
 class Purchase:
-    """A purchase that the rules have accepted and that is ready to be written.
+    """A purchase that has passed the business rules and is ready to be written.
 
-    Its times are relative to zero. The database adds its own clock when it writes the
-    order.
+    Its timestamps are offsets from the moment of purchase. The database adds its
+    current time to them when it inserts the order.
     """
 
     account_id: int
@@ -114,14 +120,16 @@ class Purchase:
 
     @property
     def key(self) -> tuple[int, bytes]:
-        """The buyer and the reference, which together identify an order."""
+        """The buyer's account id and the order's idempotency key (`reference`), which
+        together identify the order.
+        """
         return self.account_id, self.placed.order.reference
 
 
 async def snapshot(
     database: Readable, account_id: int, reference: bytes, design: Design
 ) -> Snapshot:
-    """Read, in one snapshot, the state that the rules need to place an order."""
+    """Read the data needed to validate a purchase, from a single database snapshot."""
     key = key_of(design)
     row = (await database.read(_SNAPSHOT, account_id, reference, *key))[0]
     sku = Sku(design, row["price"] or 0, row["stock"] or 0) if row["known"] else None
@@ -131,7 +139,9 @@ async def snapshot(
 
 
 async def place(database: Database, purchase: Purchase) -> StoredOrder:
-    """Write a purchase. Return the new order, or the existing one for its reference."""
+    """Insert a purchase and return the new order. If the buyer already has an order
+    with the same idempotency key (`reference`), return that order instead.
+    """
     rows = await database.write(_PLACE, *_values_of(purchase))
     return stored_order(rows[0])
 
@@ -139,15 +149,16 @@ async def place(database: Database, purchase: Purchase) -> StoredOrder:
 async def place_together(
     database: Database, purchases: Sequence[Purchase]
 ) -> list[StoredOrder | None]:
-    """Write several purchases in one transaction, and return their orders.
+    """Insert several purchases in one transaction, and return their orders.
 
-    The result is None for a purchase whose reference is in use, and the caller must
-    pass that purchase to `place`. Raises PremiseFailed and writes nothing if any
-    purchase is based on stale data.
+    If a purchase's idempotency key is already in use, its entry in the result is None.
+    The caller must then submit that purchase separately, with `place`. Raises
+    PremiseFailed and writes nothing if any purchase is based on stale data.
     """
     once: dict[tuple[int, bytes], Purchase] = {}
     for purchase in purchases:
-        # Later purchases with the same key are retries.
+        # Keep only the first purchase for each buyer and idempotency key, because any
+        # further ones are retries of it.
         once.setdefault(purchase.key, purchase)
     columns = zip(*map(_values_of, once.values()), strict=True)
     [row] = await database.write(_PLACE_TOGETHER, *columns)
@@ -165,7 +176,9 @@ def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
     """Build the stored order of a new purchase without reading its row back."""
     decided = purchase.placed.order
     deadline_s = now_s + decided.deadline_s
-    order = Order(  # `dataclasses.replace` would take three times as long.
+    # Call the constructor directly, because `dataclasses.replace` is three times
+    # slower.
+    order = Order(
         buyer=decided.buyer,
         reference=decided.reference,
         design=decided.design,
@@ -200,9 +213,11 @@ def _values_of(purchase: Purchase) -> tuple[Any, ...]:
 async def replay(
     database: Database, account_id: int, reference: bytes
 ) -> StoredOrder | None:
-    """Record a retry of a known reference and return its order.
+    """Count a retry of the purchase with the idempotency key `reference`, and return
+    the existing order, or None.
 
-    Recording it is a write, which makes the response as durable as the original one.
+    Counting the retry is a write that waits for a durable commit. The response to a
+    retry therefore has the same durability guarantee as the original response.
     """
     rows = await database.write(REPLAY, account_id, [reference])
     return stored_order(rows[0]) if rows else None
@@ -211,11 +226,12 @@ async def replay(
 async def settled(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
-    """Wait for any purchase in progress with these references, and return their orders.
+    """Return the buyer's orders that have the given idempotency keys (`references`).
 
-    A reference without an order was not used by any request that has reached the
-    database. The result is as durable as an order. Raises StillUnderWay if the wait
-    times out.
+    The call first waits for any running purchase that uses one of the keys. So if a key
+    has no order in the result, no request that has reached the database will create
+    one. The result has the same durability guarantee as a newly placed order. Raises
+    StillUnderWay if the wait times out.
     """
     return _all(await database.write(_SETTLED, account_id, references))
 
@@ -223,8 +239,11 @@ async def settled(
 async def close(
     database: Database, account_id: int, reference: bytes
 ) -> list[StoredOrder]:
-    """Return the order with this reference, as `settled` does. If there is none, close
-    the reference so that it can never be used for an order.
+    """Return the buyer's order with the idempotency key `reference`, after waiting for
+    any running purchase with that key.
+
+    If there is no such order, block the key so that a delayed request cannot create
+    one.
     """
     return _all(await database.write(_CLOSE, account_id, reference))
 
@@ -244,7 +263,9 @@ async def by_id(database: Readable, order_id: int) -> tuple[StoredOrder, int] | 
 async def settled_by_id(
     database: Database, order_id: int
 ) -> tuple[StoredOrder, int] | None:
-    """Wait for any action in progress on the order, then return what `by_id` would."""
+    """Wait for any concurrent update of an order to finish. Then return the order and
+    the database's current time, or None if the order does not exist.
+    """
     with one_at_a_time():
         rows = await database.write(_BY_ID_SETTLED, order_id)
     return (stored_order(rows[0]), rows[0]["now_s"]) if rows else None
@@ -258,7 +279,10 @@ async def move(
     actor_id: int,
     delivery: bytes | None = None,
 ) -> StoredOrder:
-    """Write an action on an order. Raises PremiseFailed if another one came first."""
+    """Store the result of an action on an order, such as paying or shipping it.
+
+    Raises PremiseFailed if another request has changed the order since it was read.
+    """
     after = moved.order
     escrow = after.total if action is Action.PAY else -(moved.refund + moved.proceeds)
     with one_at_a_time():
@@ -281,8 +305,10 @@ async def move(
 
 
 async def delivery_of(database: Readable, order_id: int) -> bytes:
-    """Return an order's encrypted delivery address, falling back to the buyer's
-    profile. The result is empty if neither has one.
+    """Return an order's encrypted delivery address.
+
+    If the order has no address of its own, return the address in the buyer's profile.
+    If the profile has none either, return empty bytes.
     """
     rows = await database.read(_DELIVERY_OF, order_id)
     return rows[0]["delivery"] or b"" if rows else b""
@@ -291,7 +317,7 @@ async def delivery_of(database: Readable, order_id: int) -> bytes:
 async def steps_of(database: Readable, order_id: int) -> list[tuple[str, int]]:
     """Return an order's history as (status, time) pairs, oldest first.
 
-    An order that was placed and paid in one step has both statuses with the same time.
+    If the order was paid when it was placed, "placed" and "paid" have the same time.
     """
     rows = await database.read(_STEPS, order_id)
     steps = [(str(row["status"]), int(row["at_s"])) for row in rows]
@@ -317,7 +343,9 @@ async def page_backwards(
 async def page_of_status(
     database: Readable, status: Status, after: int, limit: int
 ) -> list[StoredOrder]:
-    """Return all buyers' orders in one status with ids above `after`, oldest first."""
+    """Return one page of the orders that have the given status, oldest first. The page
+    starts at the first order id greater than `after`.
+    """
     return _all(await database.read(_PAGE_OF_STATUS, status.value, after, limit))
 
 
@@ -374,7 +402,9 @@ _PLACE_BATCH = "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $1
 async def batch_premises(
     database: Database, account_id: int, requests: Sequence[OrderRequest]
 ) -> Premises:
-    """Read, in one snapshot, the state that the rules need to place a batch."""
+    """Read the data needed to validate a batch of purchases, from a single database
+    snapshot.
+    """
     designs = [request.design for request in requests]
     keys = [key_of(design) for design in designs]
     rows = await database.read(
@@ -399,10 +429,11 @@ async def place_batch(
     bought: Sequence[Placed],
     envelopes: Sequence[bytes | None],
 ) -> list[StoredOrder]:
-    """Write a batch that the rules have accepted. Its times are relative to zero.
+    """Insert a batch of purchases that has passed the business rules.
 
-    If all its references are already used, return their existing orders, as
-    `replay_batch` does. Raises PremiseFailed if the batch is based on stale data.
+    The purchases' timestamps are offsets, to which the database adds its current time.
+    If orders already exist for all of the batch's idempotency keys, return those orders
+    instead. Raises PremiseFailed if the batch is based on stale data.
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(
@@ -424,7 +455,9 @@ async def place_batch(
 async def replay_batch(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
-    """Record a retry of known references and return their orders, as `replay` does."""
+    """Count a retry of the purchases with the given idempotency keys (`references`),
+    and return their existing orders.
+    """
     rows = await database.write(REPLAY, account_id, references)
     return [stored_order(row) for row in rows]
 
@@ -447,8 +480,9 @@ SELECT
 """
 
 
-# Nodes at the same WAL position must return the same result for this query. The digest
-# is a sum of row hashes, which needs no sorting and little memory.
+# This query computes a checksum of the `orders` table, for comparing database nodes.
+# Nodes at the same WAL position must return the same checksum. It is a sum of row
+# hashes, which needs no sorting and little memory.
 _COPY = """
 SELECT
     CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 
 
 def main(path: Path) -> int:
-    """Run the task in a settings file: install the shop, or exec PostgreSQL."""
+    """Install the shop's database or exec PostgreSQL, depending on which keys the JSON
+    settings file at `path` contains.
+    """
     try:
         known = read_json(path)
         if "dsn" in known:
@@ -73,7 +75,10 @@ async def prepare(server: "PostgresServer") -> "Command":
 
 
 def create_database(known: dict[str, Any]) -> int:
-    """Install the shop as the settings `known` describe, and return the exit code."""
+    """Create the shop's database and roles, and return the process's exit code.
+
+    `known` is the parsed JSON settings file.
+    """
     from chandlery.central_baseline.addresses import shop_names
     from chandlery.central_baseline.composition.databases import make_ready
     from chandlery.central_baseline.config import Passwords

@@ -60,8 +60,8 @@ def dockerfile() -> str:
 
 
 def link(programs: Path, folders: Path) -> None:
-    """Link each server program into `programs`, and PostgreSQL's bin directory into
-    `folders`.
+    """Create symlinks to the server executables in the directory `programs`, and a
+    symlink to PostgreSQL's bin directory in the directory `folders`.
     """
     for program in (POSTGRES, HAPROXY, NGINX, VALKEY):
         found, target = find(program).resolve(), programs / program.name
@@ -88,7 +88,8 @@ def licence_of(package: str) -> str:
     """Return an installed package's licence. Raises PackageNotFoundError."""
     about = distribution(package).metadata
     named = (about.get_all("License-Expression") or about.get_all("License") or [""])[0]
-    # Some packages put the full licence text into this field.
+    # Fall back to the package's classifiers if the licence field is empty or contains
+    # the full licence text instead of a name.
     if not named or "\n" in named:
         classes = [c.split(" :: ") for c in about.get_all("Classifier") or ()]
         named = " or ".join(found[-1] for found in classes if found[0] == "License")
@@ -96,7 +97,10 @@ def licence_of(package: str) -> str:
 
 
 def table(licences: Mapping[str, str]) -> list[str]:
-    """Return Markdown table rows that group packages by licence, rarest first."""
+    """Return Markdown table rows with one row per licence, listing its packages.
+
+    The licences with the fewest packages come first.
+    """
     packages: dict[str, list[str]] = {}
     for package, licence in sorted(licences.items()):
         packages.setdefault(licence, []).append(package)

@@ -39,8 +39,8 @@ from chandlery.common.documents import write_file, write_json
 
 HOLDER = Container("address", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
-# This offset is added to a public port that another unit on the same machine already
-# uses.
+# If several containers publish the same port on one host, this offset is added to the
+# port number of all but the first.
 SHARED = 8000
 NETWORKS = {
     "setup": ("data",),
@@ -58,8 +58,8 @@ TEMPLATES = Environment(
     undefined=StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
-    # Strip a macro's trailing newline, because the line that calls the macro has its
-    # own.
+    # Strip the trailing newline from each Jinja macro's output. The template line that
+    # calls the macro already ends in a newline.
     finalize=lambda value: value.rstrip("\n") if isinstance(value, str) else value,
 )
 TEMPLATES.filters["json"] = json.dumps
@@ -73,7 +73,8 @@ TEMPLATES.globals |= {
     "STATE": STATE,
     "USER": USER,
 }
-# etcd has no wheel, so its static binary is copied from the official image.
+# etcd is not available as a Python wheel, so the Dockerfile copies its static binary
+# from the official etcd image.
 ETCD_LAYER = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
@@ -128,13 +129,17 @@ def fill_in(template: str, blueprint: Blueprint) -> str:
 
 
 def file_path(unit: Unit, container: Container, file: File) -> str:
-    """Return a container file's path relative to the Compose directory."""
+    """Return the path of a container's configuration file, relative to the directory
+    that contains compose.yaml.
+    """
     kind = "secrets" if file.secret else "config"
     return f"{kind}/{unit.name}/{container.name}-{file.name}"
 
 
 class ComposeNetworks:
-    """Assigns units to Compose networks, which act as the firewall."""
+    """Assigns containers to Docker Compose networks. Containers that share no network
+    cannot connect to each other, so the networks act as a firewall.
+    """
 
     def __init__(self, blueprint: Blueprint) -> None:
         self._blueprint = blueprint
@@ -156,12 +161,16 @@ class ComposeNetworks:
         return [name for name in names if has_balancer or name != "web"]
 
     def is_fixed(self, unit: Unit) -> bool:
-        """Return True if the unit has a fixed address in the local Compose network."""
+        """Return True if the unit's containers have a fixed IP address in the local
+        Docker Compose network.
+        """
         return unit.address is not None and unit.address.startswith(ADDRESSES)
 
     def published(self, unit: Unit, port: Port) -> int:
-        """Return the host port for a unit's public port. If several units use the same
-        public port, all but the first get a different one.
+        """Return the host port on which Docker publishes a container's public port.
+
+        If several containers have the same public port number, only the first keeps
+        that number.
         """
         assert port.public is not None
         names = [
@@ -170,9 +179,9 @@ class ComposeNetworks:
             if any(p.public == port.public for p in other.ports)
         ]
         place = names.index(unit.name)
-        # With fixed local addresses, DNS also gets a different port. Many machines run
-        # their own resolver on port 53, and outside clients cannot reach this network
-        # anyway.
+        # In a single-machine deployment (one with fixed local addresses), do not
+        # publish DNS on port 53. Many machines already run a resolver on that port, and
+        # external clients could not reach the returned addresses anyway.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
         return SHARED + port.public + place if place or is_taken else port.public
 
@@ -196,8 +205,8 @@ def _write_compose(blueprint: Blueprint, folder: Path) -> Path:
                 path = folder / file_path(unit, container, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _write(path, file.text)
-    # The files are world-readable because containers run as another user, so the
-    # directory's mode must protect them.
+    # The secret files must be world-readable, because the containers run as another
+    # user. Protect them by restricting access to their directory instead.
     (folder / "secrets").chmod(0o700)
     _write(folder / "compose.yaml", fill_in("compose", blueprint))
     name = f"chandlery-{blueprint.rung}.service"
@@ -224,8 +233,8 @@ def _addressed(options: ManifestOptions, form: str) -> ManifestOptions:
             f"the name servers need public addresses for {missing} (--address "
             "eu=203.0.113.7 ...)"
         )
-    # Without `--address`, everything runs on one machine at the Compose network's
-    # addresses.
+    # No `--address` option was given, so assume that all containers run on one machine.
+    # Use their fixed IP addresses in the Docker Compose network.
     return replace(options, addresses=compose_addresses(options), edge_port=WEB)
 
 
@@ -245,4 +254,6 @@ def _secrets(folder: Path) -> ManifestSecrets:
 
 def _write(path: Path, text: str, mode: int = 0o644) -> None:
     write_file(path, text, mode)
-    path.chmod(mode)  # Override the umask, because containers run as another user.
+    # Set the mode regardless of the umask. The containers run as another user and must
+    # be able to read their files.
+    path.chmod(mode)

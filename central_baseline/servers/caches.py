@@ -1,12 +1,12 @@
-"""The cache servers: nginx at the edges, and Valkey for the app servers.
+"""The cache servers: nginx as a CDN edge cache, and Valkey as the app servers' cache.
 
-nginx fetches each static file from the origin at most once a minute. If the origin
-fails, nginx serves stale copies for as long as the origin's Cache-Control header
+nginx fetches each static file from the origin server at most once a minute. If the
+origin server fails, nginx serves stale copies for as long as their Cache-Control header
 allows. API requests are forwarded uncached and are never retried. The X-Cache-Status
-header shows whether the cache was used.
+response header shows whether the cache was used.
 
-Valkey keeps everything in memory and listens on a Unix socket. It may fail at any time,
-in which case its clients read from the database.
+Valkey keeps everything in memory and listens on a Unix socket. If Valkey fails, the app
+servers read from the database instead.
 
 Source: ngx_http_proxy_module (proxy_cache_path: an entry that is not requested for the
 `inactive` time is removed, even if it is still fresh).
@@ -22,14 +22,16 @@ from chandlery.central_baseline.shop.catalogue_view import Cache
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.processes.children import Command
 
-# An edge keeps unrequested files for this long, which must be at least the pages'
-# stale-if-error time.
+# Seconds for which nginx keeps a cached file that nobody requests. This must be at
+# least the `stale-if-error` time in the files' Cache-Control header.
 KEPT_S = 86400
 
 
 @dataclass(frozen=True)
 class EdgePlace:
-    """The addresses of an edge and its origin."""
+    """The region, address and file paths of an nginx edge cache, and the address of the
+    origin server behind it.
+    """
 
     region: str
     host: str
@@ -69,7 +71,7 @@ class EdgeServer(InstalledServer):
 
 
 def edge_config(place: EdgePlace) -> str:
-    """Return the content of an edge's nginx.conf."""
+    """Return the content of nginx.conf for an edge cache."""
     temp = "".join(
         f"    {kind}_temp_path temp/{kind};\n"
         for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -110,9 +112,10 @@ http {{
 
 
 def static_config(place: EdgePlace) -> str:
-    """Return the nginx directives for cached locations.
+    """Return the nginx directives for the `location` blocks that serve cached files.
 
-    X-Edge is repeated here, because a location with its own `add_header` inherits none.
+    The directives add the X-Edge response header again. nginx does not inherit
+    `add_header` directives into a block that has one of its own.
     """
     return f"{_STATIC}add_header X-Edge {place.region} always;\n"
 

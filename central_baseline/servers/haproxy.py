@@ -1,18 +1,20 @@
-"""HAProxy in two roles: the web tier's load balancer, and each app server's proxy to
-the primary database.
+"""Runs HAProxy in two roles: as the load balancer in front of the app servers, and as
+each app server's proxy to the primary database.
 
-The balancer retries a failed GET on another server. It never resends a purchase, which
-may already have been executed. A draining server (404 on /health) gets no new requests.
-Servers are added and removed through the admin socket, because a reload would drop
+The load balancer retries a failed GET request on another app server. It never resends a
+purchase, which may already have been executed. An app server that returns 404 on
+/health is shutting down and gets no new requests. App servers are added and removed
+through HAProxy's admin socket, because reloading the configuration would drop
 connections.
 
-The balancer also sheds load. Requests beyond a server's limit wait in a bounded queue,
-in which writes have priority. When the queue fills, requests are rejected with
-`Retry-After`, starting with reads.
+The load balancer also sheds load. Requests beyond an app server's concurrency limit
+wait in a bounded queue, in which writes have priority. When the queue fills, requests
+are rejected with `Retry-After`, starting with reads.
 
-Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry, and "timeout
-check", which limits only a check's response, while its connection is limited by the
-smaller of "timeout connect" and "inter"), management guide (add server, del server).
+Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry, timeout check) and
+management guide (add server, del server). "timeout check" limits only the wait for a
+health check's response. Connecting is limited by the smaller of "timeout connect" and
+"inter".
 """
 
 import asyncio
@@ -51,34 +53,36 @@ class BalancerDown(StartError):
 
 @dataclass(frozen=True)
 class HealthChecks:
-    """The timing of HAProxy's health checks. Two failed checks remove a server.
+    """The timing of HAProxy's health checks. After two failed checks, HAProxy stops
+    sending requests to a server.
 
-    A dead server refuses connections and is detected immediately, so the timeouts can
-    be generous. A slow server is probably overloaded, and removing it would overload
-    the others in turn.
+    The timeouts are generous on purpose. A crashed server refuses connections, so it is
+    detected without any timeout. A server that is merely slow is probably overloaded,
+    and removing it would overload the remaining servers too.
     """
 
     every_ms: int = 500
-    again_ms: int = 200  # This shorter interval applies after a failed check.
+    again_ms: int = 200  # Interval between health checks after a check has failed.
     patience_ms: int = 2000  # A check fails if its response takes longer than this.
-    # This is the connect timeout for client requests. It also applies to checks, if it
-    # is shorter than `every_ms`.
+    # Timeout for connecting to a backend server on behalf of a client. Health checks
+    # use it too if it is shorter than their interval, `every_ms`.
     connect_ms: int = 1000
 
     @classmethod
     def within(cls, seconds: float, parts: int) -> "HealthChecks":
-        """Return a timing that detects a silent failure after `seconds`, split into
-        `parts` equal waits.
+        """Return health check timings that detect an unresponsive server after the
+        given number of seconds.
 
-        The connect timeout is the full `seconds`, so that failed client connections do
-        not reveal the failure sooner.
+        The check interval and the check timeout are each `seconds / parts`. The connect
+        timeout for client requests is the full `seconds`. With a shorter one, failed
+        client requests would make HAProxy detect the failure earlier than requested.
         """
         part_ms = max(1, int(seconds * 1000 / parts))
         return cls(part_ms, part_ms, part_ms, part_ms * parts)
 
     @property
     def words(self) -> str:
-        """The timing as options for an HAProxy `server` line."""
+        """The health check timing as options for an HAProxy `server` line."""
         return f"check inter {self.every_ms}ms fastinter {self.again_ms}ms fall 2"
 
 
@@ -86,8 +90,10 @@ APP_CHECKS = HealthChecks()
 
 
 def server_options(checks: HealthChecks) -> str:
-    """Return an app server's HAProxy options. Failed client connections also count
-    against its health.
+    """Return the options for an app server's `server` line in haproxy.cfg.
+
+    With these options, HAProxy marks the server as down after failed health checks, and
+    also after repeated connection failures on real requests.
     """
     return (
         f"{checks.words} downinter 500ms rise 2 observe layer4 error-limit 3 "
@@ -110,8 +116,8 @@ def _never(_: str) -> bool:
     return False
 
 
-# HAProxy resolves host names at run time, so that it follows address changes and can
-# start while a server is missing.
+# This haproxy.cfg section makes HAProxy resolve host names at run time. HAProxy can
+# then follow IP address changes, and can start before a server's name resolves.
 RESOLVERS = """\
 resolvers system
     parse-resolv-conf
@@ -130,14 +136,14 @@ class BalancerPlace:
     folder: Path
     log: Path
     checks: HealthChecks = APP_CHECKS
-    # This returns True for an app server in another region, which is used only while no
-    # local one is healthy.
+    # Given an app server's name, returns True if that server is in another region.
+    # HAProxy uses such backup servers only when no server in its own region is healthy.
     is_backup: Callable[[str], bool] = _never
 
     @property
     def socket(self) -> Path:
-        # The name is short because HAProxy first binds a longer temporary name, which
-        # limits the path to 97 bytes.
+        # Keep the socket's file name short. HAProxy first binds the path with a
+        # temporary suffix, so the path itself may have at most 97 bytes.
         return self.folder / "ha.sock"
 
 
@@ -146,15 +152,18 @@ class BalancerServer(InstalledServer):
 
     name = "haproxy"
     program = HAPROXY
-    # SIGUSR1 shuts HAProxy down gracefully, within `hard-stop-after`.
+    # On SIGUSR1, HAProxy finishes open requests and then exits. Its setting
+    # `hard-stop-after` limits how long that may take.
     stop_signal = signal.SIGUSR1
 
     def __init__(self, place: BalancerPlace, members: Mapping[str, str]) -> None:
-        """Create the balancer. `members` maps server names to host:port, and is read
-        again at each start.
+        """Create the load balancer.
+
+        `members` maps app server names to host:port. The mapping is read each time
+        HAProxy starts, so a restart picks up changes to it.
         """
-        # HAProxy needs its own log file. When it makes its output non-blocking, it
-        # stops appending and would overwrite other processes' lines.
+        # HAProxy must not share its log file with other processes. It clears O_APPEND
+        # when it makes its output non-blocking, and would then overwrite their lines.
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
         self._place = place
         self._members = members
@@ -246,7 +255,9 @@ class Runtime:
         checks: HealthChecks = APP_CHECKS,
         is_backup: Callable[[str], bool] = _never,
     ) -> None:
-        """Create a client. `checks` and `is_backup` apply to servers that it adds."""
+        """Create the client. The health check timing `checks` and the predicate
+        `is_backup` configure the app servers that are later added with `add_server`.
+        """
         self._is_backup = is_backup
         self._socket = socket
         self._checks = checks
@@ -283,9 +294,10 @@ class Runtime:
         await self.ask(f"enable server {server}")
 
     async def until_in_rotation(self, name: str) -> None:
-        """Wait up to `JOIN_TIMEOUT_S` until the server receives requests.
+        """Wait until HAProxy routes requests to the named server, for at most
+        `JOIN_TIMEOUT_S` seconds.
 
-        Return immediately if the server is not a member or HAProxy does not respond.
+        Return immediately if HAProxy does not know the server or does not respond.
         """
         with contextlib.suppress(StartError):
             for _ in range(int(JOIN_TIMEOUT_S / POLL_S)):
@@ -294,11 +306,11 @@ class Runtime:
                 await asyncio.sleep(POLL_S)
 
     async def remove_server(self, name: str) -> None:
-        """Drain a server, then remove it.
+        """Let an app server finish its requests, and then remove it from HAProxy.
 
-        The removal is retried because `state maint` only schedules the closing of
-        connections, and HAProxy 2.8 has no command that waits for it
-        (github.com/haproxy/haproxy/issues/2323).
+        HAProxy refuses to delete a server that still has connections, so the deletion
+        is retried. HAProxy closes those connections asynchronously, and version 2.8 has
+        no command that waits for them (github.com/haproxy/haproxy/issues/2323).
         """
         server = f"{BACKEND}/{name}"
         await self.ask(f"set server {server} state drain")

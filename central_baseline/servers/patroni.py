@@ -1,14 +1,14 @@
-"""One node of a database cluster: Patroni, which runs PostgreSQL and elects the
-primary.
+"""Runs one node of a database cluster. Each node has a Patroni process, which runs
+PostgreSQL and takes part in electing the primary.
 
 A write is acknowledged once the primary and one standby have it on disk
-(`synchronous_mode: quorum`). The mode is strict, so writes wait while there is no
-standby. Only Patroni starts, promotes and rewinds PostgreSQL, and the supervisor keeps
-Patroni running.
+(`synchronous_mode: quorum`). If no standby is available, writes wait. Only Patroni
+starts, promotes and rewinds PostgreSQL, and chandlery's supervisor keeps Patroni
+running.
 
 The leader lease is stored either in etcd or in Patroni's built-in Raft, which needs no
-extra server but is deprecated upstream. Each node's Patroni process (its "agent")
-reports the primary and the synchronous standbys.
+extra server but is deprecated upstream. The code calls a node's Patroni process its
+"agent".
 
 Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "REST API"
 (/cluster).
@@ -44,7 +44,9 @@ SCOPE = "shop"
 # This is the shortest leader lease that Patroni allows. A primary whose machine fails
 # is replaced when its lease expires.
 LEASE_S = 20
-SILENCE_S = 5.0  # This is the replication timeout between the primary and a standby.
+# Seconds of silence before a replication connection between the primary and a standby
+# is considered dead.
+SILENCE_S = 5.0
 LOOP_S = 1
 RETRY_S = 3
 PATCH_TIMEOUT_S = 5.0
@@ -66,7 +68,8 @@ class NodePlace:
     postgres_port: int
     rest_port: int
     raft_port: int
-    # This is the bind address, if it differs from the advertised `host`.
+    # IP address to listen on. If it is empty, the node listens on the field `host`,
+    # which is the address that other nodes connect to.
     listen: str = ""
 
     @property
@@ -91,7 +94,8 @@ class Cluster:
     size: DatabaseSize
     # Without etcd hosts, the nodes use Patroni's built-in Raft.
     etcd_hosts: tuple[str, ...] = ()
-    # This password encrypts Patroni's Raft traffic. It is empty on loopback.
+    # Password that encrypts Patroni's Raft traffic. It is empty if all nodes run on one
+    # machine.
     raft_password: str = field(default="", repr=False)
     clients: str = (
         # Clients may connect from these addresses (in pg_hba.conf syntax).
@@ -102,8 +106,8 @@ class Cluster:
 
     @property
     def data_folders(self) -> list[Path]:
-        """The data directories of all nodes. A new standby must use the PostgreSQL
-        version that created them.
+        """The PostgreSQL data directories of all nodes. They determine which PostgreSQL
+        version every node must run, including a new standby that has no data yet.
         """
         return [node.folder / "data" for node in self.nodes]
 
@@ -148,8 +152,9 @@ class PatroniServer(InstalledServer):
 
     name = "patroni"
     program = POSTGRES
-    # SIGTERM stops PostgreSQL and releases the lease. SIGQUIT skips the handover when
-    # all nodes stop together (see servers/patroni_patches.py).
+    # This signal is used when the whole cluster stops. On SIGTERM, Patroni waits for
+    # another node to take over. On SIGQUIT, it skips that wait (see
+    # servers/patroni_patches.py).
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
 
@@ -175,15 +180,16 @@ class PatroniServer(InstalledServer):
         )
 
     async def is_ready(self) -> bool:
-        """Return True once the node has joined the cluster or, after a restart, once
-        Patroni responds.
+        """Return True if this database node counts as started.
 
-        A returning node may have to wait for an election or a rewind. Patroni handles
-        both, and another restart would not help.
+        On its first start, the node must have joined the cluster. On later starts, it
+        is enough that Patroni responds. A restarted node may have to wait for an
+        election or for pg_rewind, and restarting it again would not speed that up.
         """
         if not self._formed:
-            # /readiness covers both primary and standby in one request, which matters
-            # because each request slows a starting node.
+            # Patroni's /readiness endpoint works for both a primary and a standby, so
+            # one request per poll is enough. Extra requests would slow down the node's
+            # start.
             self._formed = await self._says("/readiness")
             return self._formed
         return await self._says("/liveness")
@@ -245,9 +251,9 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
                 "wal_retrieve_retry_interval": "100ms",
                 "wal_sender_timeout": f"{cluster.silence_s * 1000:.0f}ms",
                 "wal_receiver_timeout": f"{cluster.silence_s * 1000:.0f}ms",
-                # Waiting commits are released by a standby's next status message. A
-                # short interval releases them quickly after the synchronous standby has
-                # changed.
+                # The primary completes a waiting commit when a standby's next status
+                # message arrives. Frequent status messages shorten that wait after the
+                # synchronous standby has changed.
                 "wal_receiver_status_interval": "1s",
                 "recovery_target_timeline": "latest",
             },
@@ -281,9 +287,9 @@ def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
         "loop_wait": LOOP_S,
         "retry_timeout": RETRY_S,
         "maximum_lag_on_failover": 16 * 2**20,
-        # If a failed primary's successor also fails, the old primary must not be
-        # elected again, even if it has a longer WAL. It lacks the writes that the
-        # successor acknowledged.
+        # Never elect a node that is on an older PostgreSQL timeline, even if its WAL is
+        # longer. Such a node is a former primary, and lacks the writes that a later
+        # primary acknowledged.
         "check_timeline": True,
         # Fail over immediately instead of waiting for a crashed primary to restart.
         "primary_start_timeout": 0,
@@ -326,8 +332,10 @@ class Copies:
 
 
 async def copies_of(agents: Mapping[str, str]) -> Copies | None:
-    """Return the primary and synchronous standbys as reported by the first Patroni
-    agent that knows a primary, or None.
+    """Ask Patroni for the names of the primary and the synchronous standbys.
+
+    `agents` maps node names to Patroni API URLs. The first response that names a
+    primary is used. Return None if no response does.
     """
     timeout = aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as http:
@@ -344,7 +352,9 @@ async def copies_of(agents: Mapping[str, str]) -> Copies | None:
 
 
 async def members_seen_by(http: aiohttp.ClientSession, agent: str) -> list[Member]:
-    """Return the running cluster members that one Patroni agent reports."""
+    """Return the running cluster members, as reported by the Patroni API at the URL
+    `agent`.
+    """
     async with http.get(f"{agent}/cluster") as reply:
         text = bytearray()
         async for part in reply.content.iter_any():

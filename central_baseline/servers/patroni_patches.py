@@ -1,32 +1,35 @@
-"""Runs Patroni with five patches: `python -m
-chandlery.central_baseline.servers.patroni_patches FILE`.
+"""Runs Patroni with five monkey patches.
 
-Rewind: If the new primary fails while an old primary is being rewound from it, the old
-primary's data is inconsistent, and PostgreSQL's manual says to discard it. Patroni
-keeps it and starts a server that waits forever, so the node never follows a later
-primary. The patch marks the data as damaged. Patroni then removes it
+    python -m chandlery.central_baseline.servers.patroni_patches FILE
+
+Rewind: If pg_rewind is interrupted because its source server fails, the target's data
+is inconsistent, and PostgreSQL's manual says to discard it. Patroni keeps the data and
+starts a server that waits forever, so the node never rejoins the cluster. The patch
+marks the data as damaged. Patroni then removes the data
 (`remove_data_directory_on_rewind_failure`) and clones the next primary.
 
-Election: Patroni elects the node with the longest WAL. A returning old primary has a
-longer WAL than its successor's standbys, because its recovery starts a new segment, but
-it lacks the writes that they acknowledged. If the successor fails before its timeline
-is recorded, Patroni would elect the old primary and lose those orders. The patch
-compares timelines before WAL positions.
+Election: Patroni elects the node with the highest WAL position. A former primary that
+restarts can have the highest position, because its crash recovery starts a new WAL
+segment. But that node lacks the writes that the newer primary acknowledged. If the
+newer primary fails before Patroni has recorded its timeline, Patroni would elect the
+former primary and lose those writes. The patch compares timelines before WAL positions.
 
-Start: A new cluster should replicate synchronously from its first write. Patroni writes
-"ANY None (*)", which PostgreSQL rejects, so orders would be acknowledged by the primary
-alone until a standby joins. The patch writes "ANY 1 (*)", which makes them wait.
+Start: A new cluster should replicate synchronously from its first write. Patroni sets
+`synchronous_standby_names` to "ANY None (*)", which PostgreSQL rejects. The primary
+would therefore acknowledge orders alone until a standby joins. The patch sets
+"ANY 1 (*)", which makes commits wait for a standby.
 
 Shutdown: On SIGTERM, a standby waits until it is no longer synchronous, and a primary
-waits until another node can take over. Both need a majority, so the wait can only time
-out if all nodes stop together. The patch adds SIGQUIT for that case: it stops
-PostgreSQL and lets the lease expire.
+waits until another node can take over. Both waits need a majority of running nodes, so
+they always time out when the whole cluster stops. For that case, the patch adds a
+SIGQUIT handler that stops PostgreSQL without waiting and lets the leader lease expire.
 
-Leases: Patroni stores a lease's expiry time by the holder's clock, and the Raft leader
-compares it with its own clock. If the leader's clock is 20 s ahead, every lease expires
-immediately and the cluster cannot keep a primary. With the patch, each node records
-when it first saw a value, and a lease expires when the leader has seen no renewal for
-its whole duration. The clocks then only need to run at the same rate.
+Leases: Patroni computes a lease's expiry time on the lease holder's clock, but the Raft
+leader checks it against its own clock. If the Raft leader's clock is 20 s ahead, every
+lease expires immediately and the cluster cannot keep a primary. With the patch, each
+node records when it saw the latest renewal. A lease expires when the Raft leader has
+seen no renewal for the lease's whole duration. The clocks then only need to run at the
+same rate.
 
 The rest of Patroni is unchanged. Source: patroni/postgresql/rewind.py (execute),
 patroni/ha.py (_is_healthiest_node, shutdown), patroni/dcs/raft.py (KVStoreTTL.set,
@@ -43,7 +46,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import patroni.postgresql.rewind  # before patroni.ha: they import each other
+import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
 from patroni import __main__ as program
 from patroni.dcs.raft import KVStoreTTL
 from patroni.ha import Ha
@@ -61,8 +64,8 @@ _STATUSES = Ha.fetch_nodes_statuses
 _NAME = SyncHandler.set_synchronous_standby_names
 _TICK = KVStoreTTL._onTick
 LEADING = {"primary", "promoted"}
-# These values sort below and above all real WAL positions. 0 would mean that the node
-# is not running.
+# Artificial WAL positions that sort below and above all real ones. The low value is not
+# 0, because Patroni takes 0 to mean that the node is not running.
 BEHIND, AHEAD = 1, 2**63
 
 
@@ -87,8 +90,10 @@ def has_changed(folder: Path, since_s: float) -> bool:
 
 
 def statuses(ha: Any, members: Any) -> list[Any]:
-    """Fetch the nodes' statuses as Patroni does, but adjust their WAL positions so that
-    timelines are compared first.
+    """Fetch the status of each cluster node for a leader election, as Patroni does.
+
+    The reported WAL positions are then adjusted, so that a node on a newer PostgreSQL
+    timeline always ranks above a node on an older one.
     """
     found = _STATUSES(ha, members)
     if str(ha.state_handler.role) in LEADING:
@@ -98,8 +103,11 @@ def statuses(ha: Any, members: Any) -> list[Any]:
 
 
 def compared(status: Any, own: int | None) -> Any:
-    """Return a standby's status with its WAL position set to BEHIND or AHEAD if its
-    timeline differs from `own`.
+    """Return a standby's status with its WAL position adjusted for a leader election.
+
+    `own` is this node's PostgreSQL timeline. If the standby is on an older timeline,
+    its position becomes the lowest possible (`BEHIND`). If it is on a newer timeline,
+    its position becomes the highest possible (`AHEAD`).
     """
     if not (own and status.timeline and status.in_recovery and status.wal_position):
         return status
@@ -110,14 +118,18 @@ def compared(status: Any, own: int | None) -> Any:
 
 
 def name_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
-    """Set the synchronous standby names as Patroni does, but require one standby when
-    the list is "*".
+    """Set PostgreSQL's `synchronous_standby_names` as Patroni does.
+
+    If the names include "*" (any standby) and Patroni gives no count, require one
+    standby.
     """
     return _NAME(handler, names, 1 if count is None and "*" in names else count)
 
 
 def on_sigquit(*_: object) -> None:
-    """Handle SIGQUIT by shutting down without a handover."""
+    """Handle SIGQUIT by shutting Patroni down without waiting for another node to take
+    over.
+    """
     Ha.shutdown = shutdown
     os.kill(os.getpid(), signal.SIGTERM)
 
@@ -132,14 +144,20 @@ Value = dict[str, Any]
 
 
 class Sightings:
-    """Records when this node first saw each Raft value, by its own monotonic clock."""
+    """Records when this node first saw each value in Patroni's Raft key-value store.
+
+    The times come from this node's own monotonic clock, and are used to expire leases.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[Value, float]] = {}
 
     def note(self, data: dict[str, Value]) -> None:
-        """Record the time of each new value. Values are compared by identity, because a
-        renewed value may be equal to the old one.
+        """Record the current time for each value in `data` that has not been seen
+        before.
+
+        Values are compared by identity, because a renewed lease may be equal to the old
+        one.
         """
         now = time.monotonic()
         for key in self._seen.keys() - data.keys():
@@ -162,18 +180,23 @@ SIGHTINGS = Sightings()
 
 
 def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
-    """Record new values, then run Patroni's Raft tick. Followers record them too,
-    because any follower may become the leader.
+    """Record when new values appear in the Raft store, and then run Patroni's periodic
+    Raft processing.
+
+    Raft followers record these times too. Any follower may become the leader, which
+    needs the times to expire leases.
     """
     SIGHTINGS.note(store._KVStoreTTL__data)
     _TICK(store, time_to_wait)
 
 
 def expire_keys(store: Any) -> None:
-    """Expire keys by this node's clock alone. This replaces Patroni's method, which
-    compares the clocks of two machines.
+    """Remove expired keys from the Raft store, using only this node's clock.
+
+    This replaces a Patroni method that compares timestamps from two different machines.
     """
-    # This holds the values whose expiry is waiting for Raft consensus.
+    # This dict holds the expired keys whose removal has been proposed through Raft but
+    # is not committed yet.
     asked = store._KVStoreTTL__limb
 
     def agreed(key: str, value: Value, *_: object) -> None:
@@ -187,7 +210,10 @@ def expire_keys(store: Any) -> None:
 
 
 def patch_leases() -> None:
-    """Apply the lease patch. It assumes that the process has only one Raft store."""
+    """Patch Patroni so that lease expiry is unaffected by clock skew between nodes.
+
+    The patch assumes that this process has only one Raft store.
+    """
     KVStoreTTL._onTick = on_tick
     KVStoreTTL._KVStoreTTL__expire_keys = expire_keys
 

@@ -28,8 +28,9 @@ SUPERUSER = "chandlery"
 DATABASE = "shop"
 ROLES = ("shop", "auditor")
 PROBE_TIMEOUT_S = 2.0
-# New, copied or crashed data directories are flushed with one syncfs call instead of
-# one fsync per file. Linux reports syncfs errors since version 5.8.
+# How PostgreSQL flushes a whole data directory after initdb, a base backup or a crash.
+# One syncfs call is faster than one fsync per file. Linux has reported syncfs errors
+# since version 5.8.
 SYNC_METHOD = "syncfs"
 
 
@@ -41,7 +42,8 @@ class PostgresPlace:
     log: Path
     host: str
     port: int
-    # This is the bind address, if it differs from the advertised `host`.
+    # IP address to listen on. If it is empty, the server listens on the field `host`,
+    # which is the address that clients connect to.
     listen: str = ""
     clients: str = "127.0.0.0/8"  # Clients may connect from these addresses.
 
@@ -159,7 +161,9 @@ def settings(place: PostgresPlace, size: DatabaseSize) -> dict[str, str]:
 
 
 def common_settings(size: DatabaseSize) -> dict[str, str]:
-    """Return the PostgreSQL settings shared by all topologies, local or deployed."""
+    """Return the PostgreSQL settings that every topology uses, whether it runs as local
+    processes or in containers.
+    """
     return {
         "fsync": "on",
         "synchronous_commit": "on",
@@ -173,12 +177,13 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
         "checkpoint_timeout": "5min",
         "log_min_messages": "warning",
         "log_line_prefix": "%m [%p] %q%u@%d ",
-        # The shop recognises a replication warning by its English text.
+        # Keep PostgreSQL's messages in English, because the shop recognises synchronous
+        # replication warnings by their text.
         "lc_messages": "C",
         "timezone": "UTC",
         "password_encryption": "scram-sha-256",
-        # With the default iteration count, each login would cost as much CPU time as
-        # several orders.
+        # Use fewer SCRAM iterations than PostgreSQL's default. With the default, each
+        # database login would cost as much CPU time as several orders.
         "scram_iterations": str(SCRAM_ITERATIONS),
         "tcp_keepalives_idle": "10",
         "tcp_keepalives_interval": "3",
@@ -187,9 +192,11 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
 
 
 async def create_database(dsn: str, passwords: Passwords) -> None:
-    """Create the shop's database and roles on a server that the topology itself runs.
+    """Create the shop's database and roles on a PostgreSQL server that chandlery
+    started.
 
-    This resets the roles' passwords. For any other server, use `db.installation`.
+    If the roles already exist, their passwords are reset. For a server that the user
+    provides, use the module `db.installation` instead.
     """
     connection = await asyncpg.connect(dsn)
     try:

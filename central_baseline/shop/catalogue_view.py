@@ -1,25 +1,24 @@
-"""Serves the catalogue, even while no primary database is available.
+"""Serves the product catalogue, even while no primary database is available.
 
-While there is a primary, the catalogue is as fresh as db/database.py and `Cache`
-guarantee. During a failover, it is read from a node that has reached the primary's last
-recorded position, which may be the old primary restarted read-only. If there is no such
-node, the server uses the copy that it takes every `KEEP_EVERY_S`. The response then
-states its maximum age, which is at most `LAST_RESORT_S`. A customer never gets a copy
-that predates their own last write. The server instead waits up to `WAIT_S` for a node.
+During a failover, the catalogue is read from any database node that has reached the
+primary's last known WAL position. If there is no such node, the web server uses an
+in-memory fallback copy, which it refreshes every `KEEP_EVERY_S` seconds. In both cases
+the response states its maximum age, which is at most `LAST_RESORT_S`. A customer never
+gets an in-memory copy that predates their own last write. The request instead waits up
+to `WAIT_S` seconds for a database node. These fallbacks exist only in topologies with
+standbys. They are never used for orders, because unreplicated writes may be rolled
+back.
 
-This fallback exists only in topologies with standbys. It is never used for orders,
-because writes without a quorum may be rolled back.
+`CatalogueView.shared` reuses one database read for all requests that arrive within
+`SHARED_READ_S` seconds. Customers still see their own writes. Without standbys, they
+also see every write that this web server has acknowledged. A purchase does not force a
+new read, because its quantity is subtracted from the stock in the cached JSON.
 
-With `shared`, one database read serves all requests for `SHARED_READ_S`. Customers
-still see their own writes. Without standbys, they also see every write that this server
-has acknowledged. A purchase does not force a new read, because its quantity is
-subtracted from the encoded copy.
-
-A result of `Cache.fetch` was read from the database at most `ttl_s` ago, regardless of
-races. An entry's lifetime counts from the start of the read that filled it, and the
-cache server enforces it. Writers also delete the entry, so stale results are rare.
-Concurrent misses on one server share one database read. If the cache is down or stalls,
-it delays requests by at most `CACHE_TIMEOUT_S` and is then bypassed for `BYPASS_S`.
+`Cache` stores the catalogue in Valkey. A value from `Cache.fetch` is at most `ttl_s`
+seconds old, because its TTL counts from the start of the database read. Writers also
+delete the cache entry, so stale results are rare. Concurrent cache misses on one web
+server share one database read. If Valkey is down or stalls, it delays requests by at
+most `CACHE_TIMEOUT_S` seconds and is then bypassed for `BYPASS_S` seconds.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -115,7 +114,7 @@ class Cache:
         return await self._fill(name, ttl_s, fill)
 
     async def forget(self, name: str) -> None:
-        """Delete an entry whose source has changed."""
+        """Delete a cache entry because the underlying data has changed."""
         await self._ask(lambda client: client.delete(PREFIX + name))
 
     async def _fill(self, name: str, ttl_s: float, fill: Fill) -> bytes:
@@ -148,12 +147,12 @@ class Cache:
             await self._ask(lambda client: client.set(PREFIX + name, value, px=life_ms))
 
     async def _ask(self, command: Callable[[Valkey], Awaitable[Any]]) -> Any:
-        """Run a cache command and return its result, or None while the cache is
-        bypassed.
+        """Run a Valkey command and return its result.
 
-        If all connections are in use, the caller waits for one. The client's own pool
-        would raise an error instead, and the cache would be bypassed when it is needed
-        most.
+        Return None if the command fails, or if the cache is being bypassed after a
+        recent failure. If all connections are in use, wait for one. Without this wait,
+        the Valkey client would raise an error, which would disable the cache under
+        heavy load.
         """
         if self._client is None:
             return None
@@ -170,27 +169,28 @@ class Cache:
         return time.monotonic() < self._bypass_until
 
     def _bypass(self, error: Exception) -> None:
-        """Bypass the cache for BYPASS_S."""
+        """Stop using the cache for `BYPASS_S` seconds after an error."""
         self._bypass_until = time.monotonic() + BYPASS_S
         LOG.warning("cache bypassed for %s s: %s", BYPASS_S, error)
 
 
 class SharedRead(Generic[T]):
-    """Coalesces concurrent reads, and reuses the result for a short time.
+    """Lets concurrent callers share one read operation, and caches its result briefly.
 
         page: SharedRead[bytes] = SharedRead(0.1)
         text = await page.get(read_page, since=changed_at)
 
-    At most one `read` runs at a time, and its result is reused for `length_s`. A caller
-    never gets a result whose read began before its `since`. The read runs in its own
-    task, so it continues if the caller that started it is cancelled. Failures are not
-    cached.
+    At most one read runs at a time, and its result is reused for `length_s` seconds. A
+    caller passes a timestamp as `since`, and gets only a result whose read began after
+    that time. The read runs in its own task, so it continues if the caller that started
+    it is cancelled. Failures are not cached.
     """
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
         self._results: list[T] = []  # The list holds the newest result, if any.
-        self._read_at = -math.inf  # This is when the read of the newest result began.
+        # Monotonic time at which the read that produced the cached result began.
+        self._read_at = -math.inf
         self._reading: asyncio.Task[T] | None = None
         self._reading_since = -math.inf
 
@@ -203,8 +203,9 @@ class SharedRead(Generic[T]):
                 self._reading_since = time.monotonic()
                 self._reading = asyncio.create_task(self._read(read))
             elif self._reading_since <= since:
-                # The running read began too early for this caller, so wait and start
-                # another.
+                # The read in progress began before the time `since`, so its result may
+                # be too old for this caller. Wait for it to finish, and then start
+                # another read.
                 await asyncio.wait([self._reading])
                 continue
             return await asyncio.shield(self._reading)
@@ -224,18 +225,28 @@ SHARED_READ_S = 0.1
 # Stock changes with every sale, so cached stock levels may be this old. Changes to
 # prices and options invalidate the cache immediately.
 CATALOGUE_TTL_S = 2.0
-CLOCK_S = 0.001  # Clients report the time of their last write in whole milliseconds.
-READ_TIMEOUT_S = 2.0  # A read falls back to a stale copy after this timeout.
+# Margin for comparing timestamps, because clients report the time of their last write
+# in whole milliseconds.
+CLOCK_S = 0.001
+# Timeout for reading the catalogue from a database cluster. After the timeout, an older
+# copy of the catalogue is served.
+READ_TIMEOUT_S = 2.0
 KEEP_EVERY_S = 1.0
-WAIT_S = 8.0  # A demoted primary normally returns, read-only, within this time.
+# Maximum seconds that a catalogue request waits for a database node during a failover.
+# A demoted primary normally restarts as a read-only node within this time.
+WAIT_S = 8.0
 RETRY_S = 0.2
 
-# A Draw encodes a catalogue. Its second argument says whether the shop is paused.
+# Type of a function that serializes a catalogue to bytes. Its second argument says
+# whether the shop is paused.
 Draw = Callable[[Catalogue, bool], bytes]
-# A TakeStock subtracts a sale from an encoded catalogue.
+# Type of a function that subtracts a sold quantity from one design's stock in a
+# serialized catalogue.
 TakeStock = Callable[[bytes, Design, int], bytes]
 MAX_SALES = 1024
-"""Maximum number of recent sales that are kept for subtraction from a copy."""
+"""Maximum number of recent sales that are remembered in order to update the stock
+levels in the cached catalogue.
+"""
 
 
 class Sale(NamedTuple):
@@ -248,16 +259,23 @@ class Sale(NamedTuple):
 
 @dataclass
 class _Copy:
-    """The encoded catalogue from one database snapshot, minus the sales made since."""
+    """A cached, serialized catalogue. Sales made after it was read from the database
+    are subtracted from its stock levels.
+    """
 
     document: bytes
-    sales: int  # `document` reflects this many of the server's sales.
-    # These are the ids of the snapshot's latest orders, highest first.
+    # Number of this web server's sales that are already reflected in the cached
+    # catalogue's stock levels.
+    sales: int
+    # Ids of the latest orders at the time when the catalogue was read, highest first.
     newest_orders: Sequence[int]
 
     def may_hide(self, order_id: int) -> bool:
-        """Return True if the order is older than all of `newest_orders`, so that it is
-        unknown whether the snapshot includes it.
+        """Return True if it is unknown whether the cached stock levels reflect this
+        order.
+
+        `newest_orders` lists only the latest orders that they reflect. An order with a
+        lower id than all of those may have been cut off from the list.
         """
         newest = self.newest_orders
         return len(newest) == NEWEST_ORDERS and order_id < newest[-1]
@@ -265,8 +283,10 @@ class _Copy:
 
 @dataclass(frozen=True)
 class CatalogueAnswer:
-    """The encoded catalogue. `age_s` is its maximum age if it comes from a fallback,
-    and None otherwise.
+    """A serialized catalogue to send to a client.
+
+    `age_s` is None normally. During a database outage the catalogue may be stale, and
+    `age_s` is then its maximum age in seconds.
     """
 
     document: bytes
@@ -274,7 +294,7 @@ class CatalogueAnswer:
 
 
 class CatalogueView:
-    """Provides the encoded catalogue for the requests of one web server."""
+    """Reads, serializes and caches the catalogue for one web server."""
 
     def __init__(
         self,
@@ -283,7 +303,11 @@ class CatalogueView:
         draw: Draw,
         take_stock: TakeStock | None = None,
     ) -> None:
-        """Create the view. Without `take_stock`, each sale forces a new read."""
+        """Create the catalogue reader.
+
+        `draw` serializes a catalogue. `take_stock` subtracts a sale from a serialized
+        catalogue. If `take_stock` is None, each sale forces a new database read.
+        """
         self._take_stock = take_stock
         is_direct = not (reads.has_replicas or cache.is_used)
         self._subtracts_sales = is_direct and take_stock is not None
@@ -294,28 +318,32 @@ class CatalogueView:
         self._draw = draw
         self._copy: bytes | None = None
         self._copied_at = 0.0
-        # This is when a write through this server last invalidated the shared reads.
+        # Time at which a write through this web server last invalidated the cached
+        # catalogue. Results of reads that began earlier are not reused.
         self._changed_at = -math.inf
-        # Standbys may lag behind the primary, so their reads are shared separately.
+        # Cache reads from the primary separately from reads from standbys, because a
+        # standby's result may be older.
         self._of_primary = SharedRead[_Copy](SHARED_READ_S)
         self._of_others = SharedRead[_Copy](SHARED_READ_S)
 
     async def show(
         self, reader: Readable, written_ago_s: float | None
     ) -> CatalogueAnswer:
-        """Read the catalogue through `reader`, falling back to another node or a stale
-        copy.
+        """Read the catalogue from the database `reader`. If that fails, fall back to
+        another database node or to an older in-memory copy.
 
-        `written_ago_s` is the time since the customer's last write, or None. Raises
-        DatabaseUnavailable or Overloaded if no source is available.
+        `written_ago_s` is the number of seconds since the customer's last write, or
+        None. Raises DatabaseUnavailable or Overloaded if no source is available.
         """
         return await self._show(lambda: self._fresh(reader), _wrote_at(written_ago_s))
 
     async def shared(
         self, reader: Readable, written_ago_s: float | None
     ) -> CatalogueAnswer:
-        """Return the catalogue as `show` does, but share one read among all requests
-        for `SHARED_READ_S`.
+        """Return the catalogue, reusing a recent database read where possible.
+
+        One read serves all requests for `SHARED_READ_S` seconds. The arguments and
+        fallbacks are the same as for the method `show`.
         """
         wrote_at = _wrote_at(written_ago_s)
         return await self._show(lambda: self._shared(reader, wrote_at), wrote_at)
@@ -339,11 +367,11 @@ class CatalogueView:
         return _Copy(self._draw(found, paused), sales, newest_orders)
 
     def _after_sales(self, copy: _Copy) -> bytes | None:
-        """Return the copy's document after subtracting the sales that its snapshot
-        missed.
+        """Subtract recent sales from the stock in a cached catalogue, and return its
+        bytes.
 
-        Return None, and invalidate the copy, if it is unknown whether the snapshot
-        includes a sale.
+        If it is unknown whether the cached stock already reflects one of the sales,
+        invalidate the cached catalogue and return None.
         """
         while (behind := self._sales_count - copy.sales) and self._take_stock:
             sale = self._sales[-behind] if behind <= len(self._sales) else None
@@ -373,8 +401,8 @@ class CatalogueView:
             await asyncio.sleep(RETRY_S)
 
     def sold(self, sale: Sale) -> None:
-        """Record a sale, so that it can be subtracted from the stock without a new
-        read.
+        """Record a sale, so that it can be subtracted from the cached stock levels
+        without another database read.
         """
         if self._subtracts_sales:
             self._sales.append(sale)
@@ -383,10 +411,10 @@ class CatalogueView:
             self.stock_changed()
 
     def stock_changed(self) -> None:
-        """Record that a write has changed the stock.
+        """Invalidate this web server's cached catalogue after a change in stock.
 
-        With standbys, only the writer sees the change immediately, through
-        `written_ago_s`.
+        This does nothing if the database has standbys. In that case, only the customer
+        who made the change is guaranteed to see it immediately.
         """
         if not self._reads.has_replicas:
             self._changed_at = time.monotonic()
@@ -397,13 +425,17 @@ class CatalogueView:
         self._changed_at = time.monotonic()
 
     async def keep(self) -> None:
-        """Refresh the fallback copy from the primary every `KEEP_EVERY_S`."""
+        """Periodically refresh the in-memory copy of the catalogue that is served when
+        no database is reachable.
+        """
         while self._reads.has_replicas:
             await self.copy()
             await asyncio.sleep(KEEP_EVERY_S)
 
     async def copy(self) -> None:
-        """Refresh the fallback copy, if the primary responds."""
+        """Read the catalogue from the primary, and keep it in memory as a fallback for
+        database outages. Do nothing if the primary does not respond.
+        """
         began = time.monotonic()
         with suppress(DatabaseUnavailable, Overloaded):
             self._copy = await self._read(self._reads.primary)

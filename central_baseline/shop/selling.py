@@ -1,11 +1,13 @@
-"""Places orders and changes their status, applying the shop's rules.
+"""Places orders and changes their status, applying the shop's business rules.
 
 A write succeeds only if the data that the rules checked is still current. A request is
-acknowledged once its commit is durable. A retry with the same reference gets the
-original response, after a durable write of its own. A request is rejected only when no
-earlier request for the same change could still succeed.
+acknowledged once its commit is durable. Each purchase has an idempotency key, called
+its "reference", and a retry with the same key gets the original response. Before
+rejecting a request, the code makes sure that no earlier attempt at the same change can
+still succeed.
 
-Purchases that arrive during a commit are batched into the next one (`GroupCommit`).
+Purchases that arrive during a commit are batched into the next commit (see
+`GroupCommit`).
 """
 
 import asyncio
@@ -44,14 +46,17 @@ from chandlery.shop_contract.rules import (
 )
 from chandlery.shop_contract.rules.reasons import MAX_STOCK
 
-MAX_GROUPS = 8  # At most this many groups are committed concurrently.
+# Maximum number of batches of purchases that are being committed at the same time.
+MAX_GROUPS = 8
 OVERTAKE_S = 0.1
-MAX_GROUP_SIZE = 16  # A group has at most this many entries.
-# When this many entries are waiting, a group starts even during another commit.
+MAX_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
+# Once this many purchases are queued, they are committed without waiting for the
+# previous commit to finish.
 FULL_GROUP = MAX_GROUP_SIZE
 BUSY = 4
 LINGER_S = 0.01
-# An entry waits at most this long to join a group, the same as for a connection.
+# Maximum seconds that a purchase may be queued before its commit starts. This equals
+# the timeout for getting a database connection.
 WAIT_S = 2.0
 
 Entry = TypeVar("Entry")
@@ -59,22 +64,24 @@ Result = TypeVar("Result")
 
 
 class GroupCommit(Generic[Entry, Result]):
-    """Batches the entries that arrive during a commit into the next commit.
+    """Batches the writes that arrive during one commit into the next commit.
 
         purchases: GroupCommit[Purchase, StoredOrder] = GroupCommit(place_together)
         stored = await purchases.send(purchase)
 
-    A commit costs the database more than the order in it, because of disk flushes and
-    messages to standbys. Batching gives a busy database fewer commits instead of longer
-    queues. The next group starts when a commit ends, which takes a few milliseconds, or
-    when `FULL_GROUP` entries are waiting. It also starts after `OVERTAKE_S`, so that a
-    commit that waits for a lock or a standby does not hold up other entries.
+    A commit costs the database more than inserting an order does, because it flushes to
+    disk and waits for a standby. Batching therefore raises throughput under load.
 
-    If at least `BUSY` entries were in progress together, the next group waits up to
-    `LINGER_S` to reach the same size, so that they share one commit instead of two.
+    The next batch starts when the current commit ends, or when `FULL_GROUP` writes are
+    queued. It also starts after `OVERTAKE_S` seconds, so that a commit that is stuck on
+    a lock or a standby does not hold up other writes.
 
-    Source: PostgreSQL manual, "WAL Configuration" (commit_delay and commit_siblings
-    have the same purpose, but share only the flush).
+    If at least `BUSY` writes were pending when the last commit ended, the next batch
+    waits up to `LINGER_S` seconds for the same number of writes. This wait lets them
+    share one commit instead of being split across two.
+
+    Source: PostgreSQL manual, "WAL Configuration". Its settings commit_delay and
+    commit_siblings have the same purpose, but share only the disk flush.
     """
 
     def __init__(
@@ -83,24 +90,30 @@ class GroupCommit(Generic[Entry, Result]):
             [Sequence[Entry]], Awaitable[Sequence[Result | BaseException]]
         ],
     ) -> None:
-        """Create the batcher. `send_all` commits a group and returns a result or an
-        exception for each entry. If it raises, the whole group fails.
+        """Create the batcher.
+
+        The callback `send_all` commits one batch, and returns a result or an exception
+        for each entry in the batch. If the callback raises, every entry in the batch
+        fails.
         """
         self._send_all = send_all
-        # The waiting entries are kept in arrival order, each with its arrival time.
+        # Writes that are queued for the next commit, in arrival order, each with its
+        # arrival time.
         self._waiting: dict[asyncio.Future[Result], tuple[Entry, float]] = {}
         self._groups: set[asyncio.Task[None]] = set()
-        # When no commit is running, a group starts once this many entries wait.
+        # Number of queued writes that triggers a commit when no other commit is
+        # running.
         self._expected = 1
-        # True if a group is scheduled to start in the next event loop iteration.
+        # True if a commit is scheduled to start in the next event loop iteration.
         self._starts = False
-        # The timer limits how long entries wait for a fuller group.
+        # This timer starts a commit even if too few writes are queued to fill a batch.
         self._timer: asyncio.TimerHandle | None = None
 
     async def send(self, entry: Entry) -> Result:
-        """Commit an entry as part of a group, and return its result.
+        """Queue a write for the next batch, and return its result after the batch
+        commits.
 
-        Raises Overloaded if the entry could not join a group within `WAIT_S`.
+        Raises Overloaded if the write is still queued after `WAIT_S` seconds.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()
@@ -109,8 +122,9 @@ class GroupCommit(Generic[Entry, Result]):
         return await future
 
     def _plan(self, enough: int) -> None:
-        """Schedule the next group if `enough` entries are waiting, or else set the
-        timer.
+        """Schedule a commit if the queue is long enough, or else set a timer for it.
+
+        The parameter `enough` is the required number of queued writes.
         """
         if not self._waiting or self._starts:
             return
@@ -124,8 +138,10 @@ class GroupCommit(Generic[Entry, Result]):
             self._timer = loop.call_later(wait_s, self._on_time)
 
     def _on_time(self) -> None:
-        """Start a group when the timer fires, or reject overdue entries if too many
-        commits are running.
+        """Commit the queued writes when the batching timer fires.
+
+        If too many commits are already running, instead reject the writes that have
+        been queued for too long.
         """
         self._timer = None
         if len(self._groups) < MAX_GROUPS:
@@ -135,7 +151,9 @@ class GroupCommit(Generic[Entry, Result]):
             self._plan(FULL_GROUP)
 
     def _refuse(self, before: float) -> None:
-        """Raise Overloaded for the waiting entries that arrived by `before`."""
+        """Fail queued writes with the exception Overloaded if they arrived no later
+        than the timestamp `before`.
+        """
         late = [future for future, (_, at) in self._waiting.items() if at <= before]
         for future in late:
             del self._waiting[future]
@@ -154,7 +172,8 @@ class GroupCommit(Generic[Entry, Result]):
     def _end(self, task: asyncio.Task[None]) -> None:
         self._groups.discard(task)
         if not self._groups:
-            # The timer was set to OVERTAKE_S for the commit that has now ended.
+            # Cancel the timer that limited the wait for running commits, because none
+            # is running any more.
             self._stop_timer()
         self._plan(1 if self._groups else self._expected)
 
@@ -171,7 +190,9 @@ class GroupCommit(Generic[Entry, Result]):
             results = [error] * len(group)
         for (future, _), result in zip(group, results, strict=True):
             if future.done():
-                pass  # The caller was cancelled.
+                # The task that submitted this write was cancelled, so nobody needs the
+                # result.
+                pass
             elif isinstance(result, BaseException):
                 future.set_exception(result)
             else:
@@ -180,18 +201,22 @@ class GroupCommit(Generic[Entry, Result]):
         self._expected = min(under_way, MAX_GROUP_SIZE) if under_way >= BUSY else 1
 
 
-# A write is attempted at most this often if its data keeps changing concurrently.
+# Maximum number of attempts at a write that keeps conflicting with concurrent changes.
 ATTEMPTS = 4
-# This covers every design, with 16 options of each of the three kinds.
+# Maximum number of cached prices. This is enough for every candle design: 16 shapes x
+# 16 sizes x 16 scents.
 MAX_REMEMBERED_PRICES = 4096
-# These rejections may be caused by an earlier request for the same action.
+# An action on an order can be rejected for these reasons while an earlier attempt at
+# the same action is still committing. Such a rejection is checked a second time.
 _IN_DOUBT = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
 
 
 @dataclass(frozen=True)
 class Sold:
-    """An acknowledged order. `order` is its state in the first response, even when the
-    request is a retry.
+    """The result of a successful purchase.
+
+    The property `order` returns the order as it was when first placed, so that a
+    retried request gets the same response as the original request.
     """
 
     stored: StoredOrder
@@ -207,8 +232,8 @@ class Sold:
 
 @dataclass(frozen=True)
 class StepWith:
-    """The arguments of an action: an amount for `pay`, or an encrypted address for
-    `redirect`.
+    """Extra arguments for an action on an order. The action `pay` takes an amount, and
+    the action `redirect` takes an encrypted delivery address.
     """
 
     amount: int = 0
@@ -236,7 +261,9 @@ class Seller:
                     try:
                         stored = await self._purchases.send(decided)
                     except PremiseFailed:
-                        pass  # The snapshot was stale, so read a new one.
+                        # The price, stock or other data changed since it was read. Read
+                        # it again below.
+                        pass
                     else:
                         return _sold(request, stored)
             attempt = await orders.snapshot(
@@ -253,8 +280,9 @@ class Seller:
     async def sell_batch(
         self, account: Account, requests: Sequence[OrderRequest], payment: int
     ) -> list[Sold] | Rejected:
-        """Place and pay for several orders atomically, and return them in request
-        order.
+        """Place and pay for several orders atomically.
+
+        The results are in the same sequence as `requests`.
         """
         for _ in range(ATTEMPTS):
             seen = await orders.batch_premises(self._primary, account.id, requests)
@@ -270,7 +298,9 @@ class Seller:
                     self._primary, account.id, decided, envelopes
                 )
             except PremiseFailed:
-                continue  # The snapshot was stale, so read a new one.
+                # The prices, stock or other data changed since they were read, so try
+                # again.
+                continue
             return _all_sold(requests, stored)
         raise Overloaded("prices or stock kept changing; try again")
 
@@ -294,7 +324,8 @@ class Seller:
             if isinstance(moved, Rejected):
                 if is_settled or moved.reason not in _IN_DOUBT:
                     return moved
-                # Check again after any concurrent action on the order has finished.
+                # Before rejecting the action, wait for any concurrent update of the
+                # order to finish, and check again.
                 is_settled = True
                 continue
             assert before is not None, "the rules reject an order that is not there"
@@ -304,7 +335,8 @@ class Seller:
                     self._primary, before, moved, action, account.id, envelope
                 )
             except PremiseFailed:
-                # Another action came first, so check again against its result.
+                # Another request changed the order first. Read the order again and
+                # retry.
                 continue
         raise Overloaded("the order kept changing; try again")
 
@@ -334,11 +366,12 @@ class Seller:
     async def _refused(
         self, account: Account, request: OrderRequest, refusal: Rejected
     ) -> Sold | Rejected | None:
-        """Confirm a rejection, or return the original response if the request is a
-        retry.
+        """Decide how to respond to a purchase that the business rules rejected.
 
-        Return None if the caller must check again, because an earlier request or a
-        failover has changed the data.
+        If the request is a retry of a successful purchase, return the existing order.
+        If the rejection is final, return it. Return None if an earlier request or a
+        failover has changed the data, in which case the caller must validate the
+        purchase again.
         """
         if refusal.reason is Reason.ALREADY_PLACED:
             stored = await orders.replay(self._primary, account.id, request.reference)
@@ -352,7 +385,12 @@ class Seller:
         refusal: Rejected,
         seen: Premises,
     ) -> list[Sold] | Rejected | None:
-        """Confirm the rejection of a batch, as `_refused` does for a single order."""
+        """Decide how to respond to a batch of purchases that the business rules
+        rejected.
+
+        Return the existing orders if the request is a retry, the rejection if it is
+        final, or None if the caller must validate the batch again.
+        """
         if refusal.reason is not Reason.ALREADY_PLACED:
             return await self._if_certain(account, requests, refusal)
         references = [request.reference for request in requests]
@@ -369,18 +407,20 @@ class Seller:
         return None if placed else refusal
 
     def _remember(self, design: Design, seen: Snapshot) -> None:
-        """Cache an optimistic snapshot of a design, which has the current price and
-        assumes that all other checks pass.
+        """Cache a candle design's price, so that later purchases can skip a database
+        read.
 
-        The write verifies each assumption, so a correct guess saves a round trip and a
-        wrong one costs only a retry.
+        The cached entry assumes that the design is in stock and that the buyer passes
+        all checks. The SQL that inserts the order verifies these assumptions, so a
+        wrong assumption only causes a retry.
         """
         if seen.catalogue_version != self._version or seen.paused:
             self._remembered.clear()
             self._version = seen.catalogue_version
         if seen.paused or seen.sku is None or not seen.sku.stock:
-            # Do not guess here, because a wrong guess would also force a retry of the
-            # other purchases in its group.
+            # Do not cache a design that cannot be bought now. A purchase based on that
+            # entry would fail in the database, and force a retry of all purchases in
+            # the same commit.
             self._remembered.pop(design, None)
         elif len(self._remembered) < MAX_REMEMBERED_PRICES:
             sku = Sku(design, seen.sku.price, MAX_STOCK)
@@ -401,7 +441,11 @@ def may_read(account: Account, order: Order) -> bool:
 def decide(
     account: Account, request: OrderRequest, payment: int | None, seen: Snapshot
 ) -> Purchase | Rejected:
-    """Apply the shop's rules to a snapshot. Without a payment, the order is unpaid."""
+    """Validate a purchase against the database state `seen`, using the business rules.
+
+    Return the purchase to write, or a rejection. If `payment` is None, the order is
+    placed unpaid.
+    """
     situation = Situation(
         seen.catalogue_version, seen.paused, seen.already_placed, seen.has_profile
     )
@@ -427,8 +471,10 @@ def _moved(
 
 
 def _sold(request: OrderRequest, stored: StoredOrder) -> Sold | Rejected:
-    """Return the stored order as the result of this request, or a rejection if its
-    reference was used for a different purchase.
+    """Return the stored order as the result of a purchase request.
+
+    Return a rejection if the stored order has another design or quantity. That means
+    that the buyer reused the idempotency key of a different purchase.
     """
     same = (
         stored.order.design == request.design

@@ -44,11 +44,13 @@ from chandlery.central_baseline.web.sessions import (
 from chandlery.shop_contract.rules import Party, Reason, Rejected
 from chandlery.shop_contract.rules.orders import delivery_refusal
 
-LONGEST_NAME = 254  # This is the maximum length of an email address.
+# Account names may be email addresses, which have at most 254 characters.
+LONGEST_NAME = 254
 # A name may contain letters and digits of any script, and the punctuation used in
 # personal names and email addresses.
 NAME = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
-# Before normalization, an accent may be a separate code point.
+# Accept input of twice the maximum name length. Before Unicode normalization, an
+# accented letter may consist of two code points.
 TYPED_NAME = text(2 * LONGEST_NAME)
 PASSWORD = text(sessions.MAX_CODE_POINTS)
 CREDENTIALS = {"name": TYPED_NAME, "password": PASSWORD}
@@ -67,8 +69,8 @@ async def register(request: web.Request) -> web.Response:
     try:
         account, token = await accounts.register(services.primary, name, encoded)
     except NameTaken as error:
-        # This client may have taken the name itself, in a request whose response was
-        # lost.
+        # The message also suggests signing in. This client may have registered the name
+        # itself, in an earlier request whose response was lost.
         message = "choose another name, or sign in if you have just chosen it"
         raise Refusal(409, "name_taken", message) from error
     return _signed_in(account, token, 201)
@@ -175,7 +177,8 @@ def _wrong_password() -> Refusal:
 def _new_name(typed: str) -> str:
     """Normalize and validate the name of a new account.
 
-    Keyboards may add a trailing space, or encode the same letter in different ways.
+    Normalization is needed because keyboards may add a trailing space, or encode the
+    same letter in different ways.
     """
     name = unicodedata.normalize("NFKC", typed).strip()
     if not NAME.fullmatch(name) or not name.isprintable():
@@ -209,7 +212,7 @@ def _signed_in(account: Account, token: str, status: int) -> web.Response:
 
 
 async def set_role(request: web.Request) -> web.Response:
-    """Grant or revoke an account's role as moulder or courier."""
+    """Grant or revoke an account's staff role: moulder (candle maker) or courier."""
     services = await owners_of(request)
     name, role, enabled = (await read_body(request, ROLE)).values()
     if role not in {Party.MOULDER, Party.COURIER}:
@@ -222,7 +225,9 @@ async def set_role(request: web.Request) -> web.Response:
 
 
 async def offer_shop(request: web.Request) -> web.Response:
-    """Offer the shop's ownership to an account, or withdraw the offer with null."""
+    """Offer the shop's ownership to the account named in the request body. If the name
+    is null, withdraw the pending offer.
+    """
     services, account = await asked_by(request)
     name = (await read_body(request, OFFER))["name"]
     refused = await accounts.offer_shop(services.primary, account, name)
@@ -244,7 +249,11 @@ async def accept_shop(request: web.Request) -> web.Response:
 
 
 async def owners_of(request: web.Request) -> Services:
-    """Return the services if the caller is an owner, and raise a Refusal otherwise."""
+    """Check that the caller owns the shop, and return the web server's `Services`
+    object.
+
+    Raises a Refusal (an HTTP error response) if the caller is not an owner.
+    """
     services, account = await asked_by(request)
     if Party.OWNER not in account.roles:
         raise shop_refusal(Reason.NOT_AUTHORIZED)

@@ -1,15 +1,16 @@
-"""The web server process: its two listeners, the storefront's files, and its shutdown.
+"""The web server process: its two HTTP listeners, static files and graceful shutdown.
 
-The public listener serves customers, possibly through a load balancer. The private one
-serves metrics, provisioning and audits. On SIGTERM, /health returns 404 for `drain_s`.
-The server then stops accepting connections and completes the running requests. SIGINT
-skips the drain.
+The public listener serves customers, possibly through a load balancer. The private
+listener serves metrics, account provisioning and audits. On SIGTERM, /health returns
+404 for `drain_s` seconds, so that the load balancer stops sending requests. The server
+then stops accepting connections and completes the running requests. SIGINT skips the
+waiting period.
 
 Static files may be cached for a minute, and served stale while the shop is unreachable.
 `/static/config.json` tells the storefront which backend and topology it is using.
 
-If an edge or load balancer stops responding, the storefront fails over to another of
-the public origins listed in the web server's settings:
+If an edge cache or load balancer stops responding, the storefront fails over to another
+of the public origins listed in the web server's settings:
 
     "page": {"entrances": ["https://eu.shop.example", "https://us.shop.example"], ...}
 
@@ -84,11 +85,13 @@ def admin_app(services: Services) -> web.Application:
 
 
 def make_services(settings: WebSettings) -> Services:
-    """Create the services of one web server. Connections are opened on first use."""
+    """Create the objects that a web server's requests share, such as database pools and
+    caches. No connection is opened until it is first used.
+    """
     dsn, name = settings.primary_dsn, settings.name
     primary = Database(dsn, settings.connections, name, is_primary=True)
-    # Reads have their own pool, because commits that wait for a standby tie up their
-    # connections.
+    # Reads get their own connection pool. Otherwise, commits that are waiting for a
+    # standby could occupy every connection and block the reads.
     reading = Database(dsn, settings.reading_connections, name, is_primary=True)
     replicas = [
         Database(replica, settings.connections, name, REPLICA_TIMEOUT_S)
@@ -110,7 +113,7 @@ def make_services(settings: WebSettings) -> Services:
 
 
 async def serve(settings: WebSettings) -> None:
-    """Serve until SIGTERM or SIGINT, then drain."""
+    """Serve HTTP requests until SIGTERM or SIGINT, and then shut down gracefully."""
     services = make_services(settings)
     services.metrics.watch_cache(services.cache)
     services.is_behind = True
@@ -145,10 +148,10 @@ async def _follow_schema(services: Services) -> None:
 
 
 async def join_rotation(services: Services) -> None:
-    """Wait until the database has this program's schema, then let /health succeed.
+    """Wait until the database schema is up to date, and then let /health succeed.
 
-    In a rolling update, new servers may start before the migration has finished. The
-    old servers keep serving until then.
+    During a rolling update, a new web server may start before the schema migration has
+    finished. Its failing health check keeps traffic on the old servers until then.
     """
     while services.is_behind:
         services.is_behind = await is_behind(services.reads.primary)
@@ -156,10 +159,11 @@ async def join_rotation(services: Services) -> None:
 
 
 async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
-    """Wait for a shutdown signal, and return the number of seconds to drain.
+    """Wait for a shutdown signal. Return the number of seconds for which to keep
+    serving while the load balancer moves traffic away.
 
-    A failed background task also causes a shutdown, so that the supervisor restarts the
-    server and it does not serve stale data.
+    A failed background task also triggers a shutdown. Without its background tasks the
+    server could serve stale data, so it is better to let the supervisor restart it.
     """
     loop = asyncio.get_running_loop()
     told: asyncio.Queue[float] = asyncio.Queue()
@@ -234,8 +238,8 @@ async def static_file(request: web.Request) -> web.Response:
 
 
 async def page_config(request: web.Request) -> web.Response:
-    """Serve config.json. It is the same for all clients and servers of a topology, so
-    edges may cache it.
+    """Serve the storefront's config.json. CDN caches may store it, because it is the
+    same for every client and every web server.
     """
     return web.Response(
         body=orjson.dumps(services_of(request).settings.page),
@@ -252,8 +256,10 @@ def _page(request: web.Request, name: str) -> web.Response:
 
 
 def headers_of(request: web.Request, file: File) -> Mapping[str, str]:
-    """Return a static file's headers. Their Content-Security-Policy allows the file's
-    inline code and requests to the shop's other origins.
+    """Return the HTTP headers for a static file.
+
+    The Content-Security-Policy header allows the file's inline scripts and styles. It
+    also allows requests to the shop's other public origins, for failover.
     """
     entrances = services_of(request).settings.page.get("entrances")
     asked = f"connect-src 'self' {' '.join(entrances)}" if entrances else ""

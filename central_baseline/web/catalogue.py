@@ -40,7 +40,8 @@ from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES
 
 QUOTE = {"design": DESIGN, "quantity": WHOLE, "maximum_price": AMOUNT.optional()}
-# The parser accepts this many entries. The shop's rules apply a lower limit.
+# Maximum number of price or stock changes that are parsed from one request. The
+# business rules later enforce a lower limit, `MAX_CHANGES`.
 MAX_ENTRIES = 200
 STOCK = {
     "changes": objects({"design": DESIGN, "change": WHOLE}, MAX_ENTRIES, MAX_CHANGES),
@@ -51,14 +52,14 @@ PRICES = {
 }
 OPTION = {"kind": TEXT, "name": TEXT, "reference": REFERENCE.optional()}
 PAUSED = {"paused": FLAG}
-# Headers and parsed prices are cached for this many catalogue versions, of which two
-# are in use at a time.
+# Size of the LRU caches that hold each serialized catalogue's HTTP headers and parsed
+# form. Only two versions of the catalogue are normally in use at a time.
 DOCUMENTS = 8
 
 
 async def read_catalogue(request: web.Request) -> web.Response:
-    """Return the option names and each design's price and stock, or 304 if the client's
-    ETag is current.
+    """Return the catalogue: the available shapes, sizes and scents, and each design's
+    price and stock. Return status 304 if the client's ETag is current.
     """
     shown = await _shown(request)
     headers = headers_of(shown.document)
@@ -100,10 +101,10 @@ def _catalogue_in(document: bytes) -> Catalogue:
 
 
 def reader_for(services: Services, written_ago_s: float | None = None) -> Readable:
-    """Choose the database for a catalogue read.
+    """Choose the primary or a replica for a catalogue read.
 
-    With a cache, this is the primary (except during an election), so that replica lag
-    does not add to the cache's staleness.
+    If the result will be cached, prefer the primary. A replica's lag would add to the
+    time for which the cached catalogue can be out of date.
     """
     if services.cache.is_used:
         return services.reads.newest()
@@ -116,7 +117,7 @@ async def _shown(request: web.Request) -> CatalogueAnswer:
 
 
 def _with_age(response: web.Response, shown: CatalogueAnswer) -> web.Response:
-    """Add an Age header if the catalogue came from a stale fallback."""
+    """Add an Age header if the catalogue may be stale because of a database outage."""
     if shown.age_s is not None:
         response.headers["Age"] = str(math.ceil(shown.age_s))
     return response

@@ -1,15 +1,15 @@
 """The web API's message formats: request bodies, JSON responses and errors.
 
-Request bodies are parsed into typed, bounded values. Unknown fields are rejected, and
-so are floats and booleans where an integer is expected. A body has at most `MAX_BODY`
-bytes. orjson rejects nesting deeper than 1,024 levels, and the field readers descend
-only as deep as their types require. In responses, amounts are decimal strings and bytes
-are 0x-prefixed hex.
+Request bodies are parsed into typed values with size limits. Unknown fields are
+rejected, and so are floats and booleans where an integer is expected. By default a body
+has at most `MAX_BODY` bytes, and orjson rejects nesting deeper than 1,024 levels. In
+responses, amounts of money are decimal strings and bytes are 0x-prefixed hex.
 
-An error has an HTTP status, a machine-readable reason and a message. For a purchase,
-`"placed": false` guarantees that no order with its reference exists or is being
-committed. Only the shop's rules give this guarantee. Any other error applies to its own
-request only, and says nothing about earlier requests with the same reference.
+An error response has an HTTP status, a machine-readable reason and a message. An error
+for a purchase may also contain `"placed": false`. That field guarantees that no order
+with the purchase's idempotency key (its "reference") exists or is being committed.
+Without the field, the error describes only the current request, and an earlier request
+with the same key may still have succeeded.
 """
 
 import asyncio
@@ -34,7 +34,8 @@ from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES, REFERENCE_
 
 RETRY_AFTER_S = "1"
 REFERENCE_CLOSED = "reference_closed"
-# These rejection reasons guarantee that a purchase's reference has no order.
+# If a purchase is rejected for one of these reasons, it is certain that no order exists
+# with its idempotency key (`reference`).
 CERTAIN_NO: frozenset[str] = frozenset(
     {
         Reason.MISSING_REFERENCE,
@@ -74,8 +75,8 @@ class Refusal(Exception):
         self.reason = reason
         self.message = message
         self.headers = headers
-        # For a purchase, this says whether its reference has an order. None means
-        # unknown.
+        # For a rejected purchase, whether an order exists with the request's
+        # idempotency key. None means that this is unknown.
         self.placed: bool | None = None
 
     @property
@@ -87,8 +88,8 @@ class Refusal(Exception):
         return {"error": error}
 
 
-# Reasons that are not listed here get status 422, because the request can never
-# succeed.
+# HTTP status for each reason why the business rules can reject a request. Any reason
+# that is not listed gets status 422.
 _STATUS = {
     Reason.UNKNOWN_ORDER: 404,
     Reason.NOT_YOUR_ORDER: 403,
@@ -112,18 +113,24 @@ def shop_refusal(reason: Reason) -> Refusal:
 
 
 def purchase_refusal(reason: Reason) -> Refusal:
-    """Return the error response for a rejected purchase, with `placed` if known."""
+    """Return the error response for a rejected purchase.
+
+    If it is known whether an order with the same idempotency key exists, the response
+    says so in its field `placed`.
+    """
     refusal = shop_refusal(reason)
     if reason in CERTAIN_NO:
         refusal.placed = False
     elif reason is Reason.ALREADY_PLACED:
-        refusal.placed = True  # The reference belongs to a different purchase.
+        # An order exists, but it is for a different purchase that used the same
+        # idempotency key.
+        refusal.placed = True
     return refusal
 
 
 def closed_refusal() -> Refusal:
-    """Return the error response for a purchase whose reference was closed or used for
-    something other than an order.
+    """Return the error response for a purchase whose idempotency key is unusable,
+    because the key was cancelled or was used for something other than an order.
     """
     message = "nothing can be placed under this reference any more"
     refusal = Refusal(409, REFERENCE_CLOSED, message)
@@ -139,7 +146,9 @@ def malformed(message: str) -> Refusal:
 def outcome_refusal(
     outcome: OutcomeUnknown | DatabaseUnavailable | Overloaded,
 ) -> Refusal:
-    """Return the 503 response for a database failure, overload or unknown outcome."""
+    """Return the 503 response for a request that failed because the database is down or
+    overloaded, or because a commit could not be confirmed.
+    """
     retry = {"Retry-After": RETRY_AFTER_S}
     if isinstance(outcome, OutcomeUnknown):
         return Refusal(
@@ -155,15 +164,18 @@ def outcome_refusal(
     return Refusal(503, "overloaded", f"the shop is overloaded; {_TRY_AGAIN}", retry)
 
 
-# 78 digits hold 256 bits. The shop's rules apply lower limits.
+# An amount may have up to 78 decimal digits, enough for any 256-bit number. The
+# business rules enforce lower limits.
 _AMOUNT = re.compile(r"[0-9]{1,78}")
 _WHOLE = re.compile(r"-?[0-9]{1,78}")
 _HEX = re.compile(r"0x[0-9a-fA-F]*")
 MAX_TEXT = 256
 MAX_BODY = 16 * 1024  # This is the default size limit of a request body, in bytes.
-# Reading a body has a timeout, because a slow client occupies a request slot.
+# Timeout for receiving a request body. Without it, slow clients could use up the
+# server's limit on concurrent requests.
 BODY_TIMEOUT_S = 10.0
-# This many bytes hold the largest batch with the longest delivery envelopes.
+# Size limit for the body of a batch purchase, in bytes. It fits the maximum number of
+# orders, each with an encrypted delivery address of the maximum length.
 MAX_BATCH_BODY = 64 * 1024
 
 Schema = dict[str, Any]
@@ -175,7 +187,8 @@ class Kind:
     `default`.
     """
 
-    # This parses (name, value), and raises a 400 Refusal for an invalid value.
+    # Parser for the field. It takes the field's name and JSON value, and raises an HTTP
+    # 400 error (`Refusal`) if the value is invalid.
     read: Callable[[str, Any], Any]
     schema: Schema  # This JSON Schema describes the field in the OpenAPI document.
     is_optional: bool = False
@@ -226,9 +239,11 @@ def text(longest: int = MAX_TEXT) -> Kind:
 
 
 def objects(body: Body, most: int, described: int | None = None) -> Kind:
-    """Return a field type for a list of at most `most` objects.
+    """Return a request field type for a list of JSON objects.
 
-    `described` is a lower limit to publish in the schema, if the shop's rules have one.
+    `most` is the maximum list length that the parser accepts. `described` is an
+    optional smaller maximum to publish in the OpenAPI schema, for lists that the
+    business rules limit further.
     """
 
     def read(name: str, value: Any) -> list[dict[str, Any]]:
@@ -298,7 +313,8 @@ FLAG = Kind(_flag, {"type": "boolean"})
 WHOLE = Kind(_whole, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"})
 AMOUNT = Kind(_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
 REFERENCE = Kind(_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"})
-# A purchase's reference may have any length here, because the shop's rules check it.
+# Accept a purchase's idempotency key at any length when parsing. The business rules
+# check the length later.
 PURCHASE_REFERENCE = replace(REFERENCE, read=hex_bytes)
 DELIVERY = Kind(
     hex_bytes,
@@ -343,7 +359,8 @@ async def read_body(
 
 async def _received(request: web.Request) -> bytes:
     """Read the request body. Raises TimeoutError after `BODY_TIMEOUT_S`."""
-    # The body usually arrives with the headers, and then needs no timer.
+    # If the whole request body has already arrived, which is the usual case, skip the
+    # cost of setting up a timeout.
     if request.content.is_eof():
         return await request.read()
     async with asyncio.timeout(BODY_TIMEOUT_S):
@@ -370,8 +387,10 @@ def answer(document: object, status: int = 200) -> web.Response:
 
 
 def order_document(stored: StoredOrder, order: Order | None = None) -> dict[str, Any]:
-    """Return an order as JSON. Pass `order` to show an earlier state, such as the one
-    in the first response.
+    """Convert a stored order to a JSON-serializable dict.
+
+    If the optional argument `order` is given, its fields are used instead of the stored
+    ones. This lets a retried purchase show the order as it was first placed.
     """
     shown = order or stored.order
     return {
@@ -417,9 +436,10 @@ def draw_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
 
 
 def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
-    """Subtract `quantity` from one design's stock in an encoded catalogue.
+    """Subtract `quantity` from one design's stock in a JSON-serialized catalogue.
 
-    The stock is clamped at zero, because the document may predate a restock.
+    The result is clamped at zero. It could otherwise go negative if the design was
+    restocked after the catalogue was serialized.
     """
     entry = document.find(orjson.dumps(design_document(design)))
     if entry < 0:
@@ -442,7 +462,7 @@ def _catalogue_document(catalogue: Catalogue, paused: bool) -> dict[str, Any]:
 
 
 def catalogue_from(document: dict[str, Any]) -> Catalogue:
-    """Decode the output of `draw_catalogue`."""
+    """Build a Catalogue from its parsed JSON form."""
     skus = {}
     for entry in document["skus"]:
         design = Design(**entry["design"])

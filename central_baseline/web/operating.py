@@ -51,8 +51,8 @@ def add_admin_routes(router: web.UrlDispatcher) -> None:
 
 
 async def provision(request: web.Request) -> web.Response:
-    """Create accounts with one session each. They have no passwords, which avoids the
-    cost of hashing.
+    """Create accounts in bulk, and return a session token for each. The accounts get no
+    passwords, because password hashing is slow.
     """
     services = _operators(request)
     body = await read_body(request, PROVISION, MAX_BODY)
@@ -107,8 +107,10 @@ async def ledger(request: web.Request) -> web.Response:
 
 
 async def copies(request: web.Request) -> web.Response:
-    """Return each database node's WAL position and order digest, or null for a node
-    that does not respond. The primary is read first.
+    """Return each database node's WAL position and a checksum of its orders, for
+    comparing the replicas with the primary.
+
+    The entry of a node that does not respond is null. The primary is read first.
     """
     reads = _operators(request).reads
     primary = await orders.read_copy(reads.primary)
@@ -145,8 +147,10 @@ async def ready(request: web.Request) -> web.Response:
 
 
 async def health(request: web.Request) -> web.Response:
-    """Report health to the load balancer. A 404 makes it drain the server instead of
-    marking it as failed.
+    """Respond to the load balancer's health check.
+
+    A server that is shutting down, or is waiting for a schema migration, returns 404.
+    HAProxy then sends it no new requests, but lets its running requests finish.
     """
     services = services_of(request)
     if services.draining or services.is_behind:

@@ -49,7 +49,9 @@ from chandlery.shop_contract.rules.reasons import MAX_BATCH
 
 PAGE = 100
 FINISHED = "finished"
-"""The board's name for all final statuses together."""
+"""Value of the `status` query parameter of /api/board (the staff's order list) that
+selects orders in any final status.
+"""
 MAX_ID = 2**63 - 1
 REPLAYED = "Idempotency-Replayed"
 # These body fields correspond to the fields of an `OrderRequest`.
@@ -61,8 +63,8 @@ ORDER = {
     "delivery": DELIVERY.optional(b""),
 }
 PURCHASE = {**ORDER, "payment": AMOUNT.optional()}
-# The parser accepts oversized batches, so that the shop's rules can reject them with
-# their own reason.
+# The parser accepts up to twice the maximum batch size. An oversized batch then reaches
+# the business rules, which reject it with a specific error reason.
 BATCH = {"orders": objects(ORDER, 2 * MAX_BATCH, MAX_BATCH), "payment": AMOUNT}
 PAYMENT = {"amount": AMOUNT}
 ADDRESS = {"delivery": DELIVERY}
@@ -115,7 +117,9 @@ async def place_batch(request: web.Request) -> web.Response:
 
 
 async def own_orders(request: web.Request) -> web.Response:
-    """Return a page of the caller's orders, or the order with a given reference."""
+    """Return a page of the caller's orders. If the query string has an idempotency key
+    (`reference`), return only the order with that key.
+    """
     services, account = await asked_by(request)
     if "reference" in request.query:
         reference = hex_bytes("reference", request.query["reference"])
@@ -133,8 +137,10 @@ async def own_orders(request: web.Request) -> web.Response:
 
 
 async def close_reference(request: web.Request) -> web.Response:
-    """Return the order with a reference. If there is none, close the reference so that
-    it can never be used for an order.
+    """Return the caller's order that has the given idempotency key (`reference`).
+
+    If there is no such order, block the key so that a delayed request cannot create
+    one.
     """
     services, account = await asked_by(request)
     body = await read_body(request, ONE_REFERENCE)
@@ -149,7 +155,9 @@ async def read_order(request: web.Request) -> web.Response:
 
 
 async def read_delivery(request: web.Request) -> web.Response:
-    """Return an order's encrypted delivery address, or else the buyer's default one."""
+    """Return an order's encrypted delivery address. If the order has none, return the
+    buyer's default address.
+    """
     stored, reader = await _readable(request)
     envelope = await orders.delivery_of(reader, stored.id)
     return answer({"delivery": hex_of(envelope)})
@@ -199,7 +207,9 @@ async def step_order(request: web.Request) -> web.Response:
 
 
 async def read_board(request: web.Request) -> web.Response:
-    """Return a page of all buyers' orders in one status. Only staff may call this."""
+    """Return a page of the orders of all buyers, filtered by status. Only staff may
+    call this route.
+    """
     _, account = await asked_by(request)
     reader = reader_of(request, account.id)
     if not account.roles & {Party.OWNER, Party.MOULDER, Party.COURIER}:

@@ -1,14 +1,15 @@
-"""The services and the middleware that all requests to a web server share.
+"""The shared objects and the middleware used by all requests to a web server.
 
-Every request gets a response. An unexpected error returns 500, and its traceback goes
-only to the log.
+Every request gets a response. An unexpected error returns status 500, and its traceback
+goes only to the log.
 
-Load is shed by limiting the number of requests in progress. Further requests are
-rejected immediately with `Retry-After`, because a queue would only delay all of them.
-Reads have a lower limit, so that they cannot crowd out orders.
+The server sheds load by limiting the number of requests in progress. Further requests
+are rejected immediately with `Retry-After` instead of being queued. Reads have a lower
+limit, so that they cannot crowd out purchases.
 
-Every request is counted in the metrics. Writes and failures are logged. As on a chain
-node, successful reads are not logged.
+Every request is counted in the metrics. Writes and failures are logged. Successful
+reads are not logged, which matches the blockchain nodes that this shop is compared
+with.
 """
 
 import asyncio
@@ -107,8 +108,9 @@ class Metrics:
         """Record a completed request and its latency."""
         key = (method, route, status)
         if key not in self._children:
-            # Cache the labelled metrics, because the label lookup costs more than the
-            # increment and there are few combinations.
+            # Cache the result of `labels()` for each method, route and status. Calling
+            # `labels()` costs more than updating the metric, and there are few
+            # combinations.
             self._children[key] = (
                 self._requests.labels(method, route, str(status)),
                 self._seconds.labels(route),
@@ -133,9 +135,10 @@ MAX_LINES = 500  # The access log is flushed early when this many lines are buff
 class AccessLog:
     """A buffered access log with one JSON line per request.
 
-    Writing each line separately would cost as much CPU time as formatting it. Lines are
-    written within `FLUSH_S`, sooner under load, and before a graceful shutdown. A
-    killed server loses at most the last `FLUSH_S` of its log.
+    Buffering saves CPU time, because a write call costs as much as formatting the line.
+    The buffer is flushed within `FLUSH_S` seconds, when it is full, and before a
+    graceful shutdown. A killed server loses at most the last `FLUSH_S` seconds of its
+    log.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -211,8 +214,10 @@ def services_of(request: web.Request) -> Services:
 
 
 async def asked_by(request: web.Request) -> tuple[Services, Account]:
-    """Return the services and the caller's account. Raises a Refusal if the request has
-    no valid session.
+    """Authenticate a request, and return the web server's `Services` object and the
+    caller's account.
+
+    Raises a Refusal (an HTTP error response) if the request has no valid session.
     """
     services = services_of(request)
     return services, await services.sessions.account_of(request)
@@ -221,19 +226,24 @@ async def asked_by(request: web.Request) -> tuple[Services, Account]:
 MAX_IN_FLIGHT = 512
 """Maximum number of requests in progress in one process."""
 MAX_READS_IN_FLIGHT = 384
-"""Maximum number of reads in progress in one process. It is high because many reads
-wait for the same catalogue refresh, and rejecting them would cost as much as serving
-them.
+"""Maximum number of read requests in progress in one process.
+
+The limit is high because many reads just wait for the same catalogue query. Serving
+such a read costs no more than rejecting it.
 """
 # Every 401 response must include a challenge (RFC 9110, 15.5.2).
 CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID = "X-Request-Id"
-# This key holds the milliseconds that a purchase took to become durable.
+# Key under which a request stores the milliseconds that its purchase spent in the
+# database, for the access log.
 DATABASE_MS = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID = 64
-# Health checks are never shed or logged.
+# Requests to these health check paths are never rejected because of overload, and never
+# logged.
 PROBES = frozenset({"/health", "/live", "/ready"})
-QUOTE = "/api/quote"  # A quote counts as a read, although its method is POST.
+# A price quote changes nothing, so this route counts as a read although its method is
+# POST.
+QUOTE = "/api/quote"
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
@@ -313,16 +323,22 @@ def _refused(refusal: Refusal) -> web.Response:
 def _note_write(
     services: Services, request: web.Request, response: web.StreamResponse
 ) -> None:
-    """Record a write, so that the client's next reads see it, on any server."""
+    """Record that a request may have written to the database.
+
+    The response gets the current time in a header. The client sends that time back with
+    later reads, so that any web server can avoid a replica that lacks the write.
+    """
     if request.method in SAFE_METHODS:
         return
     reads = services.reads
-    # A failed request may have written too, such as a commit with unknown outcome.
+    # Record the write even if the request failed, because a failed request may still
+    # have committed.
     if ACCOUNT in request:
         reads.wrote(request[ACCOUNT])
     elif not reads.has_replicas:
-        # Without replicas, a login or a quote needs no marker, because all reads go to
-        # the primary.
+        # This request has no authenticated account (it is a login or a price quote, for
+        # example). Without replicas, it needs no last-write timestamp, because all
+        # reads go to the primary.
         return
     now_ms = str(int(time.time() * 1000))
     response.headers[WRITTEN] = now_ms
@@ -356,7 +372,9 @@ def _account_for(
 
 
 def _request_id(request: web.Request) -> str:
-    """Return the caller's request id if it is a short plain word, or else a new one."""
+    """Return the request's X-Request-Id header if it is short and has only letters,
+    digits and hyphens. Otherwise return a new random id.
+    """
     given = request.headers.get(REQUEST_ID, "")
     if 1 <= len(given) <= MAX_REQUEST_ID and given.replace("-", "").isalnum():
         return given

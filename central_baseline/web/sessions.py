@@ -1,15 +1,17 @@
 """Authentication: bearer tokens, session cookies with CSRF tokens, and passwords.
 
-A session token identifies an account until the session ends or expires. Lookups are
-cached for `CACHE_TTL_S`. Every `POLL_S`, each server polls the database for sessions
-that were ended and roles that were changed on other servers. A cookie alone cannot
-authorize a write, because browsers send it automatically.
+A session token identifies an account until the session ends or expires. Token lookups
+are cached for `CACHE_TTL_S` seconds. Every `POLL_S` seconds, each web server polls the
+database for logouts and role changes made on other servers. A write that is
+authenticated by cookie also needs a CSRF token, because browsers send cookies
+automatically.
 
-Passwords are hashed in NFKC form, so that they work from any keyboard. Earlier versions
-hashed them as typed, so that form is tried as well. The parameters are OWASP's minimum
-for argon2id, and each check deliberately costs tens of milliseconds and 19 MiB. At most
-`PARALLEL` checks run concurrently and at most `MAX_WAITING` are pending. Further logins
-are rejected, so that a flood of them cannot starve the shop.
+Passwords are normalized to NFKC before hashing, so that they work from any keyboard.
+Earlier releases hashed them as typed, so that form is tried as well. The hash is
+argon2id with OWASP's minimum parameters, and each check deliberately costs tens of
+milliseconds and 19 MiB. At most `PARALLEL` checks run concurrently and at most
+`MAX_WAITING` are pending. Further logins are rejected, so that a flood of logins cannot
+starve other requests.
 """
 
 import asyncio
@@ -46,8 +48,8 @@ ACCOUNT = web.RequestKey("account_id", int)
 CSRF_HEADER = "X-CSRF-Token"
 CACHE_TTL_S = 10.0
 POLL_S = 0.2
-# Sessions are read from the primary for this long after a change, which exceeds the lag
-# of any replica in rotation.
+# After a logout or a role change, sessions are looked up on the primary database for
+# this many seconds. That is longer than the maximum lag of a replica that serves reads.
 PRIMARY_READS_S = 5.0
 MAX_REMEMBERED = 20_000
 MAX_TOKEN_LENGTH = 64
@@ -61,7 +63,8 @@ class Sessions:
         self._database = database
         self._reads = reads
         self._remembered: OrderedDict[str, tuple[Account, float]] = OrderedDict()
-        # The change counter is None until the first poll.
+        # The database's count of session and role changes at the last poll, or None
+        # before the first poll.
         self._changes: int | None = None
         self._changed_at = -PRIMARY_READS_S
 
@@ -72,32 +75,42 @@ class Sessions:
             await asyncio.sleep(POLL_S)
 
     async def look(self) -> None:
-        """Evict from the cache the accounts that have changed since the last poll."""
+        """Poll the database for accounts whose sessions or roles have changed, and
+        remove those accounts from the session cache.
+        """
         try:
             with urgent():
                 changes, latest = await accounts.read_changes(self._reads.primary)
         except (DatabaseUnavailable, Overloaded):
-            return  # No session or role can change while the primary is unavailable.
+            # Skip this poll. Sessions and roles cannot change while the primary
+            # database is unavailable.
+            return
         new = 0 if self._changes is None else changes - self._changes
         self._changes = changes
-        # There were more changes than the list holds, or the database was replaced.
+        # Clear the whole session cache if the changed accounts cannot be identified.
+        # That happens when there were more changes than `latest` lists, or when the
+        # database was replaced.
         if not 0 <= new <= len(latest):
             self._remembered.clear()
         for account_id in latest[len(latest) - new :] if new > 0 else ():
             self.forget(account_id)
 
     async def account_of(self, request: web.Request) -> Account:
-        """Return the caller's account. Raises a 401 Refusal without a valid session,
-        and a 403 Refusal without a required CSRF token.
+        """Return the account of the request's session.
+
+        Raises a Refusal with HTTP status 401 if there is no valid session, or with
+        status 403 if a required CSRF token is missing or wrong.
         """
         token = _token_of(request)
         account = self._recall(token)
         if account is None:
-            # A replica may not have seen the start or end of a session yet.
+            # Shortly after a logout or a role change, look up the session on the
+            # primary database. A replica may still have the old data.
             is_sure = time.monotonic() >= self._changed_at + PRIMARY_READS_S
             primary = self._reads.primary
             reader = self._reads.reader(NOBODY) if is_sure else primary
-            # An order's session lookup must not queue behind a backlog of reads.
+            # For write requests such as purchases, give the session lookup priority in
+            # the connection pool, so that it does not wait behind queued reads.
             with nullcontext() if request.method in SAFE_METHODS else urgent():
                 account = await accounts.session_account(reader, token)
                 if account is None and reader is not primary:
@@ -117,8 +130,10 @@ class Sessions:
         await accounts.close_session(self._database, _token_of(request))
 
     async def end(self, account_id: int) -> None:
-        """Evict an account whose sessions have ended, and wait long enough for the
-        other servers to notice.
+        """Remove an account from the session cache after its sessions have ended.
+
+        Then wait for two polling intervals, so that the other web servers have removed
+        it from their caches too.
         """
         self.forget(account_id)
         await asyncio.sleep(2 * POLL_S)
@@ -189,12 +204,14 @@ def not_signed_in(message: str) -> Refusal:
 
 PARALLEL = 2
 MAX_WAITING = 32
-MAX_FAILURES = 5  # Each name may have this many failed logins within FAILURE_WINDOW_S.
+# Maximum number of failed logins per account name within `FAILURE_WINDOW_S` seconds.
+MAX_FAILURES = 5
 FAILURE_WINDOW_S = 60.0
 MAX_NAMES_WATCHED = 10_000
 MIN_LENGTH = 10
 MAX_LENGTH = 128
-# Before normalization, an accented letter may take several code points.
+# Maximum length of a password before Unicode normalization, when an accented letter may
+# consist of several code points.
 MAX_CODE_POINTS = 4 * MAX_LENGTH
 
 T = TypeVar("T")

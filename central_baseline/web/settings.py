@@ -72,12 +72,14 @@ class WebSettings:
     admin_port: Annotated[int, PORT]
     admin_token: Annotated[str, SECRET]
     primary_dsn: Annotated[str, DSN]
-    # This is the size of the write pool, and of each replica's pool.
+    # Size of the connection pool for writes to the primary database. The pool for each
+    # replica has the same size.
     connections: Annotated[int, COUNT] = 16
-    # This is the size of the pool for reads from the primary.
+    # Size of the connection pool for reads from the primary database.
     reading_connections: Annotated[int, COUNT] = 8
-    # A stopping server returns 404 on /health for this long before it refuses
-    # connections, so that the load balancer can drain it. Use 0 without a balancer.
+    # Seconds for which a stopping server keeps serving while it returns 404 on /health.
+    # This gives the load balancer time to stop routing to it. Use 0 if there is no load
+    # balancer.
     drain_s: Annotated[float, WAIT] = 0.0
     share_port: bool = False  # True if several worker processes share the port.
     replica_dsns: Annotated[tuple[str, ...], DSNS] = ()
