@@ -4,7 +4,8 @@ process supervision.
 Every package may import this one, and it imports none of them.
 """
 
-# The package was imported from a checkout under its former top-level name.
+# Earlier releases imported this package as `chandlery_common`. Redirect such an import
+# to `chandlery.common`.
 if __name__ == "chandlery_common":
     from chandlery.common.former import hand_over
 

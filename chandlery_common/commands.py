@@ -1,13 +1,13 @@
-"""Shared parts of all commands: errors, exit codes, the argument parser and output.
+"""Code shared by all CLI commands: errors, exit codes, argument parsing and output.
 
 Raise `CommandError` with a sentence that says what is wrong and what to do next. The
-dispatcher prints any exception that has an `exit_code` without a traceback, so other
-packages can define their own.
+`chandlery` entry point prints an exception without a traceback if the exception has an
+`exit_code` attribute. Other packages can therefore define their own error classes.
 
-`Parser` differs from argparse in two ways. Its errors never echo argument values,
-because a misspelt `--rcp URL` or an unquoted mnemonic would put a secret into the logs.
-Its `int` and `float` types reject 1_0, non-ASCII digits, NaN and infinity, which Python
-accepts.
+`Parser` differs from argparse in two ways. First, its errors never echo argument
+values, because a misspelt `--rcp URL` or an unquoted mnemonic would put a secret into
+the logs. Second, its `int` and `float` types reject 1_0, non-ASCII digits, NaN and
+infinity, which Python accepts.
 """
 
 import argparse
@@ -57,7 +57,9 @@ class CommandError(Exception):
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser with strict numbers, whose errors never echo values."""
+    """An argument parser that accepts only plain decimal numbers, and never includes
+    argument values in its error messages.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -79,10 +81,10 @@ class Parser(argparse.ArgumentParser):
         return known, rest
 
     def _suggest(self, option: str) -> None:
-        """Exit with a suggestion if an option with a similar name exists.
+        """Exit with a "did you mean" error if an unknown option resembles a known one.
 
-        The input is not echoed, because a value that starts with hyphens may be a
-        secret.
+        The error does not repeat the unknown option, because it could be a secret value
+        that happens to start with hyphens.
         """
         from chandlery.common.documents import did_you_mean
 

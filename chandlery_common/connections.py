@@ -25,11 +25,12 @@ def server_tls(
     done: "asyncio.Future[None]",
     shutdown_s: float | None = None,
 ) -> SSLProtocol:
-    """Return a protocol that runs the server side of TLS for `application`.
+    """Wrap the protocol `application` in a protocol that runs the server side of TLS.
 
-    `loop.create_server(ssl=...)` uses the same class, but reports a connection only
-    after its handshake. `done` resolves when the handshake succeeds or fails.
-    `shutdown_s` limits the TLS shutdown, and defaults to 30 seconds.
+    Unlike `loop.create_server(ssl=...)`, this lets the server see a connection before
+    its TLS handshake has finished. The future `done` resolves when the handshake
+    succeeds or fails. `shutdown_s` is the timeout for the TLS shutdown, and defaults to
+    30 seconds.
     """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
@@ -46,11 +47,11 @@ def server_tls(
 
 
 def drop_frames(error: BaseException | None) -> None:
-    """Remove the tracebacks from an exception and from its chain of contexts.
+    """Remove the tracebacks from an exception and from its `__context__` chain.
 
-    An object that stores an exception raised in its own methods forms a reference cycle
-    through the traceback. The cycle would keep a connection's buffers alive until the
-    next garbage collection, which a node runs rarely.
+    If an object stores an exception raised in its own method, the traceback creates a
+    reference cycle. For a connection object, the cycle would keep its buffers in memory
+    until the next garbage collection. A blockchain node runs garbage collection rarely.
     """
     while error is not None:
         error.__traceback__, error = None, error.__context__

@@ -2,10 +2,11 @@
 
     answers = await resolve("shop.test", [("127.0.0.1", 5353)], source="127.1.0.1")
 
-Health checks and load generators use it because the system resolver lacks two features.
-It cannot choose the source address, which determines a client's region, and it does not
-report the TTL, which determines how soon clients leave a failed edge server. This
-module needs dnslib (the extra `central` or `bench`).
+Health checks and load generators use this client because the system resolver lacks two
+features. The system resolver cannot choose the source address, from which GeoDNS infers
+the client's region. It also does not report the TTL, which determines how long clients
+keep using a failed server. This module needs dnslib, which the optional dependency
+groups `central` and `bench` install.
 """
 
 import asyncio

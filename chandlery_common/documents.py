@@ -26,8 +26,8 @@ import orjson
 MAX_BYTES = 16 * 1024 * 1024
 MAX_DEPTH = 64
 NESTED = list, dict
-# Web pages and word processors replace plain spaces with these Unicode spaces. They are
-# treated as plain spaces, except inside quoted strings.
+# Text pasted from web pages and word processors may contain these Unicode spaces. The
+# JSON and TOML parsers treat them as plain spaces, except inside quoted strings.
 _BLANK = re.compile("[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]")
 _JSON_BLANKS = re.compile(r'("(?:\\.|[^"\\])*")|' + _BLANK.pattern)
 _TOML_BLANKS = re.compile(
@@ -49,8 +49,8 @@ _MARKS = (
 
 
 class Unreadable(ValueError):
-    """A file or message cannot be read. The error gives the position and the cause, but
-    never the content.
+    """A file or message cannot be read or parsed. The error message says where and why,
+    but does not quote the content, which may be secret.
     """
 
     exit_code = 2
@@ -63,7 +63,9 @@ class Exposed(Unreadable):
 
 
 def decode_text(data: bytes, name: str) -> str:
-    """Decode a file's bytes. `name` identifies it in errors. Raises Unreadable."""
+    """Decode a text file's bytes, or raise Unreadable. `name` is the file name to show
+    in error messages.
+    """
     encoding = "utf-8"
     for mark, marked in _MARKS:
         if data.startswith(mark):
@@ -86,10 +88,10 @@ def decode_text(data: bytes, name: str) -> str:
 
 
 def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> bytes:
-    """Read a file of at most `most` bytes.
+    """Read a file's bytes. The parameter `most` is the maximum allowed size.
 
-    Raises Unreadable, or Exposed if `private` is set and other users can access the
-    file.
+    Raises Unreadable if the file is too large or cannot be read. Raises Exposed if
+    `private` is true and other users can access the file.
     """
     try:
         with path.open("rb") as file:
@@ -108,7 +110,10 @@ def read_bytes(path: Path, most: int = MAX_BYTES, private: bool = False) -> byte
 
 
 def read_text(path: Path, most: int = MAX_BYTES) -> str:
-    """Read and decode a text file of at most `most` bytes. Raises Unreadable."""
+    """Read and decode a text file. The parameter `most` is the maximum size in bytes.
+
+    Raises Unreadable if the file is too large, cannot be read or is not text.
+    """
     return decode_text(read_bytes(path, most), str(path))
 
 
@@ -121,9 +126,9 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
     if isinstance(text, bytes):
         text = decode_text(text, name)
     try:
-        # orjson runs first because it rejects nesting beyond 1,024 levels, which would
-        # crash the standard library's parser. The standard parser is still needed to
-        # keep large integers exact.
+        # The text is parsed twice. orjson goes first, because it rejects nesting beyond
+        # 1,024 levels, which would crash the standard library's parser. The result then
+        # comes from the standard parser, which keeps large integers exact.
         orjson.loads(text)
     except orjson.JSONDecodeError as error:
         if (plain := _JSON_BLANKS.sub(_as_typed, text)) != text:
@@ -180,7 +185,9 @@ def write_file(path: Path, content: str | bytes, mode: int = 0o600) -> None:
 
 
 def write_json(path: Path, document: object, mode: int = 0o600) -> None:
-    """Replace a file atomically with a JSON document, as `write_file` does."""
+    """Write `document` to a file as JSON, replacing the file atomically. By default,
+    only the file's owner can read it.
+    """
     write_file(path, json.dumps(document, indent=2) + "\n", mode)
 
 
@@ -215,7 +222,8 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
-        # Echo only plain words, because anything else may be a key or a password.
+        # Name the duplicate JSON key in the error only if it is a plain word. Anything
+        # else could be a private key or a password.
         named = f" ('{twice}')" if _WORD.fullmatch(twice) else ""
         raise ValueError(f"a key appears twice in one object{named}")
     return fields
@@ -228,7 +236,10 @@ def _refuse_json(name: str, text: str, error: json.JSONDecodeError) -> NoReturn:
 
 
 def _as_typed(found: re.Match[str]) -> str:
-    """Keep a matched string or comment, and replace a matched space with " "."""
+    """Regex replacement callback that turns a Unicode space into a plain space.
+
+    A match that is a quoted string or a comment is returned unchanged.
+    """
     return found[1] or " "
 
 
@@ -245,6 +256,8 @@ def _too_deep(name: str, depth: int) -> Unreadable:
 
 
 def cache_folder(kind: str) -> Path:
-    """Return the path of the cache directory for `kind`. It may not exist yet."""
+    """Return the path of the subdirectory named `kind` in chandlery's per-user cache
+    directory. The subdirectory may not exist yet.
+    """
     base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(base) / "chandlery" / kind

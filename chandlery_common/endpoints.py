@@ -20,8 +20,10 @@ from urllib.parse import unquote, urlsplit
 from chandlery.common.documents import Unreadable
 
 VARIABLE = "CHANDLERY_ENDPOINT"
-"""Environment variable with the default node URL of commands. Other users of the
-machine can read a command line, but not the environment.
+"""Environment variable that holds the default node URL for CLI commands.
+
+It is safer than an argument for a URL with a password, because other users of the
+machine can see command lines but not environment variables.
 """
 HERE = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
 """Maps each wildcard listen address to the loopback address that reaches it."""
@@ -35,14 +37,16 @@ _NEAR_NAMES = (".localhost", ".local", ".internal")
 _without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _HOST = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
 _PLACE = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST}(?:[/?]\S*)?")
-# Errors may echo a host of this form, because it cannot be a password.
+# This matches a plain host name with an optional port. Text of this form is assumed not
+# to be a password, so error messages may repeat it.
 _PLAIN = re.compile(r"(?:localhost|[\w-]+(?:\.[\w-]+)+|[\w-]+(?=:\d))(?::\d{1,5})?")
 
 
 def endpoint_url(text: str) -> str:
     """Validate and normalize a node URL typed by a user.
 
-    Raises Unreadable with a suggested valid URL that has no user, password or path.
+    Raises Unreadable if the URL is invalid. The error message suggests a valid URL,
+    leaving out any user name, password and path.
     """
     text = text.strip()
     scheme, mark, place = text.partition("://")

@@ -1,15 +1,17 @@
 """Keeps the module paths and names of older releases importable.
 
-`import bench.adapters.http` returns the module that now holds that code. It is the same
-object, so changes to its attributes are visible under both names.
+For example, `import bench.adapters.http` returns the module that now holds that code.
+The old and the new path give the same module object, so changes to its attributes are
+visible under both.
 
-`former.txt` in this directory lists the moves, one per line, as `old.module new.module`
-or `old.module:Old new.module:New`. `python -m tests.released_names` generates it from
-the sources, and `tests/test_released_names.py` imports every released name. Names
-without a successor are kept in the `former.py` of their package.
+`former.txt` in this directory lists the renames, one per line, as `old.module
+new.module` or `old.module:Old new.module:New`. `python -m tests.released_names`
+generates that file, and `tests/test_released_names.py` checks that every name from an
+older release can be imported. Code that has no current equivalent is kept in the
+`former.py` of its package.
 
-The import hook in `chandlery.released` calls this module. It resolves a top-level name
-such as `node` only if no other installed package has that name.
+The import hook in `chandlery.released` calls this module. The hook handles an old
+top-level name such as `node` only if no other installed package has that name.
 """
 
 import sys
@@ -29,12 +31,15 @@ TABLE = Path(__file__).with_name("former.txt")
 
 
 class Table:
-    """The parsed `former.txt`, which maps released names to current names."""
+    """The parsed `former.txt`, which maps the module paths and names of older releases
+    to their current locations.
+    """
 
     def __init__(self, text: str) -> None:
         self.paths: dict[str, str] = {}
         self.names: dict[str, dict[str, str]] = {}
-        """Maps a former module to its moved names, and each name to its new location.
+        """Maps each old module path to a dict from its old attribute names to their
+        current locations ("module:name").
         """
         for row in text.splitlines():
             old, new = row.split()
@@ -46,7 +51,9 @@ class Table:
         moved = [*self.paths, *self.names]
         self.packages = {m[: m.rindex(".")] for m in moved if "." in m}
         self.additions: dict[str, dict[str, str]] = {}
-        """Maps a current module to the former names that it must also provide."""
+        """Maps each current module to the old attribute names that it must still
+        provide for backward compatibility.
+        """
         for module, names in self.names.items():
             now = self.paths.get(module) or present(module)
             for name, new in names.items():
@@ -54,13 +61,17 @@ class Table:
 
 
 def present(path: str) -> str:
-    """Convert a module path as in the repository to its path below `chandlery`."""
+    """Convert a module path that follows the repository's directory names to its import
+    path, such as `chandlery_common.dns` to `chandlery.common.dns`.
+    """
     package, dot, rest = path.partition(".")
     return TODAY.get(package, package) + dot + rest
 
 
 def released(path: str) -> str:
-    """Convert a module path below `chandlery` to its path in the repository."""
+    """Convert an import path to the form that follows the repository's directory names,
+    such as `chandlery.common.dns` to `chandlery_common.dns`.
+    """
     for package, now in TODAY.items():
         if f"{path}.".startswith(f"{now}."):
             return package + path.removeprefix(now)
@@ -88,7 +99,8 @@ def spec_of(fullname: str) -> ModuleSpec | None:
     if spec is None and old not in table.packages:
         return None
     loader = _Moved(spec, old)
-    # `python -m` uses the origin as the program's name.
+    # Keep the current module's file path as the spec's `origin`, because `python -m`
+    # puts the origin into `sys.argv[0]`.
     origin = spec.origin if spec else None
     is_package = loader.is_package(fullname)
     return ModuleSpec(fullname, loader, origin=origin, is_package=is_package)
@@ -97,8 +109,10 @@ def spec_of(fullname: str) -> ModuleSpec | None:
 def spec_with_former_names(
     fullname: str, path: Sequence[str] | None
 ) -> ModuleSpec | None:
-    """Return an import spec for a current module that also provides its former names,
-    or None if the module has none.
+    """Return an import spec that loads a module and adds aliases for the names that the
+    module had in older releases.
+
+    Return None if the module needs no aliases.
     """
     names = table.additions.get(fullname, {})
     was_package = released(fullname) in table.packages
@@ -112,10 +126,11 @@ def spec_with_former_names(
 
 
 def hand_over(package: str) -> None:
-    """Replace a package that was imported under its former top-level name with an alias
-    of the package below `chandlery`.
+    """Make an old top-level package name an alias of the current package, such as
+    `chandlery_common` of `chandlery.common`.
 
-    The package's `__init__` calls this when it is imported directly from a checkout.
+    A package's `__init__` calls this function when the package is imported under its
+    old name, directly from a source checkout.
     """
     del sys.modules[package]
     spec = spec_of(package)
@@ -145,19 +160,23 @@ class _Moved(InspectLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         if self._today is None or self.is_package(spec.name):
-            # Create a separate module, because the submodules may have moved to several
-            # different packages.
+            # Returning None makes Python create a new, empty module for the old
+            # package. It cannot be an alias of one current package, because its
+            # submodules may have moved to several.
             return None
         today = import_module(self._today.name)
         answers = table.additions.get(self._today.name, {})
         if any(n in vars(today) or answers[n] != new for n, new in self._names.items()):
-            return None  # A former name has a different meaning in the current module.
+            # The current module cannot serve as an alias, because one of the old names
+            # means something else there. Let Python create a separate module.
+            return None
         return today
 
     def exec_module(self, module: ModuleType) -> None:
         today = self._today.name if self._today else ""
         if module is sys.modules.get(today):
-            # The module keeps the spec of its current name.
+            # Importing the module under its old name overwrote its `__spec__`, so
+            # restore the spec of its current name.
             module.__spec__ = self._today
         else:
             _answer_for(module, self._names, today)
@@ -184,8 +203,11 @@ class _Moved(InspectLoader):
 
 
 def _answer_for(module: ModuleType, names: Names, today: str = "") -> None:
-    """Give `module` a `__getattr__` that looks up missing attributes in `names`, and
-    then in the module named `today`.
+    """Give `module` a `__getattr__` that resolves names from older releases.
+
+    A missing attribute is first looked up in `names`, which maps old names to their
+    current locations. It is then looked up in the module whose import path is given by
+    the parameter `today`.
     """
     own = vars(module).get("__getattr__")
 

@@ -1,13 +1,14 @@
-"""Describes this installation: how to run its modules, how to install packages into it,
-and where its documentation is.
+"""Describes how chandlery is installed: how to run its modules, how to add optional
+packages, and where its documentation is.
 
-A wheel is installed without a checkout, so messages cannot refer to repository files.
-Instead, this module uses the source URL that the installer recorded (direct_url.json,
-PEP 610). The documentation is installed to `share/doc/chandlery`, with the same layout
-as in a checkout.
+Error messages use this module to suggest install commands. When chandlery is installed
+from a wheel, those commands cannot refer to files in the repository. They use the
+source URL that the installer recorded (direct_url.json, PEP 610). The documentation is
+installed to `share/doc/chandlery`, with the same layout as in the repository.
 
-Install hints never fetch `chandlery` or `chandlery-native` from a package index. The
-project is not published there, so a package of that name would belong to someone else.
+The suggested commands never fetch `chandlery` or `chandlery-native` from a package
+index. The project is not published there, so a package of that name would belong to
+someone else.
 """
 
 import json
@@ -25,9 +26,12 @@ from chandlery.common.showing import NATIVE_SOURCE
 
 NAME = "chandlery"
 NATIVE = "chandlery-native"
-GUIDE = "ARCHITECTURE.md"  # This file marks the root of the documentation.
+# The documentation's root directory is found by searching for this file.
+GUIDE = "ARCHITECTURE.md"
 ROOT = Path(__file__).resolve().parent.parent
-"""The root of the checkout. In an installed wheel, it contains only the package."""
+"""The root of the source checkout. If chandlery was installed from a wheel, this
+directory contains only the Python package.
+"""
 PYTHON_MODULE = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
 `sys.path`.
@@ -39,15 +43,18 @@ _OF_AN_EXTRA = re.compile(r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]""")
 
 
 def how_to_get(*arguments: str) -> str:
-    """Return "run `...`" with the command that installs into this environment.
+    """Return advice for an error message, such as "run `pip install X`".
 
-    The arguments are requirements and options that both pip and uv accept.
+    The suggested command installs into the current Python environment. `arguments` are
+    the requirements and options for the command, and must be valid for both pip and uv.
     """
     return f"run `{shlex.join([*_install_command(), *arguments])}`"
 
 
 def how_to_get_extras(*extras: str) -> str:
-    """Return a hint that installs the packages of these extras, such as "central"."""
+    """Return advice for an error message: the command that installs the given optional
+    dependency groups, such as "central".
+    """
     found = _distribution()
     lines = map(_OF_AN_EXTRA.fullmatch, (found and found.requires) or ())
     wanted = [line[1].replace("'", '"') for line in lines if line and line[2] in extras]
@@ -55,7 +62,9 @@ def how_to_get_extras(*extras: str) -> str:
 
 
 def how_to_get_native() -> str:
-    """Return a hint that installs the native executor or replaces an older build."""
+    """Return advice for an error message: the command that installs or upgrades
+    `chandlery-native`, the optional Rust extension that executes transactions.
+    """
     if (ROOT / "Makefile").exists() and Path(sys.prefix).parent == ROOT and _has_pip():
         where = "" if Path.cwd() == ROOT else f"-C {shlex.quote(str(ROOT))} "
         return f"run `make {where}native`"
@@ -96,8 +105,8 @@ def _has_pip() -> bool:
 
 
 def _folder_of_wheels() -> str:
-    """Return the directory of the installed wheel if it also holds a wheel of the
-    native executor, and "" otherwise.
+    """Return the directory of the wheel file from which chandlery was installed, if it
+    also contains a `chandlery-native` wheel. Otherwise return "".
     """
     url = str(_origin().get("url", ""))
     folder = Path(unquote(urlsplit(url).path)).parent
@@ -114,7 +123,9 @@ def _origin() -> dict[str, Any]:
 
 
 def _native_source() -> str:
-    """Return the pip argument for the native executor's source, or "" if unknown."""
+    """Return the `pip install` argument that builds the Rust extension
+    `chandlery-native` from source, or "" if the source's location is unknown.
+    """
     if (ROOT / NATIVE_SOURCE).is_dir():
         is_here = Path.cwd() == ROOT
         return f"./{NATIVE_SOURCE}" if is_here else str(ROOT / NATIVE_SOURCE)
@@ -126,15 +137,18 @@ def _native_source() -> str:
     path = Path(unquote(url.path))
     if url.scheme != "file" or path.suffix == ".whl":
         return ""
-    if path.is_file():  # An sdist or a zip archive has the executor's sources.
+    # chandlery was installed from an sdist or zip archive, which includes the Rust
+    # extension's source.
+    if path.is_file():
         return f"{NATIVE} @ {path.as_uri()}#subdirectory={NATIVE_SOURCE}"
     return str(path / NATIVE_SOURCE) if (path / NATIVE_SOURCE).is_dir() else ""
 
 
 def _without_password(url: str) -> str:
-    """Remove credentials from a URL.
+    """Remove the user name and password from a recorded install URL.
 
-    Some installers record passwords, and all of them record tokens used as user names.
+    Some installers keep the password when they record the URL. All of them keep the
+    user name, which may be an access token.
     """
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")

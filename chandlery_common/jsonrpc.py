@@ -35,7 +35,7 @@ class RpcAnswerError(CommandError):
 
 
 class NoAnswer(CommandError, ConnectionError):
-    """The address gave no JSON-RPC response.
+    """No valid JSON-RPC response was received from the URL.
 
     `reason` is the connection error, if there was one. `status` is the HTTP status, if
     a server responded with an HTTP error.
@@ -66,10 +66,12 @@ def call(
     """Call a JSON-RPC method and return its result.
 
     `most_bytes` and `depth` limit the size and nesting of the response. `token` is the
-    node's `[rpc] token`. It defaults to CHANDLERY_RPC_TOKEN, which is sent only to
-    local or private hosts and to the URL in CHANDLERY_ENDPOINT.
+    bearer token configured in the node's `[rpc]` settings. It defaults to the
+    environment variable CHANDLERY_RPC_TOKEN. That default is sent only to local or
+    private hosts, and to the URL in CHANDLERY_ENDPOINT.
 
-    Raises NoAnswer, RpcAnswerError, or Unreadable if `url` is invalid.
+    Raises NoAnswer if no response arrives, RpcAnswerError for an error response, and
+    Unreadable if `url` is invalid.
     """
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = endpoint_url(url)

@@ -70,9 +70,9 @@ def checked_key(secret: bytes, name: str) -> bytes:
 def private_keys(document: Any, name: str) -> list[bytes]:
     """Return the private keys in a JSON document, in order.
 
-    The document is our accounts.json, a plain list of keys, or a file written by anvil
-    (`--config-out`) or ganache (`--account_keys_path`). Raises Unreadable if it has no
-    keys or an invalid one.
+    The document is chandlery's accounts.json, a plain list of keys, or a file written
+    by anvil (`--config-out`) or ganache (`--account_keys_path`). Raises Unreadable if
+    the document contains no keys or an invalid key.
     """
     rows = document
     if isinstance(document, dict):
@@ -94,11 +94,11 @@ def _key_in(row: object) -> object:
 
 
 MAX_SCRYPT_MEMORY_BYTES = 1 << 30
-# This limit on n * r * p is eight times the cost of a strong keystore, or about ten
-# seconds.
+# Upper limit on the product of the scrypt parameters n, r and p. It is eight times the
+# cost of a strong keystore, or about ten seconds of CPU time.
 MAX_SCRYPT_WORK = 1 << 24
-# A smaller n counts as this value in the work limit, because r * p takes time however
-# small n is.
+# When estimating the cost of scrypt, a smaller parameter n is rounded up to this value.
+# Large parameters r and p are slow even if n is tiny.
 MIN_SCRYPT_N = 1 << 12
 MAX_PBKDF2_ROUNDS = 10_000_000
 MAX_FILE_BYTES = 64 * 1024
@@ -118,9 +118,9 @@ def read_key(
 ) -> bytes:
     """Read a 32-byte private key from a v3 keystore or a file of hex digits.
 
-    If the key is encrypted, `password` is called to get the password's possible
-    encodings. Raises Unreadable, or Exposed if `private` is set and other users can
-    access the file.
+    `password` is a callback that is used only for a keystore. It returns the candidate
+    byte encodings of the password. Raises Unreadable if the file is invalid. Raises
+    Exposed if `private` is true and other users can access the file.
     """
     text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
@@ -130,7 +130,8 @@ def read_key(
         secret = decrypt(keystore, password())
     except KeystoreError as error:
         raise KeystoreError(f"{path} cannot be opened: {error}") from None
-    # Old versions of geth omitted leading zeros.
+    # Pad the private key to 32 bytes, because old versions of geth omitted its leading
+    # zeros.
     return checked_key(secret.rjust(32, b"\0"), str(path))
 
 
@@ -225,7 +226,10 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
 
 
 def _lower_case(table: object) -> dict[str, Any]:
-    """Lower-case all keys, as other tools do, because old wallets wrote `Crypto`."""
+    """Return a keystore's JSON object with all field names in lower case.
+
+    This is needed because old wallets wrote "Crypto" instead of "crypto".
+    """
     if not isinstance(table, dict):
         raise KeystoreError("it is not a v3 keystore, which is one JSON object")
     return {
@@ -273,13 +277,13 @@ def _cipher(derived: bytes, nonce: bytes, data: bytes) -> bytes:
 
 
 def delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePrivateKey:
-    """Load the shop's P-256 key, which decrypts customers' delivery addresses.
+    """Load the shop's P-256 private key, which decrypts customers' delivery addresses.
 
     If the file is missing, a new key is saved there, readable only by its owner. The
     addresses cannot be recovered without this key.
 
-    Raises Unreadable, Exposed if `private` is set and other users can access the file,
-    or OSError if the file cannot be written.
+    Raises Unreadable if the file is invalid, and OSError if it cannot be written.
+    Raises Exposed if `private` is true and other users can access the file.
     """
     if not path.exists():
         made = ec.generate_private_key(ec.SECP256R1())

@@ -21,11 +21,12 @@ F_GETPATH = 50
 
 
 def reopen_on_hangup() -> None:
-    """Install a SIGHUP handler that reopens the files behind stdout and stderr at their
-    current paths.
+    """Install a SIGHUP handler that reopens the log files to which stdout and stderr
+    are redirected, for use with logrotate.
 
-    If neither stream is a file, a service (logging to a journal, for example) ignores
-    SIGHUP, and a program in a terminal still exits on it.
+    If neither stream is redirected to a file, the behaviour depends on whether the
+    process has a terminal. With a terminal, SIGHUP still ends the process. Without one,
+    SIGHUP is ignored.
     """
     named = {file: path for file in STREAMS if (path := _path_of(file))}
     if named or not _has_terminal():
@@ -66,7 +67,8 @@ def _path_of(file: int) -> Path | None:
 
 def _reopen(named: dict[int, Path]) -> None:
     for file, path in named.items():
-        # If the directory is gone, keep writing to the file that is already open.
+        # If the log file cannot be reopened, for example because its directory was
+        # deleted, keep writing to the old file.
         with suppress(OSError):
             fresh = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
             os.dup2(fresh, file)

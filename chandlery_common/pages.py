@@ -1,13 +1,14 @@
-"""Serves the static files of the web pages that packages publish.
+"""Serves the static files of chandlery's web front ends, such as the storefront.
 
     files = published_page("shop")
     return file_response(request, files["index.html"], {"Cache-Control": "no-cache"})
 
-Each page is an entry point in the group `chandlery.pages`: a function that returns a
-directory with index.html and static/. Files are read once, on first use, and nothing
-outside the directory is reachable. Each file has a strong ETag and is sent gzipped to
-browsers that accept it. Scripts and styles are inlined into `index.html` at load time,
-without a build step, because every extra file would cost a phone another round trip.
+Each front end registers an entry point in the group `chandlery.pages`. The entry point
+is a function that returns a directory with index.html and static/. Files are read once,
+on first use, and nothing outside the directory is served. Each file has a strong ETag
+and is sent gzipped to browsers that accept gzip. Scripts and styles are inlined into
+`index.html` when the files are read, which saves the browser network round trips and
+needs no build step.
 """
 
 import base64
@@ -71,7 +72,9 @@ class File:
 
 @cache
 def published_page(name: str) -> Mapping[str, File]:
-    """Return the files of a page, keyed by their path relative to its directory."""
+    """Return the static files of the web front end called `name`, keyed by their
+    relative paths.
+    """
     (entry,) = entry_points(group=GROUP, name=name)
     folder, files = entry.load()(), {}
     for path in sorted(folder.rglob("*")):
@@ -143,9 +146,10 @@ class InlinedPage:
 
 
 def one_script(static: Traversable, first: str) -> str:
-    """Bundle the JavaScript module `first` and its dependencies into one script.
+    """Bundle a JavaScript module and its dependencies into one script.
 
-    The script stores each module's exports in the object `modules`.
+    The parameter `first` is the entry module's file name. The script stores each
+    module's exports in a JavaScript object named `modules`.
     """
     parts: dict[str, str] = {}
 

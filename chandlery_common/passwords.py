@@ -1,9 +1,9 @@
-"""Reads keystore passwords and lists their possible encodings.
+"""Reads keystore passwords and lists the byte encodings to try for each.
 
-All tools derive keys from UTF-8, but they normalize it differently. geth, eth_account,
-web3j and this project use the text as typed, and ethers uses NFKC. Keyboards may also
-produce "ä" as one character (NFC) or as two (NFD, as in macOS file names). All of these
-forms are tried, and so is Latin-1, which the first release used. An ASCII password has
+Ethereum tools encode passwords as UTF-8, but they normalize Unicode differently. geth,
+eth_account, web3j and chandlery use the text as typed, and ethers uses NFKC. Keyboards
+may also produce "ä" as one code point (NFC) or as two (NFD). All of these forms are
+tried, and so is Latin-1, which chandlery's first release used. An ASCII password has
 only one encoding, so it needs only one key derivation.
 """
 
@@ -39,17 +39,20 @@ def spellings(text: str) -> list[bytes]:
 
 
 def from_environment() -> list[bytes] | None:
-    """Return the encodings of CHANDLERY_PASSWORD, or None if it is not set."""
+    """Return the candidate byte encodings of the password in the environment variable
+    CHANDLERY_PASSWORD, or None if the variable is not set.
+    """
     text = os.environ.get(VARIABLE)
     return None if text is None else spellings(text)
 
 
 def from_file(path: Path) -> list[bytes]:
-    """Return the encodings of the password in a private file. Raises Unreadable.
+    """Read a password from a file, and return the byte encodings to try for it.
 
-    Trailing line endings are removed. The list also includes the password without
-    surrounding spaces, as the first release read it, and the raw bytes with any
-    byte-order mark, as geth reads them.
+    Trailing line endings are removed. For compatibility with geth, the list includes
+    the file's raw bytes with any byte-order mark. For compatibility with chandlery's
+    first release, it includes the password without surrounding spaces. Raises
+    Unreadable if the file cannot be read or if other users can access it.
     """
     data = read_bytes(path, MAX_BYTES, private=True)
     try:

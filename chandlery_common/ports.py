@@ -19,10 +19,11 @@ OUTGOING_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
-    """Return distinct free TCP ports, reserved against other callers for a minute.
+    """Return `count` distinct free TCP ports.
 
-    The ports lie below the kernel's ephemeral range, so an outgoing connection cannot
-    take one before its server starts listening.
+    For about a minute, other calls of this function will not return the same ports. The
+    ports lie below the kernel's ephemeral range, so an outgoing connection cannot take
+    one before its server starts listening.
     """
     found = []
     for _ in range(count):
@@ -66,15 +67,17 @@ def listen_everywhere(port: int, backlog: int) -> socket.socket:
             )
         except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                # The two tolerated errors mean that IPv6 is disabled, so IPv4 is used
-                # below.
+                # EADDRNOTAVAIL and EAFNOSUPPORT mean that IPv6 is disabled, in which
+                # case the code below listens on IPv4 only. Re-raise any other error.
                 raise
     return socket.create_server(("", port), backlog=backlog)
 
 
 def why_taken(error: OSError) -> str:
-    """Describe a bind error, without the address and error number that asyncio adds to
-    the message (the number since Python 3.13).
+    """Return a short description of a socket bind error, such as "address already in
+    use".
+
+    The description omits the address and error number that asyncio adds to its message.
     """
     if error.errno and error.errno > 0:
         return os.strerror(error.errno).lower()
@@ -113,16 +116,18 @@ def _bound(host: str) -> socket.socket:
 
 
 def _leave_in_time_wait(holder: socket.socket) -> None:
-    """Reserve the port for a minute by leaving a connection on it in TIME_WAIT.
+    """Reserve a socket's port for about a minute by leaving a connection in TIME_WAIT.
 
-    This blocks other searches for a free port. It does not block servers, because they
-    bind with SO_REUSEADDR (socket(7)).
+    Other searches for a free port then fail to bind the port. The intended server can
+    still bind it, because servers set SO_REUSEADDR (see socket(7)).
     """
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.listen(1)
     with socket.create_connection(holder.getsockname()) as far:
         holder.accept()[0].close()
-        # Wait for the FIN, because the side that closes first enters TIME_WAIT.
+        # Wait until the accepted socket's FIN arrives before closing this end. Only the
+        # end that closes first enters TIME_WAIT, and that must be the end on the
+        # reserved port.
         far.recv(1)
 
 

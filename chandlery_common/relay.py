@@ -1,17 +1,18 @@
 """A TCP relay that injects partitions, delay and packet loss without root privileges.
 
     relay = TcpRelay("a>b", host, port)
-    await relay.start()                     # `a` dials relay.port instead
+    await relay.start()  # The client connects to relay.port instead of to the server.
     relay.forth.weather = LinkConditions(cut=True)
 
-The relay differs from a faulty network in two ways. Its kernel still acknowledges data,
-so a sender notices a partition only because responses stop. And a TCP stream cannot
-lose bytes, so a lost packet is simulated as the delay of its retransmission. Results
-are therefore labelled "relay", and compared with a baseline that also uses the relay.
+The relay differs from a faulty network in two ways. First, the kernel still
+acknowledges data sent to the relay, so a sender notices a partition only because
+responses stop. Second, a TCP stream cannot lose bytes, so packet loss is simulated by
+adding the delay of a retransmission. Benchmark results are therefore labelled "relay",
+and are compared with a baseline that also uses the relay.
 
-Each direction can also have a fixed one-way delay (`way_s`). It applies to all data,
-and a new connection waits one round trip before it carries any. The relay does not
-model TCP slow start or congestion control; the `wires` module does.
+Each direction can also have a fixed one-way delay (`way_s`). The delay applies to all
+data, and a new connection waits one round trip before it forwards anything. The relay
+does not model TCP slow start or congestion control, but the module `wires` does.
 
 Source: RFC 6298 (the retransmission timeout has a minimum and doubles with each loss).
 """
@@ -27,8 +28,8 @@ from typing import Any
 from chandlery.common.ports import LOOPBACK
 
 CHUNK_BYTES = 1 << 14
-# Beyond this many queued chunks per connection and direction, the relay applies
-# backpressure.
+# Maximum number of data chunks queued per connection and direction. When the queue is
+# full, the relay stops reading from the sender.
 WAITING_CHUNKS_MAX = 256
 RETRANSMISSION_S = 0.2
 RETRANSMISSIONS_MAX = 6
@@ -38,7 +39,10 @@ BACKLOG = 1024
 
 @dataclass(frozen=True, slots=True, order=True)
 class LinkConditions:
-    """The faults applied to one direction of a link. Worse conditions sort higher."""
+    """The faults injected into one direction of a network link: a partition (`cut`),
+    added delay and packet loss. Instances compare as greater if their faults are more
+    severe.
+    """
 
     cut: bool = False
     delay_s: float = 0.0
@@ -51,7 +55,9 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Direction:
-    """One direction of a link, shared by all its connections."""
+    """The simulated delay and faults in one direction of a network link. They apply to
+    all connections over that link.
+    """
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
@@ -63,7 +69,9 @@ class Direction:
 
     @property
     def weather(self) -> LinkConditions:
-        """The current conditions of this direction."""
+        """The faults (partition, delay and packet loss) currently injected in this
+        direction of the link.
+        """
         return self._weather
 
     @weather.setter
@@ -80,11 +88,13 @@ class Direction:
         return self.way_s + self._weather.delay_s
 
     async def passable(self) -> None:
-        """Wait until the link is not cut."""
+        """Wait until this direction of the link is no longer partitioned."""
         await self._open.wait()
 
     def drops(self) -> bool:
-        """Decide at random whether the next packet is lost. A cut link loses all."""
+        """Decide at random whether the next packet is lost. During a partition, every
+        packet is lost.
+        """
         return self._weather.cut or self._random.random() < self._weather.loss_share
 
     def held_s(self) -> float:
@@ -153,15 +163,18 @@ class Connections:
 
 
 class TcpRelay(Connections):
-    """A TCP proxy that forwards connections to a server under `LinkConditions`."""
+    """A TCP proxy that forwards connections to a server, and can inject partitions,
+    delay and simulated packet loss.
+    """
 
     def __init__(
         self, name: str, host: str, port: int, find: Find | None = None
     ) -> None:
-        """Create a relay to the server at host:port. `name` seeds the random losses.
+        """Create a relay to the server at host:port. `name` is also the random seed for
+        packet loss.
 
-        If `find` is given, it chooses the server for each connection from the client's
-        source port. The connection is closed if `find` returns None.
+        The optional callback `find` chooses the server for each connection, given the
+        client's source port. If the callback returns None, the connection is closed.
         """
         super().__init__(self._forward)
         self.name = name
@@ -176,8 +189,10 @@ class TcpRelay(Connections):
             await self._carry(client, server)
 
     async def _carry(self, client: Streams, server: tuple[str, int]) -> None:
-        """Forward one connection until it ends. While the link is cut, a new connection
-        waits.
+        """Forward one client connection to the server until either side closes it.
+
+        If the link is partitioned, wait for the partition to end before connecting to
+        the server.
         """
         # Simulate the round trip of the TCP handshake. Data sent meanwhile is buffered.
         await asyncio.sleep(self.forth.way_s + self.back.way_s)

@@ -44,7 +44,8 @@ from typing import (
 
 from chandlery.common.documents import Unreadable, did_you_mean
 
-# Errors may echo words and numbers, but not URLs or anything as long as a private key.
+# Error messages may quote a setting's value only if it is a number or short plain text.
+# URLs and long strings are never quoted, because they may contain secrets.
 _NUMBER = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
 _HARMLESS = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
 _hints: Callable[..., dict[str, Any]] = cache(get_type_hints)
@@ -70,14 +71,19 @@ class OneOf(tuple[str, ...]):
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """A predicate that a value must satisfy, and a description of it for errors."""
+    """A validation rule for a settings field. `is_right` tests a value, and `wanted`
+    describes the valid values for use in error messages.
+    """
 
     is_right: Callable[[Any], bool]
     wanted: str
 
 
 class Fields:
-    """A validating reader for one table. `where` names the table in error messages."""
+    """Reads and validates the fields of one TOML table or JSON object.
+
+    The parameter `where` is the name by which error messages refer to the table.
+    """
 
     error: Callable[[str], Exception] = Unreadable
 
@@ -90,8 +96,10 @@ class Fields:
         self.where = where
 
     def expect(self, names: Iterable[str]) -> None:
-        """Declare the known fields, so that the error for a missing field can point out
-        a misspelling of it.
+        """Declare the names of all valid fields in advance.
+
+        If a required field is missing, the error can then point out a misspelt field
+        that the user probably meant.
         """
         self._expected.update(names)
 
@@ -111,7 +119,7 @@ class Fields:
         return default
 
     def text(self, name: str, default: object = ...) -> str:
-        """Read a string, which must not be empty unless the default is empty."""
+        """Read a string field. An empty string is rejected unless `default` is ""."""
         value = self.take(name, default)
         if not isinstance(value, str) or not (value or default == ""):
             raise self._wrong(name, "a non-empty string", value)
@@ -177,9 +185,11 @@ class Fields:
             yield type(self)(item, f"{self.where}.{name}[{number}]")
 
     def record(self, kind: type[Record], **defaults: object) -> Record:
-        """Read the whole table into the dataclass `kind`.
+        """Validate the table, and return it as an instance of the dataclass given in
+        `kind`.
 
-        `defaults` override the defaults of the class, and `...` makes a field required.
+        The keyword arguments override the dataclass's default values. Passing Ellipsis
+        (`...`) as a default makes that field required.
         """
         hints = _hints(kind, include_extras=True)
         self.expect(hints)
@@ -194,7 +204,9 @@ class Fields:
         return kind(**values)
 
     def finish(self) -> None:
-        """Reject fields that were never read."""
+        """Raise an error if the table has an unknown field, meaning one that was
+        neither read nor declared as expected.
+        """
         known = self._asked | self._expected
         unknown = sorted(set(self._table) - known)
         if unknown:
@@ -236,7 +248,9 @@ class Fields:
         return read(name, default)
 
     def _instead_of(self, missing: str) -> str:
-        """Return a hint that names the unknown field most similar to `missing`."""
+        """Return an error hint for a required field that is missing. The hint names the
+        unknown field that is most likely a misspelling of it.
+        """
         unknown = set(self._table) - self._expected if self._expected else set()
         close = difflib.get_close_matches(missing, sorted(unknown), n=1, cutoff=0.0)
         if not close:
@@ -259,8 +273,10 @@ def _kind(hint: Any) -> type[Any]:
 
 
 def shown(value: object) -> str:
-    """Format a value for an error message. Numbers and short, harmless strings are
-    echoed, and any other value is only described.
+    """Format a value for an error message without revealing secrets.
+
+    Numbers and short plain strings are quoted. Any other value is only described, for
+    example as "a list".
     """
     match value:
         case None | bool() | int() | float():

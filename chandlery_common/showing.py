@@ -18,8 +18,10 @@ _OWN_SOURCE = re.compile(
     r"(?:[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{40}|file:///[^@?]+)"
     rf"#subdirectory={NATIVE_SOURCE}"
 )
-"""Matches the URL of the native executor's source. It is never redacted, because the
-user needs all of it to install the executor.
+"""Matches the URL from which pip can build the Rust extension `chandlery-native`.
+
+This URL is never redacted, because the user needs the complete URL to install the
+extension.
 """
 _HOST = re.compile(r"(?:\[[0-9a-fA-F:.%]+\]|[\w.-]+)(?::\d{1,5})?")
 _HOSTS = re.compile(rf"{_HOST.pattern}(?:,{_HOST.pattern})*")
@@ -44,11 +46,13 @@ def shown_url(url: str) -> str:
         return HIDDEN
     authority, *path = re.split(r"[/?#]", rest, maxsplit=1)
     _, at, hosts = authority.rpartition("@")
-    # This is a placeholder in a help text, not a real URL.
+    # A URL whose host is the literal word "HOST" is an example in a help text, so it
+    # needs no redaction.
     if hosts.startswith("HOST"):
         return url
     tail = path[0] if path else ""
-    # A later @ may end a password that contains a slash, so hide everything.
+    # Hide everything after the scheme if the host cannot be identified reliably. An @
+    # after the first slash may mean that the slash is part of a password.
     if "@" in tail or not _HOSTS.fullmatch(hosts):
         return f"{scheme}://{HIDDEN}"
     before, after = HIDDEN + at if at else "", f"/{HIDDEN}" if tail else ""
@@ -68,8 +72,11 @@ def shown_text(text: str) -> str:
 
 
 def shown_without(typed: Iterable[str], text: str) -> str:
-    """Redact URLs in `text`, and any of the command-line arguments `typed` that look
-    like a key, password or mnemonic. Names and paths are kept.
+    """Return `text` with its URLs and any secret command-line arguments redacted.
+
+    The parameter `typed` lists the user's command-line arguments. An argument is
+    redacted if it looks like a private key, a password or a mnemonic. Names and file
+    paths are kept.
     """
     for word in typed:
         value = word.partition("=")[2] if word.startswith("--") else word

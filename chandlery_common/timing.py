@@ -20,9 +20,10 @@ POLL_S = 0.05
 def wait_until(
     probe: Callable[[], T | None], what: str, within_s: float, poll_s: float = POLL_S
 ) -> T:
-    """Poll `probe` and return its first truthy result.
+    """Call `probe` repeatedly and return its first truthy result.
 
-    After `within_s` seconds, raise a TimeoutError whose message includes `what`.
+    Raises TimeoutError after `within_s` seconds. The parameter `what` describes the
+    awaited condition in the error message.
     """
     deadline = time.monotonic() + within_s
     while True:
@@ -31,15 +32,16 @@ def wait_until(
             return answer
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out after {within_s:g} s waiting for: {what}")
-        # Polling is needed because other processes send no notification.
+        # Sleep and poll again. The condition depends on other processes, which send no
+        # notification when it changes.
         time.sleep(poll_s)
 
 
 class TokenBucket:
     """A token bucket that starts full and refills at `per_s` tokens per second.
 
-    `most` is the capacity, and defaults to one second's worth of tokens. `clock`
-    returns the time in seconds, and defaults to `time.monotonic`.
+    The parameter `most` is the bucket's capacity, and defaults to one second's worth of
+    tokens. `clock` returns the time in seconds, and defaults to `time.monotonic`.
     """
 
     __slots__ = ("_at_s", "_clock", "_left", "_most", "_per_s")
@@ -57,7 +59,7 @@ class TokenBucket:
         self._at_s = time.monotonic() if clock is None else clock()
 
     def take(self, amount: float = 1) -> bool:
-        """Take `amount` tokens if they are available, and return whether they were."""
+        """Take `amount` tokens and return True, or return False if too few are left."""
         self.spend(0)
         if self._left < amount:
             return False
@@ -81,8 +83,10 @@ class TokenBucket:
 
 
 class Buckets(dict[str, TokenBucket]):
-    """One token bucket per key, created on first use. At most `kept` buckets are
-    stored, and the oldest is evicted first.
+    """A dict that creates a token bucket for each key on first use.
+
+    The parameter `kept` is the maximum number of buckets. When that number is reached,
+    the oldest bucket is evicted.
     """
 
     def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:

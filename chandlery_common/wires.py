@@ -1,22 +1,23 @@
 """Emulated network links that delay and drop real packets between kernel TCP sockets.
 
-    wires = await Wires.open()              # Raises OSError if unsupported.
+    wires = await Wires.open()  # Raises OSError if the system does not support this.
     relay = wires.relay("a>b", host, port)
-    await relay.start()                     # `a` dials relay.port instead
+    await relay.start()  # The client connects to relay.port instead of to the server.
     relay.forth.way_s = relay.back.way_s = 0.04
 
-A `TcpRelay` only delays bytes, so it does not model slow start, congestion windows or
-loss recovery. This module tunnels each connection through a second TCP connection in a
-private network namespace. The namespace's only device is a TUN device, which passes
-every packet to this process. The packet is either dropped, or delayed and written back
-with its source and destination addresses swapped, which keeps all checksums valid.
+A plain `TcpRelay` only delays bytes, so it does not model slow start, congestion
+windows or loss recovery. This module tunnels each connection through a second TCP
+connection in a private network namespace. The namespace's only device is a TUN device,
+which passes every packet to this process. This process either drops the packet, or
+delays it and writes it back. It swaps the packet's source and destination addresses,
+which keeps all checksums valid.
 
 Each link has its own IP address. The host's network is not changed, `netem` is not
 needed, and the namespace disappears when its last socket is closed.
 
-Programs still connect to loopback, so their own socket options (keepalives, connect
-timeouts) do not see the delay. This module needs either root, or user namespaces and a
-`/dev/net/tun` that all users may open.
+The programs under test still connect to loopback, so their TCP keepalives and connect
+timeouts are not affected by the delay. This module needs either root, or user
+namespaces and a `/dev/net/tun` that all users may open.
 
 Source: Linux, Documentation/networking/tuntap.rst; unshare(2), netdevice(7); RFC 791.
 """
@@ -45,18 +46,24 @@ from chandlery.common.relay import (
 )
 
 OWN, MASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
-# This port is below the ephemeral range, so it identifies a packet's direction.
+# Server port inside the network namespace. Clients use higher, ephemeral ports, so a
+# packet addressed to this port always travels from client to server.
 PORT = 4000
 PACKET_BYTES = 1500
-# Beyond this many packets in flight per direction, packets are dropped, as by a router.
+# Maximum number of packets in flight in one direction of a link. Further packets are
+# dropped, as they would be by a router with a full queue.
 PACKETS_MAX = 4096
-TURN_PACKETS = 256  # The reader yields to the event loop after this many packets.
+# Maximum number of packets read from the TUN device before yielding to the event loop.
+TURN_PACKETS = 256
 # Packets may be delivered this much early, because event loop timers have millisecond
 # resolution.
 EARLY_S = 0.0005
-STOCK = 32  # Sockets are requested from the helper process in batches of this size.
+# Number of sockets fetched at a time from the helper process that creates them inside
+# the network namespace.
+STOCK = 32
 ANSWER_S = 60.0
-# Use the Linux default algorithm, regardless of this machine's configuration.
+# TCP congestion control algorithm for the emulated links. It is fixed to the Linux
+# default, so that results do not depend on this machine's configuration.
 CONGESTION = b"cubic"
 
 CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
@@ -111,7 +118,9 @@ class Wires:
 
     @classmethod
     async def open(cls) -> "Wires":
-        """Create the namespace. Raises OSError if the system or user cannot."""
+        """Create the private network namespace. Raises OSError if the operating system
+        does not support it or the user lacks permission.
+        """
         if sys.platform != "linux":
             raise OSError("network namespaces require Linux")
         keeper = _Keeper()
@@ -129,11 +138,17 @@ class Wires:
     def relay(
         self, name: str, host: str, port: int, find: Find | None = None
     ) -> TcpRelay:
-        """Return a `TcpRelay` that uses an emulated link. It does not count bytes."""
+        """Return a `TcpRelay` whose traffic crosses a new emulated network link.
+
+        Unlike a plain `TcpRelay`, it does not count the bytes that it forwards.
+        """
         return _WiredRelay(self, name, host, port, find)
 
     def lay(self, forth: Direction, back: Direction) -> str:
-        """Add a link and return its IP address."""
+        """Add an emulated network link and return its IP address.
+
+        `forth` and `back` hold the delay and faults for its two directions.
+        """
         address = OWN + 1 + len(self._ways)
         self._ways[address.packed] = _Way(forth, self._device), _Way(back, self._device)
         return str(address)
@@ -143,7 +158,9 @@ class Wires:
         near = await self._socket()
         try:
             near.bind((str(OWN), 0))
-            # The far end looks up the server by the connection's source port.
+            # Record the destination server under this connection's source port.
+            # `_arrive`, which accepts the tunnelled connection, uses the port to find
+            # the server.
             self._servers[link, near.getsockname()[1]] = server
             await asyncio.get_running_loop().sock_connect(near, (link, PORT))
             return await asyncio.open_connection(sock=near)
@@ -204,10 +221,10 @@ class _WiredRelay(TcpRelay):
 
 
 class _Keeper:
-    """A helper process that creates sockets inside the namespace.
+    """A helper process that creates sockets inside the private network namespace.
 
-    A separate process is needed because a multithreaded one cannot enter a user
-    namespace. All methods block.
+    A separate process is needed because a multithreaded process cannot enter a user
+    namespace. All methods of this class are blocking.
     """
 
     def __init__(self) -> None:
@@ -255,7 +272,8 @@ def _enter_namespace() -> int:
         for what, address in ((SIOCSIFADDR, OWN), (SIOCSIFNETMASK, MASK)):
             told = struct.pack("16sH2x4s16x", DEVICE, socket.AF_INET, address.packed)
             ioctl(one, what, told)
-        # Only the host's real root user may set the queue length.
+        # Enlarging the device's transmit queue needs real root privileges. Inside a
+        # user namespace, keep the default length.
         with suppress(PermissionError):
             ioctl(one, SIOCSIFTXQLEN, struct.pack("16si20x", DEVICE, PACKETS_MAX))
         ioctl(one, SIOCSIFFLAGS, struct.pack("16sH22x", DEVICE, IFF_UP))
@@ -275,8 +293,10 @@ def _new_socket() -> socket.socket:
 
 
 def _keep(line: socket.socket) -> None:
-    """Run the helper process: send the TUN device and a listening socket to the parent,
-    then a batch of sockets for each request, until the parent disconnects.
+    """Main function of the helper process that owns the network namespace.
+
+    It first sends the TUN device and a listening socket to the parent process. It then
+    answers each request with a batch of new sockets, until the parent disconnects.
     """
     try:
         device, listener = _enter_namespace(), _new_socket()

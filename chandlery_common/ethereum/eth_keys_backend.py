@@ -18,8 +18,8 @@ class Libsecp256k1Backend(NativeECCBackend):
     """
 
     def __init__(self) -> None:
-        # The library is imported lazily, because many programs that import web3 never
-        # use a key.
+        # Import the secp256k1 library only when this backend is first used, because
+        # many programs that import web3 never use a key.
         from chandlery.common.ethereum import secp256k1
 
         self._curve = secp256k1
@@ -44,6 +44,6 @@ class Libsecp256k1Backend(NativeECCBackend):
 
 
 def install() -> None:
-    """Make this the default backend of the process."""
+    """Make `Libsecp256k1Backend` the default eth_keys backend in this process."""
     name = f"{__name__}.{Libsecp256k1Backend.__name__}"
     backends.get_default_backend_class = lambda: name

@@ -1,7 +1,8 @@
-"""Keccak-256 as used by Ethereum (with the padding from before FIPS 202).
+"""Keccak-256 as used by Ethereum, which differs from SHA3-256 in its padding.
 
-The native executor's implementation is used if that package is installed. It is ten
-times faster, which matters because every consensus message and transaction is hashed.
+If the optional Rust extension `chandlery_native` is installed, its implementation is
+used instead of pycryptodome's. It is ten times faster, which matters because every
+consensus message and transaction is hashed.
 """
 
 from collections.abc import Callable

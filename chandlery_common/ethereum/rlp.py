@@ -1,11 +1,12 @@
 """Canonical RLP encoding and decoding (Ethereum yellow paper, appendix B).
 
-`decode` accepts exactly what `encode` produces, so that every value has one hash. It
-rejects non-canonical encodings, trailing bytes and nesting deeper than MAX_DEPTH.
-Integers are big-endian without leading zeros (`to_int`, `from_int`).
+`decode` accepts only what `encode` can produce, so that every value has exactly one
+encoding and one hash. It rejects non-canonical encodings, trailing bytes and nesting
+deeper than MAX_DEPTH. Integers are big-endian without leading zeros (see `to_int` and
+`from_int`).
 
-This module replaces pyrlp, which takes 13 us per block header and has no recursion
-limit.
+This module is used instead of pyrlp, which is slower (13 us per block header) and has
+no recursion limit.
 """
 
 from collections.abc import Iterable, Sequence
@@ -71,9 +72,10 @@ def payload_of_list(data: bytes) -> bytes:
 
 
 def split_list(data: bytes, most: int | None = None) -> list[bytes]:
-    """Split an encoded list into its items, leaving each item encoded.
+    """Split an RLP-encoded list into its items, leaving each item encoded.
 
-    Raises RlpError if the list is malformed or has more than `most` items.
+    The parameter `most` is an optional maximum number of items. Raises RlpError if the
+    list is malformed or has too many items.
     """
     start, end = _start_of_list(data), len(data)
     items: list[bytes] = []
@@ -84,7 +86,8 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
         stop = start + 1 + size
         if size < 0:  # The item is a single byte.
             stop = start + 1
-        # The item is a list, or a string that needs full validation.
+        # The RLP item is a list, a long string, a one-byte string, or is truncated.
+        # `_bounds` handles and validates these cases.
         elif size > 55 or size == 1 or stop > end:
             _, _, stop = _bounds(data, start, end)
         items.append(data[start:stop])
@@ -125,7 +128,9 @@ def to_list(raw: Decoded, length: int | None = None) -> list[Decoded]:
 
 def _prefix(length: int, offset: int) -> bytes:
     """Return the length prefix for a payload of 256 bytes or more."""
-    if length < 0x10000:  # This is the fast path for typical transactions and receipts.
+    # Fast path for lengths that fit in two bytes, as for typical transactions and
+    # receipts.
+    if length < 0x10000:
         return ((offset + 57) << 16 | length).to_bytes(3, "big")
     size = from_int(length)
     return _BYTES[offset + 55 + len(size)] + size

@@ -15,7 +15,9 @@ from typing import Any
 
 
 def _load() -> tuple[Any, Any, Any]:
-    """Return the library's cffi types, its functions and a thread-safe context."""
+    """Import libsecp256k1. Return its cffi `ffi` and `lib` objects and a thread-safe
+    secp256k1 context.
+    """
     try:
         import btclib_secp256k1
         from btclib_secp256k1.context import ctx
@@ -97,6 +99,8 @@ def _written(point: object, length: int) -> bytes:
 
 
 def _check_length(value: bytes, length: int, name: str) -> None:
-    """Raise ValueError for a wrong length, which the C library does not check."""
+    """Raise ValueError unless `value` has exactly `length` bytes. libsecp256k1 does not
+    check the lengths of its input buffers.
+    """
     if len(value) != length:
         raise ValueError(f"{name} must be {length} bytes long")

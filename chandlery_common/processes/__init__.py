@@ -1,7 +1,8 @@
-"""Process supervision for both backends: start, monitor, inject faults and stop.
+"""Starts, monitors and stops the processes of the blockchain nodes and of the
+centralized shop, and injects faults into them.
 
-A `Component` is the unit of failure: one chain node, or a group of servers that run and
-fail together. A `ComponentSupervisor` restarts components according to a policy. It
-also serves a control socket (`control`), through which clients monitor components and
-inject faults.
+A `Component` is one blockchain node, or a group of servers that run and fail together.
+A `ComponentSupervisor` restarts failed components according to a policy. The supervisor
+also listens on a Unix socket (see the module `control`), through which clients monitor
+components and inject faults.
 """

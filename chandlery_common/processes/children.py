@@ -4,14 +4,14 @@
         child = processes.start(Command((program, argument), log=path))
         code = await child.exited
 
-A killed server can leave children behind: PostgreSQL's backends, for example, start
-their own sessions. An unreaped process keeps its pid, so a lock file that names the pid
-blocks a restart. The supervisor is therefore a child subreaper. It reaps all
-descendants and gets their CPU time from wait4. Because it waits for any child, no other
-code in the process may wait for one.
+A killed server can leave orphans behind, such as PostgreSQL's backend processes. An
+orphan that is never reaped keeps its pid, and a lock file that names this pid would
+block the server's restart. The supervisor therefore makes itself a child subreaper, so
+that it adopts and reaps all orphans. It also gets their CPU time from wait4. Because
+the supervisor waits for any child, no other code in its process may wait for a child.
 
 On Linux, the kernel terminates the children if the supervisor is killed. On other
-systems they survive it, and init adopts orphans.
+systems the children survive, and init adopts any orphans.
 
 Source: prctl(2) PR_SET_CHILD_SUBREAPER and PR_SET_PDEATHSIG, wait4(2).
 """
@@ -55,14 +55,18 @@ class StartError(SupervisionError):
 
 @dataclass(frozen=True)
 class SystemAccount:
-    """The OS user to run a process as, given by a command prefix or by ids."""
+    """The OS user to run a process as. It is selected either by a wrapper command such
+    as `unshare` (in `prefix`), or by a user id and a group id.
+    """
 
     prefix: tuple[str, ...] = ()
     user: int | None = None
     group: int | None = None
 
     def own(self, path: Path) -> None:
-        """Make this account the owner of `path`, so that its server can write there."""
+        """Make this OS user the owner of `path`, so that a server that runs as this
+        user can write there.
+        """
         if self.user is not None and self.group is not None:
             os.chown(path, self.user, self.group)
 
@@ -72,11 +76,13 @@ class Command:
     """A program to run, with its arguments, environment, user and CPU affinity."""
 
     argv: tuple[str, ...]
-    # These variables are added to the supervisor's environment.
+    # Extra environment variables for the process, in addition to those that it
+    # inherits.
     env: Mapping[str, str] = field(default_factory=dict)
     cwd: Path | None = None
     account: SystemAccount = field(default_factory=SystemAccount)
-    cores: frozenset[int] | None = None  # None allows all cores.
+    # CPU cores on which the process may run. None means all cores.
+    cores: frozenset[int] | None = None
     log: Path | None = None  # stdout and stderr are appended to this file.
     # The process joins this cgroup v2 directory before it executes the program.
     cgroup: Path | None = None
@@ -141,7 +147,8 @@ class Processes:
         exited = asyncio.get_running_loop().create_future()
         child = Child(popen.pid, exited, command.log)
         self._children[popen.pid] = child
-        # `reap` waits for the child, so Popen must not wait for it too.
+        # This class reaps the child itself, with wait4. Setting a return code stops
+        # Popen from also trying to wait for it.
         popen.returncode = 0
         return child
 
@@ -194,10 +201,10 @@ def describe_exit(code: int) -> str:
 
 
 def component_cgroup(name: str) -> Path | None:
-    """Create and return a component's cgroup, $CHANDLERY_CGROUP/NAME, or return None if
-    the variable is unset.
+    """Create and return the cgroup directory $CHANDLERY_CGROUP/NAME for a component.
 
-    The cgroup lets the kernel count and filter the component's activity.
+    Return None if the environment variable is unset. A cgroup lets the kernel measure
+    and filter the activity of all the component's processes together.
     """
     folder = os.environ.get(CGROUP_SETTING)
     if not folder:
@@ -213,7 +220,8 @@ def _before_exec(command: Command) -> Callable[[], None]:
     def prepare() -> None:
         if IS_LINUX:
             _LIBC.prctl(PR_SET_PDEATHSIG, command.orphan_signal, 0, 0, 0)
-        # The parent died before the parent-death signal was set.
+        # If the parent died before PR_SET_PDEATHSIG took effect, no signal will arrive,
+        # so exit now.
         if os.getppid() != parent:
             os._exit(1)
         if command.cgroup is not None:

@@ -44,8 +44,8 @@ from chandlery.common.processes.meter import (
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
-# The interval between readiness checks starts here and grows, because each check costs
-# the server CPU time.
+# Initial interval between readiness checks of a starting server. The interval then
+# grows, because each check takes CPU time away from the server.
 READY_POLL_S = 0.03
 MAX_READY_POLL_S = 0.25
 POLL_SLOWS_BY = 1.2
@@ -122,13 +122,12 @@ class Program:
 
 @dataclass
 class Segments:
-    """PostgreSQL's shared memory segments: POSIX files and System V ids.
+    """The shared memory segments of a PostgreSQL server: POSIX files and System V ids.
 
-    The segments survive kill -9, although a real machine failure would lose them.
-    PostgreSQL removes them only on its next start in the same directory, which may
-    never happen. The supervisor therefore records the segments that processes have
-    mapped before it kills them, and removes the segments afterwards. Other programs'
-    memory is not touched.
+    These segments survive kill -9. PostgreSQL removes them only on its next start in
+    the same data directory, which may never happen. To avoid a leak, the supervisor
+    records a server's segments before killing it, and removes them afterwards. The
+    shared memory of other programs is not touched.
 
     Source: proc_pid_maps(5) (a System V segment's inode is its id), shmctl(2).
     """
@@ -137,7 +136,7 @@ class Segments:
     ids: set[int] = field(default_factory=set)
 
     def note(self, pids: Iterable[int]) -> None:
-        """Add the segments that these processes have mapped."""
+        """Record the shared memory segments that the given processes have mapped."""
         for pid in pids:
             with contextlib.suppress(OSError):
                 self._note_maps(Path(f"/proc/{pid}/maps").read_text())
@@ -185,17 +184,21 @@ class Component:
         self.state = RunState.STOPPED
         self.restarts = 0
         self.exit: str | None = None
-        # This is the return code as in `subprocess`, or None if the start failed.
+        # Return code of the last failure, negative for a signal as in `subprocess`. It
+        # is None if the component failed to start.
         self.exit_code: int | None = None
-        self.lived_s = 0.0  # This is the uptime before the most recent failure.
-        self.failed_starts = 0  # A successful start resets this count.
+        # Seconds for which the component ran before its most recent failure.
+        self.lived_s = 0.0
+        self.failed_starts = 0  # Number of consecutive failed starts.
         self.on_dead: OnDead = _ignore
         self._children: dict[str, Child] = {}
         self._started_at = 0.0
         self._changing = asyncio.Lock()
 
     def attach(self, processes: Processes, meter: Meter) -> None:
-        """Connect the component to its supervisor. Call this once, before use."""
+        """Give the component the supervisor's process launcher and resource meter. Call
+        this once, before starting the component.
+        """
         self._processes = processes
         self._meter = meter
 
@@ -242,10 +245,12 @@ class Component:
             self._started_at = time.monotonic()
 
     async def stop(self, hand_over: bool = True) -> None:
-        """Stop the servers in reverse order, and kill any that exceed the timeout.
+        """Stop the servers in reverse start order, and kill any that do not exit in
+        time.
 
-        Pass `hand_over=False` if no other component needs this one any more. A server
-        with a `quit_signal` then skips draining connections or releasing its lease.
+        Pass `hand_over=False` if nothing depends on these servers any more. A server
+        that defines a `quit_signal` then gets that signal, which makes it exit without
+        draining connections or transferring leadership.
         """
         async with self._changing:
             was_paused = self.state is RunState.PAUSED
@@ -270,10 +275,11 @@ class Component:
             self._become_dead(code=-signal.SIGKILL)
 
     def kill_process(self, program: str) -> int:
-        """Send SIGKILL to the topmost process of `program`, and return its pid.
+        """Send SIGKILL to the main process of the executable named `program`, and
+        return its pid.
 
-        This can kill `postgres` without killing the agent that manages it. Raises
-        ControlError if the component has no such process.
+        For example, this can kill `postgres` while Patroni, which manages it, keeps
+        running. Raises ControlError if the component has no such process.
         """
         pids = self._meter.tree(self.name)
         table = read_table()
@@ -338,7 +344,11 @@ class Component:
         await server.after_ready()
 
     def _on_exit(self, child: Child) -> None:
-        """Fail the component when a server exits, except during a start or stop."""
+        """Handle the exit of a server process by killing the component's other
+        processes and marking the component as dead.
+
+        An exit while the component is being started or stopped is ignored here.
+        """
         if self._changing.locked() or self.state not in {
             RunState.RUNNING,
             RunState.PAUSED,
@@ -387,7 +397,8 @@ class Component:
             if time.monotonic() > deadline:
                 raise StartError(f"{self.name}: processes survive SIGKILL")
             await asyncio.sleep(GONE_POLL_S)
-        # Only zombies are left. Reaping them adds their resource usage to the meter.
+        # All of the component's processes have exited. Reap the remaining zombies,
+        # which also records their CPU time.
         self._processes.reap()
         self._children.clear()
         memory.remove()

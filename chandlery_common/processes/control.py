@@ -39,7 +39,9 @@ Handle = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class ControlServer:
-    """Serves `handle(op, request)` on a Unix socket."""
+    """A Unix socket server that passes each JSON request to the callback `handle(op,
+    request)` and sends back the result.
+    """
 
     def __init__(self, path: Path, handle: Handle) -> None:
         self._path = path
@@ -65,8 +67,8 @@ class ControlServer:
         with ExitStack() as unserved:
             bound = unserved.enter_context(socket.socket(socket.AF_UNIX))
             bound.bind(os.fspath(self._path))
-            # No client can connect before this, because the socket is not listening
-            # yet.
+            # Restrict the socket file to its owner. There is no race, because clients
+            # cannot connect until the socket starts listening below.
             self._path.chmod(0o600)
             self._server = await asyncio.start_unix_server(
                 self._serve, sock=bound, limit=MAX_LINE
@@ -77,7 +79,9 @@ class ControlServer:
     async def close(self) -> None:
         """Stop listening and close all client connections."""
         if self._server is None:
-            return  # The socket file may belong to another supervisor.
+            # This server never started listening. Do not delete the socket file, which
+            # may belong to another supervisor.
+            return
         self._server.close()
         for writer in self._clients:
             writer.close()
@@ -133,12 +137,11 @@ def call_control(
 
 @dataclass(frozen=True, slots=True)
 class ComponentState:
-    """A component's current state, as reported by its supervisor.
+    """The current state of a supervised component (a group of processes).
 
-    CPU time and I/O bytes are totals since the supervisor started, across restarts.
-    Every process of the component is in `pids` or descends from one that is. `pid`
-    alone is not enough, because a database started by an agent is not the agent's
-    child.
+    CPU time and I/O bytes are totals since the supervisor started, across restarts. To
+    find all of the component's processes, use `pids` and their descendants. `pid` alone
+    is not enough, because PostgreSQL started by Patroni is not a child of Patroni.
     """
 
     name: str
@@ -172,8 +175,9 @@ class Control:
     async def components(self, sampled: bool = True) -> list[ComponentState]:
         """Return the state of every component.
 
-        With `sampled`, the supervisor measures resource usage now, which takes 10 ms of
-        CPU time. Otherwise the usage may be up to two seconds old.
+        If `sampled` is true, the supervisor first measures the components' resource
+        usage, which takes 10 ms of CPU time. Otherwise the reported usage may be up to
+        two seconds old.
         """
         answer = await self.request("list", sampled=sampled)
         return [_state(item) for item in answer.get("components", [])]
@@ -250,12 +254,16 @@ async def ask(
 
 
 def socket_in(folder: Path) -> Path:
-    """Return the control socket's path in a network's or topology's directory."""
+    """Return the path of the supervisor's control socket, given the data directory of a
+    blockchain network or of a centralized shop.
+    """
     return (folder / "run" if (folder / "run").is_dir() else folder) / CONTROL_SOCKET
 
 
 def folder_of(path: Path) -> Path:
-    """Return the network or topology directory that a control socket belongs to."""
+    """Return the data directory (of a blockchain network or a centralized shop) that
+    contains the given control socket.
+    """
     return path.parent.parent if path.parent.name == "run" else path.parent
 
 
@@ -294,14 +302,17 @@ def _unanswered(path: Path, op: str, error: Exception) -> ControlError:
 
 
 def _command(path: Path, verb: str) -> str:
-    """Return the `up` or `down` command line for a control socket's supervisor."""
+    """Return the `chandlery` command line that starts or stops the supervisor whose
+    control socket is at `path`. `verb` is "up" or "down".
+    """
     folder = folder_of(path)
     if folder == path.parent:
         return f"chandlery network {verb} {quote(str(folder))}"
     rung = "RUNG"
     with suppress(Unreadable, LookupError, TypeError):
         found = read_json(folder / "rung.json")["rung"]
-        # Echo only a plain word, because the file could contain anything.
+        # Put the topology name from rung.json into the suggested command only if it
+        # consists of letters, because the file could contain anything.
         rung = found if str(found).isalpha() else rung
     return f"chandlery central {verb} {rung} --dir {quote(str(folder))}"
 

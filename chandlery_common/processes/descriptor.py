@@ -1,6 +1,7 @@
-"""Writes `descriptor.json`, which describes what a supervisor runs.
+"""Writes `descriptor.json`, which lists the URLs and servers of a running deployment.
 
-Clients, load generators and fault injectors read this file to find the target.
+Clients, load generators and fault injectors read this file to find the system under
+test.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,11 +27,11 @@ def publish_target(
     software: Mapping[str, str],
     **more: Any,
 ) -> None:
-    """Write `descriptor.json` into the target's directory.
+    """Write `descriptor.json`, which describes a running deployment, into `folder`.
 
-    `urls` holds (component, URL) for each client endpoint. `links` holds (from, to,
-    address) for each connection that can be cut. Each of the `components` has a name
-    and a role.
+    `urls` holds a (component name, URL) pair for each client endpoint. `links` holds
+    (source, target, address) for each connection between components, where network
+    faults can be injected. Each entry of `components` has a name and a role.
     """
     described = {
         "schema": SCHEMA,

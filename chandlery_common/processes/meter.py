@@ -5,18 +5,19 @@
     meter.sample()
     meter.usage("db1").cpu_seconds
 
-The kernel's counters disappear with their process, and PostgreSQL forks a process for
-every connection. The meter's CPU time never decreases, and covers every process that
-the component ever ran. Live processes are read from /proc, or with psutil outside
+The kernel's counters for a process disappear when it exits, and PostgreSQL forks a
+process for every connection. The meter therefore keeps totals that cover every process
+that a component ever ran. Live processes are read from /proc, or with psutil outside
 Linux, and their counters include their reaped children. Exited processes report their
 CPU time through wait4. Their disk I/O is known only up to the last sample.
 
-Bytes written are the smaller of two counters: the bytes of the pages that a process
-dirtied, and the bytes that it passed to write calls. On file systems with large folios,
-the first counter charges a whole folio (a megabyte of a log segment) for a single page.
+The number of bytes written is the smaller of two counters in /proc/PID/io:
+`write_bytes` (dirtied pages) and `wchar` (bytes passed to write calls). `write_bytes`
+alone can be far too high on file systems with large folios, where dirtying a single
+page counts as writing a whole folio (a megabyte of a WAL segment, for example).
 
-An orphaned process, such as PostgreSQL started by Patroni, is identified by a marker in
-its environment.
+An orphaned process, such as PostgreSQL started by Patroni, is matched to its component
+by the environment variable CHANDLERY_COMPONENT.
 
 Source: proc_pid_stat(5), proc_pid_io(5), wait4(2).
 """
@@ -35,8 +36,8 @@ IS_LINUX = sys.platform == "linux"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 SAMPLE_INTERVAL_S = 2.0
-# This environment variable marks every process of a component. Its value is
-# FOLDER:NAME.
+# The supervisor sets this environment variable in every process that it starts, to
+# identify the process later. The value is "DATA_DIRECTORY:COMPONENT_NAME".
 MARK = "CHANDLERY_COMPONENT"
 
 
@@ -45,7 +46,8 @@ class Usage:
     """Resource totals since the supervisor started. `rss_bytes` is a current value."""
 
     cpu_seconds: float = 0.0
-    # This is all private memory, plus the largest shared part counted once.
+    # Resident memory: the sum of each process's private memory, plus the shared memory
+    # of the process that maps the most.
     rss_bytes: int = 0
     read_bytes: int = 0
     write_bytes: int = 0
@@ -73,8 +75,8 @@ class Meter:
     """Attributes processes to components and sums their resource usage."""
 
     def __init__(self, folder: str = "") -> None:
-        """Create a meter. `folder` distinguishes this supervisor's process markers from
-        those of other supervisors.
+        """Create a meter. `folder` is the supervisor's data directory, which is used to
+        distinguish its processes from those of other supervisors.
         """
         self._folder = folder
         self._roots: dict[str, set[int]] = defaultdict(set)
@@ -113,7 +115,8 @@ class Meter:
                 last = self._live.get(pid, Usage())
                 self._live[pid], self._shared[pid] = _usage(pid, table[pid], last)
         for pid in [pid for pid in self._live if pid not in table]:
-            # The process was reaped by its own parent, whose counters now include it.
+            # This process has exited and was reaped by its parent. Drop its entry,
+            # because its usage is now included in the parent's counters.
             self._live.pop(pid)
             self._shared.pop(pid, None)
             if self._owner.get(pid) and pid not in self._all_roots():
@@ -121,7 +124,9 @@ class Meter:
         return table
 
     def tree(self, name: str) -> list[int]:
-        """Take a new sample and return a component's live pids, including orphans."""
+        """Scan the process table and return the pids of a component's live processes,
+        including orphans.
+        """
         table = self.sample()
         return [
             pid
@@ -136,18 +141,22 @@ class Meter:
     def usage(self, name: str) -> Usage:
         """Return a component's resource totals as of the last sample."""
         mine = self.seen(name)
-        # Count shared memory once, because all backends of a database map the same
-        # buffers.
+        # Count shared memory only once, because all PostgreSQL backend processes map
+        # the same shared buffers.
         shared = max((self._shared.get(pid, 0) for pid in mine), default=0)
         live = (self._live[pid] for pid in mine)
         return sum(live, self._dead[name] + Usage(rss_bytes=shared))
 
     def mark(self, name: str) -> str:
-        """Return the value of the `MARK` variable for a component's processes."""
+        """Return the value of the environment variable CHANDLERY_COMPONENT, which
+        identifies a component's processes.
+        """
         return f"{self._folder}:{name}"
 
     def _claim_orphans(self, table: Mapping[int, Stat]) -> None:
-        """Assign orphans that were reparented to this process to their components."""
+        """Find orphans that were reparented to this process, and assign each one to the
+        component named in its environment variables.
+        """
         for pid, stat in table.items():
             if stat.parent == os.getpid() and pid not in self._owner and not stat.dead:
                 folder, _, name = read_mark(pid).rpartition(":")
@@ -181,7 +190,8 @@ def read_table() -> dict[int, Stat]:
     table: dict[int, Stat] = {}
     if not IS_LINUX:
         for process in psutil.Process().children(recursive=True):
-            # Outside Linux, an exited process cannot be queried.
+            # Skip a process that has just exited. On systems other than Linux, psutil
+            # raises an error for it.
             with suppress(psutil.Error):
                 times = process.cpu_times()
                 table[process.pid] = Stat(process.ppid(), times.user + times.system)
@@ -239,7 +249,9 @@ def program_of(pid: int) -> str:
 
 
 def read_mark(pid: int) -> str:
-    """Return the `MARK` variable of a process, or "" if it has none."""
+    """Return the value of the environment variable CHANDLERY_COMPONENT in the given
+    process, or "" if it is not set.
+    """
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             entries = file.read().split(b"\0")
@@ -272,8 +284,8 @@ def _usage(pid: int, stat: Stat, last: Usage) -> tuple[Usage, int]:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss
         return Usage(stat.cpu_seconds, resident), 0
-    # Reading fails if the process has exited, if it is exiting (only root may read it
-    # then), or if the kernel has no I/O counters.
+    # Ignore errors when reading /proc. They occur if the process has exited or is
+    # exiting, or if the kernel has no I/O accounting.
     with suppress(OSError, KeyError):
         with open(f"/proc/{pid}/statm", "rb") as file:
             resident, shared = (int(n) * PAGE_BYTES for n in file.read().split()[1:3])

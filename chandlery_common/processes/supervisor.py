@@ -4,7 +4,8 @@
     supervisor.adopt(Component("server", "web", [server]))
     stopped = await supervisor.supervise(DIR / "control.sock", on_ready)
 
-Each backend subclasses it to define its own start order and log messages.
+The blockchain network and the centralized shop each subclass `ComponentSupervisor` to
+define their own start order and log messages.
 """
 
 import asyncio
@@ -67,12 +68,12 @@ class AlwaysRestart:
 
 
 class RestartCrashed:
-    """Restarts a crashed component after one second.
+    """A restart policy that restarts a crashed component after one second.
 
-    A component that exited with code 0 or was killed by SIGKILL stays down unless
-    `killed_too` is set, because its exit was intended. A component also stays down if
-    it crashes repeatedly, or if it exited with code 2 (usage), 3 (safety) or 4
-    (storage), because a restart would not remove the cause.
+    An exit with code 0 or by SIGKILL is assumed to be intentional, so the component
+    stays down unless `killed_too` is true. A component also stays down if it crashes
+    repeatedly. The same applies to the exit codes 2 (usage error), 3 (unsafe operation)
+    and 4 (storage error), because a restart would not fix those problems.
     """
 
     def __init__(self, killed_too: bool = False) -> None:
@@ -98,8 +99,9 @@ def to_stderr(line: str) -> None:
 
 
 class ComponentSupervisor:
-    """The parent process of components. Create only one per process, because
-    `Processes` reaps all children.
+    """Starts, monitors and restarts components (groups of server processes).
+
+    Create only one supervisor per process, because it reaps all child processes.
     """
 
     operations: tuple[str, ...] = (
@@ -231,8 +233,8 @@ class ComponentSupervisor:
             known = ", ".join(self.operations)
             raise ControlError(f"unknown op '{op[:40]}'; there are {known}")
         if op == "list":
-            # Without a new sample, the response is cheaper and its usage is slightly
-            # stale.
+            # Measure current resource usage unless the client opts out. Opting out
+            # saves CPU time, but the reported usage is then slightly stale.
             if request.get("sampled", True):
                 self._meter.sample()
             return {"components": [self.describe(c) for c in self.components.values()]}
@@ -242,8 +244,8 @@ class ComponentSupervisor:
         component = self.named(request)
         match op:
             case "kill" if request.get("process") is not None:
-                # Kill only this process, and let its component or its managing agent
-                # react.
+                # Kill only the named process, such as `postgres`. The supervisor or
+                # Patroni then handles the exit like a real crash.
                 return {"killed": component.kill_process(str(request["process"]))}
             case "kill":
                 await self._kill(component, request.get("restart_after_s"))
@@ -333,7 +335,8 @@ class ComponentSupervisor:
         try:
             await self._start_one(component)
         except (SupervisionError, OSError) as error:
-            # The failed start has already scheduled the next attempt.
+            # Only log the error. The failed start has already triggered `_on_dead`,
+            # which schedules any further restart.
             self.say(f"{component.name} failed to restart: {error}")
 
     def _forget_restart(self, name: str) -> None:
@@ -354,11 +357,12 @@ class ComponentSupervisor:
 
 
 def sweep(folder: Path) -> int:
-    """Kill the processes that a killed supervisor of `folder` left behind, and return
-    their number.
+    """Kill any server processes left over from a previous supervisor of the data
+    directory `folder`. Return the number of processes killed.
 
-    Direct children die with their parent, but PostgreSQL under Patroni is a grandchild
-    and may survive. The caller must hold the topology's lock.
+    When a supervisor is killed, its direct children die with it. PostgreSQL under
+    Patroni is not a direct child, and may survive. The caller must hold the directory's
+    lock.
     """
     deadline = time.monotonic() + GONE_TIMEOUT_S
     first = left = leftovers(folder)
@@ -369,13 +373,17 @@ def sweep(folder: Path) -> int:
         if time.monotonic() > deadline:
             raise StartError(f"processes {left} of {folder} survive SIGKILL")
         time.sleep(GONE_POLL_S)
-        # An exiting process no longer shows its marker, but may still hold its ports.
+        # Keep waiting for processes that are still exiting. `leftovers` misses them
+        # because their environment is no longer readable, but they may still hold their
+        # ports.
         left = sorted({*leftovers(folder), *filter(is_alive, left)})
     return len(first)
 
 
 def leftovers(folder: Path) -> list[int]:
-    """Return the live processes that carry this folder's marker, and their children."""
+    """Return the pids of the live processes that were started by a supervisor of the
+    data directory `folder`, and the pids of their children.
+    """
     table = read_table()
     marked = {
         pid
