@@ -1,1 +1,3 @@
-"""Block execution: one interface, a reference in Python and a fast executor in Rust."""
+"""Block execution: the `Executor` interface, a reference implementation in Python and a
+fast implementation in Rust.
+"""

@@ -1,8 +1,8 @@
-"""Calls, gas estimates and access lists, implemented on `executor.Scratch`.
+"""Calls, gas estimates and access lists, run on a disposable copy of the state.
 
-Both executors' views inherit these from `BaseView`, so they give the same results. This
-module also decodes revert reasons. Sources: the Solidity documentation; go-ethereum
-accounts/abi/abi.go for the text of panic codes.
+The Python and Rust executors both inherit this code through `BaseView`, so they give
+the same results. This module also decodes revert reasons. Sources: the Solidity
+documentation; go-ethereum accounts/abi/abi.go for the text of panic codes.
 """
 
 import time
@@ -32,7 +32,9 @@ NO_BLOCK = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
 
 
 class BaseView:
-    """The methods that all state views share. Each runs on a new scratch state."""
+    """Base class of `StateView` implementations. Each method works on a new, disposable
+    copy of the state, so the viewed state never changes.
+    """
 
     def scratch(self, env: BlockEnv) -> Scratch:
         raise NotImplementedError
@@ -48,17 +50,20 @@ class BaseView:
         return self._edited(env, overrides).run(call)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
-        """Return the output of a low-gas call if more gas could not change it.
+        """Run a call that has a low gas limit, as a fast path for eth_call.
 
-        Return None if the call fails, or if this executor cannot determine the output
-        within a millisecond or two.
+        Return the output only if a higher gas limit could not have changed it. Return
+        None if the call fails, or if this executor cannot determine the output within a
+        millisecond or two.
         """
         return None
 
     def estimate_gas(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> int | CallResult:
-        """Return the lowest sufficient gas limit, or the result if the call fails."""
+        """Return the lowest gas limit with which the call succeeds. If no gas limit
+        works, return the failed CallResult.
+        """
         return estimate_gas(self._edited(env, overrides), call)
 
     def access_list(
@@ -77,8 +82,8 @@ class BaseView:
         return result.trace
 
     def root(self, overrides: Overrides) -> Hash32:
-        """Return the state root after applying overrides. An account that they leave
-        without nonce, balance, code and storage is removed.
+        """Return the state root after applying the account overrides. An overridden
+        account is removed if it ends up with no nonce, balance, code or storage.
         """
         return self._edited(NO_BLOCK, overrides).root()
 
@@ -89,7 +94,8 @@ def timed_out(call: Call) -> CallResult:
 
 
 def estimate_gas(scratch: Scratch, call: Call) -> int | CallResult:
-    """Return the lowest sufficient gas limit, or the result if the call fails.
+    """Return the lowest gas limit with which the call succeeds. If no gas limit works,
+    return the failed CallResult.
 
     Most calls need exactly the gas that they use before refunds, so that amount is
     tried first. A binary search follows, as in geth.
@@ -128,9 +134,10 @@ def _too_little(result: CallResult, gas: int) -> CallResult:
 
 
 def access_list(scratch: Scratch, call: Call) -> tuple[CallResult, AccessList]:
-    """Return a call's result and access list, rerunning it until the list is stable.
+    """Return a call's result and its EIP-2930 access list.
 
-    If the call cannot start or times out, the list found so far is returned.
+    The call is repeated with the latest access list until the list stops changing. If
+    the call cannot start or times out, the list found so far is returned.
     """
     until = time.monotonic() + call.time_ms / 1_000
     listed = call.access_list

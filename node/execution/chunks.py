@@ -1,17 +1,17 @@
-"""A state as a sequence of chunks, which either executor can export and import.
+"""The format in which an executor exports or imports the account state, in chunks.
 
     chunk = view.export(START, CHUNK_LEAVES)      # continue at chunk.next until None
     importer.add(chunk.accounts, chunk.codes)
     root = importer.finish(header, digests)
 
-`accounts` lists accounts in the order of their hashed addresses. An account whose
-storage does not fit into one chunk is repeated in the next.
+A chunk's `accounts` field lists accounts in the order of their hashed addresses. An
+account whose storage does not fit into one chunk is repeated in the next chunk.
 
     account  hashed address (32) | 0x01 | nonce | balance | code hash (32) | count (4)
     slot     hashed slot (32) | value        `count` times, in the order of the hashes
 
-Nonce, balance and value are a length byte followed by that many big-endian bytes.
-`codes` has the code of every account in the chunk.
+Nonce, balance and value are a length byte followed by that many big-endian bytes. The
+`codes` field has the bytecode of every account in the chunk.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,13 +21,19 @@ from chandlery.node.chain.block import Header
 from chandlery.node.primitives.types import Hash32
 
 START = bytes(64)
-"""The first cursor. A cursor is a hashed address followed by a hashed slot."""
+"""The cursor at which a state export begins. A cursor is a position in the state: a
+hashed address followed by a hashed storage slot.
+"""
 CHUNK_LEAVES = 20_000
 """Number of accounts and slots per chunk, which makes a chunk about a megabyte."""
 CODE_BYTES_PER_LEAF = 64
-"""Code counts towards the size of a chunk as one leaf per this many bytes."""
+"""When a chunk is filled, this many bytes of contract code count as much as one account
+or storage slot.
+"""
 ANCESTORS = 257
-"""An imported state needs the hashes of its block and the 256 before, for BLOCKHASH."""
+"""Number of block hashes that an imported state needs: that of its own block and those
+of the 256 preceding blocks, which the BLOCKHASH opcode can read.
+"""
 EXISTS = b"\x01"
 
 
@@ -39,7 +45,9 @@ class ChunkInvalid(ValueError):
 
 
 class Chunk(NamedTuple):
-    """Part of a state; `next` is the cursor of the following chunk, if there is one."""
+    """One piece of an exported state. `next` is the cursor at which the following piece
+    starts, or None for the last piece.
+    """
 
     accounts: bytes
     codes: Sequence[bytes]
@@ -47,7 +55,9 @@ class Chunk(NamedTuple):
 
 
 class AccountRecord(NamedTuple):
-    """An account, with the (hashed slot, value) pairs that are in the same chunk."""
+    """An exported account. `slots` holds the (hashed slot, value) pairs of the part of
+    its storage that is in the same chunk.
+    """
 
     key: bytes
     nonce: int
@@ -61,19 +71,24 @@ class Exportable(Protocol):
     """A state view that can be exported in chunks."""
 
     def export(self, cursor: bytes, leaves: int) -> Chunk:
-        """Export about `leaves` accounts and slots, starting at the cursor."""
+        """Return one chunk of the state, starting at the cursor. `leaves` is the
+        approximate number of accounts and storage slots to include.
+        """
         ...
 
 
 class Importer(Protocol):
-    """Writes untrusted chunks into a new state folder."""
+    """Builds a new state directory from exported state chunks, which may
+    be untrusted.
+    """
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         """Import one chunk. Raises ChunkInvalid and ExecutorFailed."""
         ...
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        """Save the imported state as that of a block, and return its root for checking.
+        """Save the imported state as the state after the block with this header. Return
+        the computed state root, which the caller must compare with the header's.
 
         `digests` are the hashes of the block and its ancestors, newest first.
         """

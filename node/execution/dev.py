@@ -1,16 +1,18 @@
-"""The interface of a dev chain's executor: state edits, rollback, forks.
+"""Executor interfaces for development chains: state edits, rollback and forking.
 
-A dev chain edits accounts, reverts blocks and sends transactions without signatures.
-Executors with these features implement `DevExecutor`; consensus nodes never use it.
+A development chain can edit accounts, revert blocks and send transactions without
+signatures. Executors with these features implement `DevExecutor`. Network nodes never
+use it.
 
-Edits change the state after the newest committed block in place: its view and the next
-block see them, but its header keeps its old root, so proofs of an edited state match no
-header until the next block.
+An edit changes the latest state in place, so reads and the next block see it. The
+latest header keeps its old state root, so state proofs match no header until the next
+block.
 
-A fork's state holds only what changed after the fork; all other values come from the
-upstream chain at the forked block. An executor does not fetch them: an unknown value
-reads as empty and is recorded as missing. The caller fetches the missing values and
-retries until none are left.
+A forked chain continues a remote ("upstream") chain from one of its blocks. It stores
+only the values that changed locally, and all other values come from upstream. The
+executor does not fetch them itself. It treats an unknown value as empty and records it
+as missing. The caller fetches the missing values and repeats the execution until none
+are missing.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,13 +28,17 @@ from chandlery.node.primitives.types import Address, Hash32
 
 
 class RemoteFailed(Exception):
-    """A request to the upstream chain failed; the message gives cause and remedy."""
+    """A request to the remote chain that a development chain was forked from has
+    failed. The message gives the cause and the remedy.
+    """
 
     exit_code = 4
 
 
 class RemoteAccount(NamedTuple):
-    """An upstream account. The defaults describe an account that does not exist."""
+    """An account fetched from the remote chain that was forked. The default values
+    describe an account that does not exist.
+    """
 
     nonce: int = 0
     balance: int = 0
@@ -41,7 +47,9 @@ class RemoteAccount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """Upstream values that were read but not yet fetched. It is falsy when empty."""
+    """The accounts, storage slots and block hashes that an execution needed but that
+    are not yet fetched from the remote chain. It is falsy when empty.
+    """
 
     accounts: tuple[Address, ...] = ()
     slots: tuple[tuple[Address, int], ...] = ()
@@ -54,7 +62,9 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """Values fetched from upstream. They never change, so each is fetched only once."""
+    """Accounts, storage slots and block hashes that were fetched from the remote chain.
+    They belong to a fixed block, so each needs to be fetched only once.
+    """
 
     accounts: Mapping[Address, RemoteAccount] = field(default_factory=dict)
     slots: Mapping[tuple[Address, int], int] = field(default_factory=dict)
@@ -74,21 +84,27 @@ class DevExecutor(Executor, Protocol):
 
     @property
     def held(self) -> tuple[int, ...]:
-        """The sizes of the stored history, layer count first. A rollback frees it."""
+        """Counts of the objects that the executor keeps in memory for its state
+        history. The first count is the number of state versions. A rollback frees these
+        objects.
+        """
         ...
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """Apply account overrides to the latest state and discard pending blocks."""
+        """Apply account overrides to the latest state. Blocks that were executed but
+        not yet committed are discarded.
+        """
         ...
 
     @property
     def can_skip(self) -> bool:
-        """False for an older build of the native executor, which lacks `skip_to`."""
+        """Whether `skip_to` is available. Older builds of the Rust executor lack it."""
         ...
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
-        """Advance to block `number` without executing the empty blocks up to it.
-        `digests` are the hashes of the last of them, oldest first."""
+        """Advance to block `number` without executing the empty blocks in between.
+        `digests` are the hashes of the most recent skipped blocks, oldest first.
+        """
         ...
 
     def mark(self) -> int:
@@ -96,7 +112,9 @@ class DevExecutor(Executor, Protocol):
         ...
 
     def rewind(self, mark: int) -> None:
-        """Roll back to a snapshot id and invalidate all later ids."""
+        """Restore the state that had the snapshot id `mark`. All later snapshot ids
+        become invalid.
+        """
         ...
 
     def dump(self) -> dict[Address, GenesisAccount]:
@@ -109,11 +127,11 @@ class DevExecutor(Executor, Protocol):
 
 
 class ForkedExecutor(DevExecutor, Protocol):
-    """A dev executor whose state is layered over an upstream chain's state.
+    """An executor for a development chain that was forked from a remote chain.
 
-    A result is only valid if no value was missing and none was added during the run.
-    Headers have a zero state root, because most of the state is not local, and for the
-    same reason `proof` results cannot be verified.
+    A result is valid only if the execution lacked no remote value, and `learn` added no
+    value while it ran. Most of the state is not stored locally. Headers therefore have
+    a zero state root, and the results of `proof` cannot be verified.
     """
 
     @property
@@ -122,25 +140,34 @@ class ForkedExecutor(DevExecutor, Protocol):
         ...
 
     def missing(self) -> Missing:
-        """Return the values that were found missing since the last call to `learn`."""
+        """Return the remote accounts, slots and block hashes that executions have
+        needed, but not had, since the last call to `learn`.
+        """
         ...
 
     def learn(self, known: Known) -> None:
-        """Add values that were fetched from the upstream chain."""
+        """Add accounts, slots and block hashes that were fetched from the
+        remote chain.
+        """
         ...
 
 
-# Transactions of impersonated accounts have no signature: s is MARK_S and r the sender.
-# No real signature can have this s, and a dev chain accepts such transactions only from
-# its own methods.
+# A development chain can impersonate an account, that is, send its transactions without
+# its key. In place of a signature, such a transaction has s = MARK_S and r = the
+# sender's address. Nobody can produce a real signature with this s. The chain accepts
+# these transactions only from its own RPC methods.
 
 MARK_S = int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
-"""The marker is below half the curve order, so it is a well-formed s value."""
+"""The signature value `s` that marks an impersonated transaction. It is below half the
+curve order, so it passes the range check for signatures.
+"""
 MARK = MARK_S.to_bytes(32, "big")
 
 
 def is_marked(raw: bytes) -> bool:
-    """Return whether a raw transaction has the impersonation marker."""
+    """Return whether a raw transaction is impersonated, that is, has MARK_S in place of
+    a real signature's `s`.
+    """
     return raw.endswith(MARK)
 
 

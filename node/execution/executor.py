@@ -1,19 +1,24 @@
-"""The executor interface, which exchanges encoded bytes and takes one call per block.
+"""The interface between the node and an EVM implementation, called an executor.
 
-The node decides headers, order and consensus; an executor turns a parent state and
-transactions into the next state. It keeps the state of committed blocks and,
-separately, up to MAX_PENDING_BLOCKS executed blocks that may still be discarded, so
-`execute` never changes committed state. Both implementations give the same roots,
-receipts and errors. Calls block and may be slow, so the driver makes them one at a time
-outside the event loop. Only `view` may be used concurrently, from any thread.
+The node decides on headers, transaction order and consensus. An executor applies
+transactions to a parent state to compute the next state. Blocks are passed as encoded
+bytes, with one call per block. The Python and Rust executors give the same roots,
+receipts and errors.
+
+An executor keeps the states of committed blocks. Separately, it keeps up to
+MAX_PENDING_BLOCKS executed blocks that may still be discarded, so `execute` never
+changes committed state. Executor methods are blocking and may be slow, so the node
+calls them one at a time outside the event loop. Only `view` may be used concurrently,
+from any thread.
 
 An executor checks the header fields that result from execution: gas used, roots, bloom,
 and the validator set hash in the extra data. `node.chain.header_rules` checks the
 parent hash, timestamp, base fee, coinbase and prevRandao.
 
-The system calls of EIP-4788 and 2935 run before the transactions and those of EIP-7002
-and 7251 after them, if their contracts exist. There is no beacon chain, so the requests
-that they return are dropped and the requests hash is that of an empty list.
+The system calls of EIP-4788 and 2935 run before the transactions, and those of EIP-7002
+and 7251 after them, if their contracts exist. There is no beacon chain, so the
+withdrawal and consolidation requests from the latter calls are dropped. The header's
+requests hash is always that of an empty list.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,7 +38,7 @@ TOUCH_TRACER = "touchTracer"
 ACCESS_TRACER = "accessTracer"
 
 SYSTEM_ADDRESS = Address(b"\xff" * 19 + b"\xfe")
-"""The sender address of system calls."""
+"""The sender address of system calls, which the protocol itself makes in each block."""
 BEACON_ROOTS = Address(bytes.fromhex("000f3df6d732807ef1319fb7b8bb8522d0beac02"))
 HISTORY = Address(bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935"))
 WITHDRAWALS = Address(bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002"))
@@ -41,30 +46,43 @@ CONSOLIDATIONS = Address(bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251
 
 
 class ErrorKind(StrEnum):
-    """The reason why a transaction cannot be included, shared by both executors."""
+    """The reason why a transaction cannot be included in a block. The Python and Rust
+    executors report the same values.
+    """
 
-    MALFORMED = "malformed"  # not decodable, trailing bytes, wrong field sizes
-    BAD_SIGNATURE = "bad_signature"  # high s, invalid v, or no recoverable key
+    # The transaction cannot be decoded, has trailing bytes or has a field of the wrong
+    # size.
+    MALFORMED = "malformed"
+    # The signature has a high s or an invalid v, or no key can be recovered from it.
+    BAD_SIGNATURE = "bad_signature"
     WRONG_CHAIN = "wrong_chain"
     UNPROTECTED = "unprotected"  # a legacy transaction without a chain id
-    UNSUPPORTED_TYPE = "unsupported_type"  # unknown, or not allowed on this chain
+    # The transaction type is unknown or is not allowed on this chain.
+    UNSUPPORTED_TYPE = "unsupported_type"
     NONCE_TOO_LOW = "nonce_too_low"
     NONCE_TOO_HIGH = "nonce_too_high"
     NONCE_MAX = "nonce_max"
     INSUFFICIENT_FUNDS = "insufficient_funds"
-    FEE_TOO_LOW = "fee_too_low"  # max fee below the base fee
+    FEE_TOO_LOW = "fee_too_low"  # The maximum fee is below the block's base fee.
     PRIORITY_ABOVE_MAX = "priority_above_max"
     INTRINSIC_GAS = "intrinsic_gas"
-    FLOOR_GAS = "floor_gas"  # EIP-7623
-    GAS_LIMIT = "gas_limit"  # above the block's or the per-transaction limit
+    # The gas limit is below the minimum cost of the calldata (EIP-7623).
+    FLOOR_GAS = "floor_gas"
+    # The gas limit exceeds the block's limit or the cap per transaction.
+    GAS_LIMIT = "gas_limit"
     INITCODE_TOO_LARGE = "initcode_too_large"
-    SENDER_HAS_CODE = "sender_has_code"  # EIP-3607
-    EMPTY_AUTHORIZATIONS = "empty_authorizations"  # EIP-7702
-    BLOBS = "blobs"  # EIP-4844: no blobs, too many blobs, or an unknown hash version
-    BLOB_FEE_TOO_LOW = "blob_fee_too_low"  # EIP-4844
+    SENDER_HAS_CODE = "sender_has_code"  # The sender is a contract (EIP-3607).
+    # An EIP-7702 transaction has an empty authorization list.
+    EMPTY_AUTHORIZATIONS = "empty_authorizations"
+    # A blob transaction (EIP-4844) has no blobs, too many blobs, or an unknown hash
+    # version.
+    BLOBS = "blobs"
+    # The maximum blob fee is below the blob base fee (EIP-4844).
+    BLOB_FEE_TOO_LOW = "blob_fee_too_low"
     TOO_LARGE = "too_large"
     OVERFLOW = "overflow"
-    UNBUILDABLE = "unbuildable"  # times out or crashes the EVM during a build
+    # The transaction timed out or crashed the EVM while a block was being built.
+    UNBUILDABLE = "unbuildable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +91,8 @@ class TxError:
 
     hash: Hash32
     kind: StrEnum | None
-    """An ErrorKind, a pool-specific kind, or None if another node reported the error.
+    """The class of error: an `ErrorKind`, or a kind that the transaction pool defines.
+    It is None if another node reported the error.
     """
     message: str
 
@@ -89,12 +108,16 @@ class BlockEnv:
     base_fee_per_gas: int
     prev_randao: Hash32
     extra_data: bytes = b""
-    """The hash of the resulting validator set, which the builder fills in."""
+    """The header's extra data, which holds the hash of the validator set after the
+    block. The executor computes it when it builds the block.
+    """
     excess_blob_gas: int = 0
 
     @classmethod
     def of(cls, header: Header) -> "BlockEnv":
-        """Return the environment of an existing block."""
+        """Return the environment (number, timestamp, fees and so on) of an existing
+        block.
+        """
         return cls(
             number=header.number,
             timestamp=header.timestamp,
@@ -124,7 +147,7 @@ class BlockEnv:
 
 @dataclass(frozen=True, slots=True)
 class BuildLimits:
-    """Limits for building a block; the first one reached stops it."""
+    """Limits on the gas, size and build time of a new block."""
 
     gas: int
     bytes: int
@@ -135,10 +158,11 @@ class BuildLimits:
 class Executed:
     """The result of executing a block.
 
-    `receipts` has one consensus encoding (EIP-2718) per transaction. `gas_used` is per
+    `receipts` has one encoded receipt (EIP-2718) per transaction. `gas_used` is per
     transaction, not cumulative. `created` has the address of the contract that each
-    transaction created, or empty bytes. `validators` is the set in the resulting state,
-    or None if its storage is malformed, in which case the set does not change.
+    transaction created, or empty bytes. `validators` is the validator set after the
+    block. It is None if the validator contract's storage is malformed, in which case
+    the previous set stays in force.
     """
 
     digest: Hash32
@@ -153,18 +177,26 @@ class Executed:
 
 @dataclass(frozen=True, slots=True)
 class BuiltBlock:
-    """A block that this node built and executed; discard or commit it by digest."""
+    """A block that this node built and executed. Pass its hash to `Executor.commit` or
+    `Executor.discard`.
+    """
 
     block: bytes
     executed: Executed
     included: tuple[int, ...]
-    """The input indices of the included transactions."""
+    """The transactions that the block includes, as indices into the list that was
+    passed to `build`.
+    """
     refused: tuple[tuple[int, TxError], ...]
-    """The input indices of the rejected transactions, each with the reason."""
+    """The rejected transactions, each as its index in the list that was passed to
+    `build` and the reason.
+    """
 
 
 class BlockInvalid(Exception):
-    """The block does not match its execution; the message names the mismatch."""
+    """A block is invalid, for example because its header disagrees with the result of
+    executing it. The message gives the details.
+    """
 
 
 class ExecutionTimeout(Exception):
@@ -182,8 +214,8 @@ class UnknownState(KeyError):
 
 
 class StateTooDistant(UnknownState):
-    """The state exists, but rebuilding its trie would take too long. An archive node
-    raises this only for proofs and state roots.
+    """Rebuilding the state trie of an old block would take too long. On an archive
+    node, this affects only proofs and state roots, because other reads need no trie.
     """
 
 
@@ -195,7 +227,9 @@ class ExecutorFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An eth_call. Fees of 0 skip the balance and base fee checks, as geth does."""
+    """The parameters of an eth_call. As in geth, a gas price of 0 skips the base fee
+    check and the check that the sender can pay for gas.
+    """
 
     sender: Address
     to: Address | None
@@ -222,10 +256,11 @@ class AccountOverride:
     nonce: int | None = None
     code: bytes | None = None
     state: Mapping[int, int] | None = None
-    """Replaces the whole storage."""
+    """If set, these slots replace the account's whole storage."""
     state_diff: Mapping[int, int] = field(default_factory=dict)
     precompile: Address | None = None
-    """The address of the precompile that calls run here; the zero address means none.
+    """If set, calls to the overridden account run the precompile that normally has this
+    address. The zero address disables the account's own precompile.
     """
 
 
@@ -236,7 +271,9 @@ AccessList = tuple[tuple[Address, tuple[int, ...]], ...]
 
 @dataclass(frozen=True, slots=True)
 class CallResult:
-    """The result of a call; `error` is empty on success, "revert" or another reason."""
+    """The result of a call. `error` is empty on success, "revert" if the call reverted,
+    and otherwise the reason for the failure.
+    """
 
     output: bytes
     gas_used: int
@@ -270,13 +307,13 @@ class Scratch(Protocol):
         again = scratch.run(call)  # sees the first call's changes
 
     eth_call, gas estimates, access lists, call traces and eth_simulateV1 are built on
-    this interface. `env` is the block that calls see. A simulated block starts with
-    `begin_block` and ends with `end_block`, after which `root` returns its state root.
-    Only one thread may use a scratch state at a time.
+    this interface. `env` is the block environment that calls see. A simulated block
+    starts with `begin_block` and ends with `end_block`, after which `root` returns its
+    state root. Only one thread may use an instance at a time.
 
-    On a fork or a light client, a run may need upstream values that have not been
-    fetched. Run it on a `copy`, fetch the missing values and retry on a new copy. The
-    first copy that needed nothing more replaces the original.
+    On a forked chain or a light client, a call may need remote state that has not been
+    fetched yet. In that case, run the call on a `copy`, fetch the missing values and
+    retry on a new copy. Continue with the first copy on which nothing was missing.
     """
 
     @property
@@ -290,7 +327,9 @@ class Scratch(Protocol):
     def slot(self, account: Address, slot: int) -> int: ...
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        """Apply overrides. Precompiles moved by an earlier edit are restored."""
+        """Apply account overrides to this state. Precompiles that an earlier `edit`
+        moved return to their original addresses.
+        """
         ...
 
     def run(self, call: "Call", tracer: "TracerConfig | None" = None) -> "CallResult":
@@ -302,8 +341,9 @@ class Scratch(Protocol):
         ...
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        """Start the next block and run its opening system calls. `parent` is the hash
-        of the previous block, which BLOCKHASH can then return.
+        """Start the next simulated block and run the system calls that precede its
+        transactions. `parent` is the hash of the previous block, which the BLOCKHASH
+        opcode can then return.
         """
         ...
 
@@ -312,11 +352,13 @@ class Scratch(Protocol):
         ...
 
     def root(self) -> Hash32:
-        """Return the current state root, or zero on a fork."""
+        """Return the current state root. It is zero on a chain that was forked from a
+        remote one, because most of that state is not local.
+        """
         ...
 
     def copy(self) -> "Scratch":
-        """Return an independent copy of this scratch state."""
+        """Return an independent, writable copy of this state."""
         ...
 
 
@@ -340,12 +382,13 @@ class StateView(Protocol):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> "tuple[BuiltBlock, StateView]":
-        """Build a block like `Executor.build`, and also return a view of the new state.
-        The executor keeps neither.
+        """Build a block like `Executor.build`, and also return a view of the state
+        after it. The executor does not retain the block, so it cannot be committed.
         """
         ...
 
-    # `node.execution.calls.BaseView` implements the next five methods using `scratch`.
+    # `node.execution.calls.BaseView` provides shared implementations of the next five
+    # methods.
 
     def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult: ...
     def estimate_gas(
@@ -362,8 +405,9 @@ class StateView(Protocol):
     def trace_block(
         self, block: bytes, tracer: "TracerConfig", only: int | None = None
     ) -> list[Any]:
-        """Return a trace of each transaction in the block that follows this state, or
-        only of the one at index `only`. Raises TraceError.
+        """Trace the transactions of `block`, which must be the child of this view's
+        block. If an index is passed as `only`, trace just that transaction. Raises
+        TraceError.
         """
         ...
 
@@ -372,10 +416,10 @@ class StateView(Protocol):
 class TracerConfig:
     """A tracer's name and its geth-style options.
 
-    `name` is "" (the struct logger), "callTracer", TOUCH_TRACER or ACCESS_TRACER. The
-    last two are specific to chandlery. TOUCH_TRACER reports the old and new values of
-    every referenced account and slot, from which prestateTracer is built. ACCESS_TRACER
-    reports the run's access list.
+    `name` is "" (geth's default opcode-level tracer), "callTracer", TOUCH_TRACER or
+    ACCESS_TRACER. The last two are specific to chandlery. TOUCH_TRACER reports the old
+    and new values of every accessed account and slot, from which the output of
+    prestateTracer is computed. ACCESS_TRACER reports the EIP-2930 access list.
     """
 
     name: str = ""
@@ -394,8 +438,9 @@ class Executor(Protocol):
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """The height and hash of the latest state on disk. After a crash it may be
-        behind the block log, and the node replays the difference.
+        """The number and hash of the latest block whose state is on disk. After a crash
+        this may be older than the latest stored block, and the node re-executes the
+        blocks in between.
         """
         ...
 
@@ -406,24 +451,27 @@ class Executor(Protocol):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block from the valid transactions that fit.
+        """Build a block from those transactions in `raws` that are valid and fit within
+        `limits`.
 
-        Each transaction is validated against the state that it would run on. One that
-        does not fit is skipped, and is only rejected for errors that do not depend on
-        state: its encoding, its signature, or a gas limit above the block's.
+        A transaction that does not fit is skipped and not checked against the state. It
+        is still reported as rejected if its encoding or signature is invalid, or if its
+        gas limit exceeds the block's.
         """
         ...
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute a block on its parent's committed state, unless it is already
-        pending.
+        """Execute a block on its parent's committed state. If the block was already
+        built or executed and awaits its commit, return the earlier result.
 
         Raises BlockInvalid, UnknownState, or ExecutionTimeout after `time_ms`.
         """
         ...
 
     def commit(self, digest: Hash32) -> None:
-        """Make an executed block the new head. Idempotent; siblings are dropped."""
+        """Make an executed block the latest committed block, and drop other executed
+        blocks with the same parent. Committing a block twice has no effect.
+        """
         ...
 
     def discard(self, digest: Hash32) -> None:
@@ -441,11 +489,11 @@ class Executor(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StateSettings:
-    """Settings of an executor and its state, from node.toml.
+    """Settings of an executor and its state storage, from node.toml.
 
-    The native executor supports all of them. py-evm only emulates `window_blocks` and
-    `archive`: it refuses states that the native executor would have pruned, but keeps
-    their nodes on disk. It uses one thread and has no memory limit.
+    The Rust executor supports all of them. The py-evm executor uses one thread and has
+    no memory limit. It also never prunes: it refuses to read states that are older than
+    `window_blocks` if `archive` is off, but keeps their data on disk.
     """
 
     archive: bool = True
@@ -453,11 +501,15 @@ class StateSettings:
     window_blocks: int = 128
     """Number of recent block states that stay readable when `archive` is off."""
     checkpoint_blocks: int = 128
-    """Blocks between checkpoints, and so roughly the number replayed after a crash."""
+    """Number of blocks between writes of the state to disk. After a crash, roughly this
+    many blocks must be re-executed.
+    """
     memory_bytes: int = 1 << 30
     """The memory budget, above which the least recently used state is evicted."""
     threads: int = 0
-    """Threads for signature recovery and large trie updates; 0 means one per core."""
+    """Number of threads for signature recovery and large trie updates. 0 means one
+    thread per CPU core.
+    """
 
     def is_readable(self, height: int, newest: int) -> bool:
         """Return whether the state after block `height` can still be queried."""

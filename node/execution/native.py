@@ -55,15 +55,18 @@ log = logging.getLogger("chandlery")
 MAX_WORD = 2**256 - 1
 REWIND_WAIT_S = 10.0
 _REWINDING = threading.Lock()
-"""An archive rebuilds one old trie at a time, because each may take 300 MB."""
+"""Allows only one old state trie to be rebuilt at a time, because each rebuild may take
+300 MB of memory.
+"""
 
-# A call trace nests two levels of JSON for each of up to 1,024 call frames, which
-# exceeds Python's default recursion limit. py-evm raises the limit further still.
+# Raise the recursion limit so that deep call traces can be parsed. A trace has two
+# levels of JSON for each of up to 1,024 call frames, which exceeds Python's default
+# limit.
 sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
 
 
 class NativeExecutor:
-    """The `Executor` on revm, in Rust."""
+    """The `Executor` implementation in Rust, which is based on the revm library."""
 
     name = "native"
     newest_fork = Hardfork(min(chandlery_native.NEWEST_FORK, max(Hardfork)))
@@ -74,9 +77,10 @@ class NativeExecutor:
         genesis: Genesis,
         settings: StateSettings | None = None,
     ) -> None:
-        """Open or create the state in a directory, or in memory if it is None.
+        """Open or create the state in a directory, or in memory if `directory` is None.
 
-        Raises ExecutorFailed if the directory is in use, damaged or of another chain.
+        Raises ExecutorFailed if the directory is in use, is damaged or belongs to
+        another chain.
         """
         chosen = settings or StateSettings()
         try:
@@ -96,8 +100,11 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def _index_history(self) -> None:
-        """Index the blocks that were stored by an earlier release or without an
-        archive. Each step is durable, so an interrupted run resumes."""
+        """Add missing blocks to the index that serves reads of historical state.
+
+        Blocks are missing if an earlier release stored them, or if archive mode was
+        off. Progress is saved to disk, so an interrupted run resumes.
+        """
         newest, _ = self.head
         reached = -1
         while reached < (reached := self._native.extend_index()) < newest:
@@ -123,7 +130,9 @@ class NativeExecutor:
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
         found = self._native.recover(raws)
-        make = tuple.__new__  # three times as fast as `TxInfo._make`
+        # Constructing the named tuple this way is three times as fast as
+        # `TxInfo._make`.
+        make = tuple.__new__
         return [make(TxInfo, item) if len(item) > 3 else _error(item) for item in found]
 
     def build(
@@ -134,8 +143,8 @@ class NativeExecutor:
         return _built(_translating_errors(lambda: self._native.build(*asked)))
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute a block. The time limit is checked between transactions, and within
-        those that have a very high gas limit.
+        """Execute a block. The time limit is checked between transactions. It is also
+        checked during a transaction that has a very high gas limit.
         """
         try:
             return _executed(self._native.execute(block, time_ms))
@@ -163,11 +172,13 @@ class NativeExecutor:
     def view(self, digest: Hash32) -> "NativeView":
         """Return a view of a committed block's state.
 
-        An archive node reads old values through its history index. All other reads of
-        old state rewind the trie, in time proportional to the changes since that block,
-        and may raise StateTooDistant.
+        An archive node reads old accounts and slots from an index. Any other read of an
+        old state, such as a proof, must first rebuild that block's trie. This takes
+        time in proportion to the changes since that block, and may raise
+        StateTooDistant.
         """
-        # Dev executors and older builds of the package have no index.
+        # Executors for development chains and older builds of the Rust package have no
+        # index of historical state, so fall back to the plain `view` method.
         opener = getattr(self._native, "indexed_view", self._native.view)
         found = self._open_view(opener, digest)
         if getattr(found, "has_trie", True):
@@ -207,8 +218,12 @@ class NativeExecutor:
 
 
 class NativeView(BaseView):
-    """A `StateView` of the native executor. If `native` reads through the history
-    index, `rewound` returns a view of the same block that has a trie."""
+    """The Rust executor's implementation of `StateView`.
+
+    `native` is the Rust view object. For an old block it may read from an index and
+    have no trie, which proofs need. `rewound` is then a function that rebuilds the
+    block's trie and returns a Rust view of it.
+    """
 
     def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
         self._native = native
@@ -262,14 +277,16 @@ class NativeView(BaseView):
         return _built(found), NativeView(after)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
-        run = getattr(self._native, "output_with_any_gas", None)  # older builds lack it
+        # Older builds of the Rust package lack this method.
+        run = getattr(self._native, "output_with_any_gas", None)
         return run(_call(call), _env(block)) if run else None
 
     def access_list(
         self, call: Call, env: BlockEnv, overrides: Overrides
     ) -> tuple[CallResult, AccessList]:
         scratch = self._native.scratch(_env(env))
-        # Older builds of the package lack this method.
+        # Older builds of the Rust package lack `access_list`, so use the Python
+        # version.
         if not hasattr(scratch, "access_list"):
             return super().access_list(call, env, overrides)
         if overrides:
@@ -293,7 +310,9 @@ class NativeView(BaseView):
 
 
 class NativeScratch:
-    """A `Scratch` of the native executor."""
+    """The Rust executor's implementation of `Scratch`, a disposable, writable copy of a
+    state.
+    """
 
     __slots__ = ("_native", "_rewound")
 
@@ -347,7 +366,7 @@ class NativeScratch:
 
 
 class NativeImporter:
-    """The `Importer` of the native executor."""
+    """Imports a state snapshot into the Rust executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         _require_snapshots()
@@ -391,7 +410,8 @@ def _env(env: BlockEnv | Header) -> tuple[Any, ...]:
         env.base_fee_per_gas,
         env.prev_randao,
     )
-    # Zero excess blob gas is omitted, so that older builds without blobs keep working.
+    # Pass the excess blob gas only if it is not zero, because older builds of the Rust
+    # package do not accept that field.
     return (fields, env.excess_blob_gas) if env.excess_blob_gas else fields
 
 
@@ -403,7 +423,9 @@ def _to_build(
 
 
 def _translating_errors(build: Callable[[], T]) -> T:
-    """Make a native call and convert its exceptions to the executor's."""
+    """Call a function of the Rust package, and convert its exceptions to UnknownState
+    or ExecutorFailed.
+    """
     try:
         return build()
     except chandlery_native.Unknown as error:
@@ -484,8 +506,9 @@ def _tracer(tracer: TracerConfig) -> tuple[str, str]:
 
 
 class NativeDevExecutor(NativeExecutor):
-    """The native `DevExecutor`. Each block and edit is a layer; rolling back removes
-    layers."""
+    """The Rust executor for development chains. It stores each block and state edit as
+    a layer on top of the previous state, so that a rollback only removes layers.
+    """
 
     def __init__(self, genesis: Genesis, has_gas_cap: bool = True) -> None:
         """Create the genesis state in memory. Raises ExecutorFailed."""
@@ -516,8 +539,10 @@ class NativeDevExecutor(NativeExecutor):
         return int(self._native.mark())
 
     def rewind(self, mark: int) -> None:
-        """Roll back to a snapshot id. This is free for the newest 1,024 states at most;
-        for older ones the time is proportional to the changes since.
+        """Restore the state that had the snapshot id `mark`.
+
+        Up to 1,024 of the newest states can be restored instantly. Restoring an older
+        state takes time in proportion to the changes since then.
         """
         try:
             self._native.rewind(mark)
@@ -545,7 +570,7 @@ class NativeDevExecutor(NativeExecutor):
 
 
 class ForkedNativeExecutor(NativeDevExecutor):
-    """The native `ForkedExecutor`, which layers a dev chain over an upstream state."""
+    """The Rust executor for a development chain that was forked from a remote chain."""
 
     def __init__(
         self,
@@ -554,7 +579,9 @@ class ForkedNativeExecutor(NativeDevExecutor):
         number_ahead: int = 0,
         has_gas_cap: bool = True,
     ) -> None:
-        """Create an empty fork state in memory. Raises ExecutorFailed."""
+        """Create an executor whose local state is empty and held in memory. Raises
+        ExecutorFailed.
+        """
         self.number_ahead = number_ahead
         more = {"number_ahead": number_ahead} if number_ahead else {}
         document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}

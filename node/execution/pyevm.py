@@ -1,12 +1,14 @@
 """The reference executor, in pure Python, based on py-evm.
 
-`reference.store` keeps every trie node. On an archive node every committed state stays
-readable; otherwise states older than the window are refused but stay on disk. `head`
-trails the last commit by at most FLUSH_BLOCKS blocks, which the node replays after a
-crash. A built or executed block is held as its new trie nodes until it is committed or
-discarded, and several such blocks can share a parent. Decoded transactions and their
-senders are cached across `recover`, `build` and `execute`. The executor starts no
-threads, and any thread may read its views.
+Trie nodes are never deleted. On an archive node, every committed state stays readable.
+Otherwise, reads of states older than `window_blocks` are refused, although the data
+stays on disk. The state on disk lags behind the last commit by at most FLUSH_BLOCKS
+blocks, which the node re-executes after a crash.
+
+The new trie nodes of a built or executed block stay in memory until the block is
+committed or discarded. Several such blocks can share a parent. Decoded transactions and
+their senders are cached across `recover`, `build` and `execute`. The executor starts no
+threads, and any thread may read its state views.
 """
 
 import time
@@ -80,8 +82,8 @@ from chandlery.node.primitives.types import Address, Hash32
 
 CACHED_TRANSACTIONS = 20_000
 MAX_CACHED_BYTES = 4_096
-"""Maximum size of a cached transaction. Anyone can send large transactions, and they
-are seldom read again.
+"""Transactions larger than this are not kept in the cache of decoded transactions.
+Anyone could fill memory with large transactions, and they are seldom read again.
 """
 
 
@@ -123,8 +125,9 @@ class PyEvmExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block. A transaction that runs longer than `limits.time_ms` is
-        rejected, so a build ends within twice that time.
+        """Build a block within about twice `limits.time_ms`. No transaction is started
+        after `limits.time_ms` has passed, and a single transaction that runs longer
+        than that is rejected.
         """
         head = self._readable(parent.digest)
         built, waiting = self._build(head, parent, env, raws, limits)
@@ -139,7 +142,9 @@ class PyEvmExecutor:
         raws: Sequence[bytes],
         limits: BuildLimits,
     ) -> tuple[BuiltBlock, Uncommitted]:
-        """Build a block on the state of `head` without keeping it as pending."""
+        """Build a block on the state of `head`, but do not retain it for a later
+        commit.
+        """
         execution = self._begin_block(head, env)
         included: list[int] = []
         refused: list[tuple[int, TxError]] = []
@@ -154,7 +159,8 @@ class PyEvmExecutor:
                 execution.validate_for_block(admitted)
                 gas = execution.total_gas + admitted.tx.gas_limit
                 fits = gas <= limits.gas and execution.has_room(admitted)
-                # A transaction that does not fit is validated in a later block.
+                # Skip a transaction that does not fit into this block. Its nonce and
+                # balance are checked when a later block has room for it.
                 if fits and len(raw) <= room:
                     execution.validate(admitted)
                     execution.try_run(raw, admitted, budget_s)
@@ -180,7 +186,7 @@ class PyEvmExecutor:
         if held is not None:
             if (
                 held.block.transactions != decoded.transactions
-            ):  # the block hash covers only the header
+            ):  # The block hash covers only the header, so compare the bodies too.
                 raise BlockInvalid("the transactions are not those of the header")
             return held.executed
         head = self._readable(header.parent_hash)
@@ -244,7 +250,9 @@ class PyEvmExecutor:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
     def _readable(self, digest: Hash32) -> StoredHead:
-        """Look up a committed state within the window. Raises UnknownState."""
+        """Return the stored record of a committed block. Raise UnknownState if the
+        block is unknown or its state is too old to be read.
+        """
         head = self._at(digest)
         newest = self._store.newest or head
         is_kept = self._settings.is_readable(head.height, newest.height)
@@ -268,8 +276,9 @@ class PyEvmExecutor:
         return admitted
 
     def _admit_to(self, execution: BlockExecution, raw: bytes) -> Admitted:
-        """Admit a transaction under a block's hard fork, which may reject more than the
-        genesis fork does. Raises TransactionError.
+        """Decode a transaction and run its stateless checks under the hard fork of the
+        block being executed. That fork may be stricter than the genesis fork, which
+        `_admit` uses. Raises TransactionError.
         """
         admitted, rules = self._admit(raw), execution.context.rules
         if rules != self._store.rules:
@@ -355,12 +364,14 @@ def _seal_header(parent: Header, env: BlockEnv, roots: Roots, blob_gas: int) -> 
 
 
 Name = tuple[Address, int | None]
-"""An (address, None) pair for an account, or an (address, slot) pair for a slot."""
+"""Identifies an account as (address, None), or a storage slot as (address, slot)."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Layer:
-    """A state, and the nodes, bytecodes and names that it added to the store."""
+    """One version of the state, with the trie nodes, bytecodes, addresses and slot
+    numbers that it added to the store. A rollback removes these again.
+    """
 
     head: StoredHead
     nodes: tuple[bytes, ...]
@@ -369,12 +380,13 @@ class _Layer:
 
 
 class MemoryStore(StateStore):
-    """The in-memory store of a dev chain.
+    """The in-memory state store of a development chain.
 
-    Every commit and edit is a layer that records the nodes, bytecodes and names that it
-    added. A rollback removes layers, so snapshots are free and resets leak no memory.
-    The names are plain addresses and slot numbers, which dumps need because the trie
-    only contains their hashes.
+    Each commit or state edit adds a layer that records the new trie nodes and
+    bytecodes. A rollback removes layers with their data, so taking a snapshot costs
+    nothing and rolling back leaks no memory. The store also records the changed
+    addresses and slot numbers in `names`. State dumps need them, because the trie
+    contains only their hashes.
     """
 
     def __init__(self) -> None:
@@ -387,12 +399,14 @@ class MemoryStore(StateStore):
 
     @property
     def durable(self) -> StoredHead | None:
-        """The same as `newest`, because this store has no disk to lag behind."""
+        """The record of the latest committed block. This store has no disk, so it is
+        always the same as `newest`.
+        """
         return self.newest
 
     @property
     def newest(self) -> StoredHead | None:
-        """The newest committed head."""
+        """The record of the latest committed block, or None if there is none."""
         return self._layers[-1].head if self._layers else None
 
     def node(self, digest: bytes) -> Node:
@@ -421,7 +435,9 @@ class MemoryStore(StateStore):
     def add(
         self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
     ) -> None:
-        """Commit the new trie nodes and bytecode of a block or an edit."""
+        """Commit the new trie nodes and bytecode of a block or of a direct
+        state edit.
+        """
         self.add_named(head, nodes, codes, iter(()))
 
     def add_named(
@@ -454,17 +470,23 @@ class MemoryStore(StateStore):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """The number of layers, names, bytecodes and trie nodes in memory."""
+        """The numbers of state versions, recorded addresses and slots, bytecodes and
+        trie nodes in memory.
+        """
         parts = (self._layers, self.names, self._all_codes, self._all_nodes)
         layers, names, codes, nodes = map(len, parts)
         return layers, names, codes, nodes
 
     def depth(self) -> int:
-        """Return the number of layers."""
+        """Return the number of stored state versions: one per committed block or state
+        edit.
+        """
         return len(self._layers)
 
     def cut(self, depth: int) -> None:
-        """Remove all layers except the first `depth`."""
+        """Roll the store back, so that only the oldest `depth` state
+        versions remain.
+        """
         if not 0 < depth <= len(self._layers):
             raise ExecutorFailed(f"no state {depth} to go back to")
         for layer in reversed(self._layers[depth:]):
@@ -489,7 +511,9 @@ class MemoryStore(StateStore):
 
 
 class ForkedStore(MemoryStore):
-    """An in-memory store that is layered over an upstream chain's state."""
+    """The in-memory state store of a chain that was forked from a remote chain. Values
+    that have not changed locally are read from a cache of the remote state.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -503,19 +527,25 @@ class ForkedStore(MemoryStore):
         return self.world(root).find(at)
 
     def code(self, digest: bytes) -> bytes:
-        """Return local or upstream bytecode by its hash. Raises KeyError."""
+        """Return bytecode by its hash, whether it was deployed locally or fetched from
+        the remote chain. Raises KeyError.
+        """
         found = self.remote.codes.get(digest)
         return super().code(digest) if found is None else found
 
     def digest_at(self, height: int) -> Hash32:
-        """Return the local or upstream block hash at a height. Raises KeyError."""
+        """Return the block hash at a height. Hashes from before the fork point come
+        from the remote chain. Raises KeyError.
+        """
         if height < min(self._heads):
             return Hash32(self.remote.digest(height))
         return super().digest_at(height)
 
 
 class PyEvmDevExecutor(PyEvmExecutor):
-    """The py-evm `DevExecutor`, whose states are in memory and can be edited."""
+    """The py-evm executor for development chains. Its states are in memory and can be
+    edited.
+    """
 
     can_skip = True
 
@@ -556,7 +586,9 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """The number of layers, names, bytecodes and trie nodes in memory."""
+        """The numbers of state versions, recorded addresses and slots, bytecodes and
+        trie nodes in memory.
+        """
         return self._memory.held
 
     def dump(self) -> dict[Address, GenesisAccount]:
@@ -617,7 +649,9 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
 
 class ForkedPyEvmExecutor(PyEvmDevExecutor):
-    """The py-evm `ForkedExecutor`, which layers a dev chain over an upstream state."""
+    """The py-evm executor for a development chain that was forked from a
+    remote chain.
+    """
 
     def __init__(
         self,
@@ -644,7 +678,9 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
 
 
 def _changed(world: WorldState) -> Iterator[Name]:
-    """Yield the accounts and slots that differ from the world's base state."""
+    """Yield (address, None) for each account and (address, slot) for each storage slot
+    that was modified in `world`.
+    """
     for at, account in world.accounts.items():
         if account != world.base.get(at):
             yield at, None

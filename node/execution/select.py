@@ -1,7 +1,8 @@
-"""Selects an executor: native if installed, otherwise py-evm.
+"""Selects the EVM executor: the Rust ("native") one if it is installed, otherwise
+py-evm.
 
-Each is imported only when selected, so that neither needs the other's dependencies.
-This module also exposes the native package's helper functions.
+Each executor is imported only when it is selected, so that neither needs the other's
+dependencies. This module also exposes helper functions of the Rust package.
 """
 
 import logging
@@ -24,7 +25,7 @@ KINDS = ("auto", "native", "pyevm")
 NATIVE_DISTRIBUTION = "chandlery_native"
 CORRUPTION_MESSAGES = (
     *("corrupted", "malformed", "not a database", "not a redb database"),
-    "failed to fill whole buffer",  # the file is truncated
+    "failed to fill whole buffer",  # This error means that the file is truncated.
 )
 
 NUMBER_AHEAD_WARNING = (
@@ -48,10 +49,12 @@ def open_executor(
     verify_with: str = "",
     settings: StateSettings | None = None,
 ) -> Executor:
-    """Open an executor whose state is in a subdirectory named after its kind.
+    """Open an executor. Its state is stored in the subdirectory "native" or "pyevm" of
+    `directory`.
 
-    `kind` is one of KINDS. `verify_with` optionally names a second kind that checks
-    every result. Raises ExecutorUnavailable and ExecutorFailed.
+    `kind` is one of KINDS. `verify_with` optionally names a second executor that
+    repeats every execution as a cross-check. Raises ExecutorUnavailable and
+    ExecutorFailed.
     """
     chosen = choose(kind)
     settings = settings or StateSettings()
@@ -71,8 +74,8 @@ def open_executor(
 
 
 def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
-    """Return an importer for a state that `open_executor` can later open from the same
-    directory. Raises ExecutorUnavailable and ExecutorFailed.
+    """Return an importer that writes a state snapshot into `directory`, where
+    `open_executor` can later open it. Raises ExecutorUnavailable and ExecutorFailed.
     """
     chosen = choose(kind)
     if chosen == "native":
@@ -87,8 +90,9 @@ def open_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
 def open_dev_executor(
     kind: str, genesis: Genesis, has_gas_cap: bool = True
 ) -> DevExecutor:
-    """Return an in-memory executor for a dev chain. `has_gas_cap` sets whether EIP-7825
-    applies from Osaka on. Raises ExecutorUnavailable.
+    """Return an in-memory executor for a development chain. `has_gas_cap` selects
+    whether the Osaka hard fork's gas cap per transaction (EIP-7825) is enforced. Raises
+    ExecutorUnavailable.
     """
     if choose(kind) == "native":
         from chandlery.node.execution.native import NativeDevExecutor
@@ -107,10 +111,12 @@ def open_forked_executor(
     number_ahead: int = 0,
     has_gas_cap: bool = True,
 ) -> ForkedExecutor:
-    """Return an in-memory executor for a fork of another chain.
+    """Return an in-memory executor for a development chain that is forked from a remote
+    chain.
 
-    `genesis` supplies the rules, and `first` represents the forked block and has its
-    hash. For `number_ahead`, see ForkedExecutor. Raises ExecutorUnavailable.
+    `genesis` supplies the chain's rules. `first` is the header that stands for the
+    remote block at the fork point. `number_ahead` is the offset that the NUMBER opcode
+    adds to the block height. Raises ExecutorUnavailable.
     """
     if number_ahead and choose(kind) == "native" and _lacks_number_ahead():
         if kind == "auto":
@@ -131,7 +137,10 @@ def open_forked_executor(
 
 
 def choose(kind: str) -> str:
-    """Resolve "auto" and check that the kind is usable. Raises ExecutorUnavailable."""
+    """Return the executor to use, "native" or "pyevm", for a setting that may also be
+    "auto". Raises ExecutorUnavailable if the executor is unknown, not installed or
+    outdated.
+    """
     if kind not in KINDS:
         raise ExecutorUnavailable(
             f"unknown executor {kind!r}: choose one of {', '.join(KINDS)}"
@@ -164,7 +173,9 @@ def _is_outdated() -> bool:
 
 
 def _lacks_number_ahead() -> bool:
-    """Return whether the installed native executor lacks `number_ahead` support."""
+    """Return whether the installed Rust executor is too old to support `number_ahead`,
+    an offset for the NUMBER opcode.
+    """
     import chandlery_native
 
     takes = chandlery_native.DevExecutor.__text_signature__ or ""
@@ -172,7 +183,9 @@ def _lacks_number_ahead() -> bool:
 
 
 def slowness(kind: str) -> str:
-    """Return a hint about speed if "auto" selected py-evm, and "" otherwise."""
+    """If the setting "auto" fell back to the slow py-evm executor, return a hint on how
+    to install the fast one. Otherwise return "".
+    """
     if kind != "auto" or choose(kind) == "native":
         return ""
     return f"plain Python; for one many times faster, {how_to_get_native()}"
@@ -181,7 +194,9 @@ def slowness(kind: str) -> str:
 def _open(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
-    """Open a state. A damaged one is renamed, and the node rebuilds it from blocks."""
+    """Open an executor. If its state files are corrupt, move them aside and start with
+    a new state, which the node rebuilds by re-executing its blocks.
+    """
     try:
         return _open_as_it_is(kind, directory, genesis, settings)
     except BaseException as error:
@@ -226,7 +241,9 @@ def _open_as_it_is(
 
 
 def select_crypto(wanted: str) -> None:
-    """Apply `[executor] crypto`. Vector code that fails its self-test is not used."""
+    """Select the Rust package's cryptography implementation according to the setting
+    `[executor] crypto`. A SIMD implementation that fails its self-test is not used.
+    """
     native = sys.modules.get("chandlery_native")
     if native is None:
         return
@@ -261,13 +278,14 @@ def encoded_receipts(
 ) -> bytes | None:
     """Encode a block's receipts as the JSON result of `eth_getBlockReceipts`.
 
-    Clients request the receipts of every block, and encoding them in Python costs as
-    much as executing the orders, so this runs in Rust without the GIL. It returns None
-    without the native package or for a block with blobs; callers then use
-    `node.rpc.formats`. Raises ValueError for malformed input.
+    This runs in Rust without the GIL, because clients request the receipts of every
+    block, and encoding them in Python costs as much as executing the transactions.
+    Return None if the Rust package is not available or the block has blobs. The caller
+    must then use `node.rpc.formats`. Raises ValueError for malformed input.
     """
     native = sys.modules.get("chandlery_native")
-    if not hasattr(native, "receipts_json"):  # not installed, or an older build
+    # The Rust package is not loaded, or is too old to have this function.
+    if not hasattr(native, "receipts_json"):
         return None
     header = block.header
     if header.blob_gas_used:

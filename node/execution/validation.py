@@ -1,13 +1,14 @@
-"""Validates transactions before execution, for both executors.
+"""Validates transactions before execution.
 
-These checks replace py-evm's, which miss EIP-3607, the EIP-7623 floor and priority fees
-above the maximum. The native executor runs the same checks in the same order, so both
-report the same error for a transaction that has several.
+These checks replace py-evm's, which do not enforce EIP-3607 or the EIP-7623 gas floor
+and accept a priority fee above the maximum fee. The Rust executor runs the same checks
+in the same order, so both executors report the same error when a transaction has
+several faults. The order is:
 
-1. Format: size, envelope, canonical RLP, field widths (nonce, gas limit and chain id of
-   64 bits, fees of 128, all else of 256), a recipient where EIP-4844 or 7702 needs one.
+1. Format: size, envelope, canonical RLP, field widths (64 bits for nonce, gas limit and
+   chain id, 128 for fees, 256 otherwise), a recipient where EIP-4844 or 7702 needs one.
 2. Without state: chain id, form of the signature, blobs, authorizations present, nonce,
-   fees, initcode size, overflow, intrinsic gas, floor gas, then the sender.
+   fees, initcode size, overflow, intrinsic gas, floor gas, then recovery of the sender.
 3. With state: gas limit and base fee of the block, code at the sender, nonce, funds.
 
 Sources: EIP-155, 1559, 2028, 2681, 2930, 3607, 3860, 4844, 7594, 7623, 7702.
@@ -57,18 +58,21 @@ GAS_ACCESS_SLOT = 1_900
 GAS_AUTHORIZATION = 25_000
 
 BLOB_VERSION = 1
-"""The version byte that starts a blob's hash and denotes a KZG commitment."""
+"""The first byte of a valid blob hash (EIP-4844). It denotes a KZG commitment."""
 
 DELEGATION_PREFIX = b"\xef\x01\x00"
 DELEGATION_BYTES = 23
 
 PRAGUE = Rules()
-"""The rules of every network's first block."""
+"""The default EVM rules, those of the Prague hard fork, with which every network
+starts.
+"""
 
 TRANSIENT_KINDS = frozenset(
     {ErrorKind.NONCE_TOO_HIGH, ErrorKind.FEE_TOO_LOW, ErrorKind.BLOB_FEE_TOO_LOW}
 )
-"""Errors that may resolve later, so `build` skips the transaction without rejecting it.
+"""Transaction errors that may disappear in a later block. The block builder skips a
+transaction with such an error and does not report it as rejected.
 """
 
 
@@ -87,7 +91,9 @@ class Admitted:
     tx: Transaction
     sender: Address
     is_impersonated: bool = False
-    """Whether a dev chain impersonates the sender, which may then be a contract."""
+    """Whether a development chain sent the transaction on the sender's behalf, without
+    a signature. The sender may then be a contract.
+    """
 
     @property
     def info(self) -> TxInfo:
@@ -115,7 +121,9 @@ def admit(
 
 
 def validate_stateless(tx: Transaction, rules: Rules = PRAGUE) -> None:
-    """Run the stateless checks other than the signature's. Raises TransactionError."""
+    """Run the transaction checks that need no account state, except the signature
+    check. Raises TransactionError.
+    """
     if tx.type == SET_CODE and rules.fork < Hardfork.PRAGUE:
         raise TransactionError(
             ErrorKind.UNSUPPORTED_TYPE,
@@ -184,7 +192,9 @@ def problem_of_blobs(hashes: Sequence[Hash32], rules: Rules) -> str:
 def validate_for_block(
     tx: Transaction, base_fee: int, gas_limit: int, blob_base_fee: int = 1
 ) -> None:
-    """Check the rules that need the block but no state. Raises TransactionError."""
+    """Check a transaction's gas limit and fees against the block's gas limit and base
+    fees. Raises TransactionError.
+    """
     if tx.gas_limit > gas_limit:
         raise TransactionError(
             ErrorKind.GAS_LIMIT,
@@ -255,7 +265,9 @@ def floor_gas(data: bytes, fork: Hardfork = PRAGUE.fork) -> int:
 
 
 def is_delegation(code: bytes) -> bool:
-    """Return whether code is an EIP-7702 delegation, whose account may still send."""
+    """Return whether an account's code is an EIP-7702 delegation. Unlike a contract, an
+    account with such code may send transactions.
+    """
     return len(code) == DELEGATION_BYTES and code.startswith(DELEGATION_PREFIX)
 
 

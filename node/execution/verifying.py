@@ -1,9 +1,11 @@
 """Runs two executors side by side, and halts the node on the first difference.
 
-Results and views come from the first executor. The second re-executes every block,
-including those that this node built, and decodes every transaction again. After a crash
-the two may be at different heights: `head` is the lower one, and during replay a block
-that one of them has committed is executed only by the other.
+Results and state views come from the first executor. The second re-executes every
+block, including those that this node built, and decodes every transaction again.
+
+After a crash, the two executors' stored states may be at different heights. The node
+then replays blocks from the lower height, and each block is executed only by an
+executor that does not have it yet.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,13 +29,17 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Hash32
 
 VERIFYING_FACTOR = 2
-"""Verifying a built block may take this multiple of the build's time limit."""
+"""The second executor may take this multiple of the build time limit to verify a block
+that the first executor built.
+"""
 
 T = TypeVar("T")
 
 
 class ExecutorsDisagree(ExecutorFailed):
-    """The two executors gave different results; the message is the report."""
+    """The two executors gave different results. The message describes
+    the difference.
+    """
 
     exit_code = 3
 
@@ -50,7 +56,9 @@ class VerifyingExecutor:
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """The lower of the two heads."""
+        """The number and hash of the latest block whose state both executors have on
+        disk.
+        """
         return min(self._first.head, self._second.head)
 
     def recover(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
@@ -77,7 +85,9 @@ class VerifyingExecutor:
         return built
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Run a block on both, each within `time_ms`. Raises ExecutorsDisagree."""
+        """Execute a block with both executors, allowing each `time_ms`. Raises
+        ExecutorsDisagree if their results differ.
+        """
         number = _number_of(block)
         if number <= self._heights[0]:
             return self._second.execute(block, time_ms)
@@ -98,7 +108,9 @@ class VerifyingExecutor:
         self._second.discard(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        """Return the first executor's view."""
+        """Return the state after a block, as the first of the two executors
+        stores it.
+        """
         return self._first.view(digest)
 
     def close(self) -> None:
@@ -141,7 +153,9 @@ def _without_message(answer: TxInfo | TxError) -> object:
 
 
 def _difference(ours: Executed, theirs: Executed) -> tuple[str, str]:
-    """Describe the first field that differs, once for each executor."""
+    """Find the first field in which two execution results differ. Return a description
+    of its value in each result.
+    """
     for item in fields(Executed):
         a, b = getattr(ours, item.name), getattr(theirs, item.name)
         if a == b:

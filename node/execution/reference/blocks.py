@@ -1,7 +1,6 @@
 """Executes one block: system calls, transactions, receipts and roots.
 
-`BlockExecution` serves both proposers, which skip a transaction that does not fit, and
-validators, which reject the block in that case.
+`BlockExecution` is used both to build a new block and to verify a received one.
 
 Transactions follow execution-specs (London to Prague): fees by EIP-1559, authorizations
 by EIP-7702, refunds by EIP-3529, the gas floor by EIP-7623, empty accounts by EIP-161.
@@ -134,7 +133,10 @@ def _credit(world: WorldState, at: Address, amount: int) -> None:
 
 
 def run_message(state: ReferenceState, admitted: Admitted, price: int) -> Any:
-    """Run a transaction's call or creation, after gas purchase and nonce increment."""
+    """Run a transaction's call or contract creation, and return the finished call
+    frame. The caller must already have charged the sender for gas and incremented the
+    sender's nonce.
+    """
     tx, sender = admitted.tx, admitted.sender
     context = CancunTransactionContext(price, sender, tx.blob_hashes)
     _warm_up(state, tx, sender)
@@ -178,7 +180,8 @@ def gas_used_by(tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE) -
 def _warm_up(state: ReferenceState, tx: Transaction, sender: Address) -> None:
     state.mark_address_warm(sender)
     if state.execution_context.rules.fork >= Hardfork.SHANGHAI:
-        state.mark_address_warm(state.coinbase)  # EIP-3651
+        # The coinbase address starts warm (EIP-3651).
+        state.mark_address_warm(state.coinbase)
     if tx.to is not None:
         state.mark_address_warm(tx.to)
     for at, slots in tx.access_list:
@@ -209,7 +212,9 @@ def _message_of(
 
 
 def _authorize(state: ReferenceState, authorization: Authorization) -> int:
-    """Apply one authorization and return its gas refund. An invalid one is skipped."""
+    """Apply one EIP-7702 authorization and return its gas refund. An invalid
+    authorization is skipped.
+    """
     chain_id = state.execution_context.chain_id
     if authorization.chain_id not in (0, chain_id) or authorization.nonce >= MAX_NONCE:
         return 0
@@ -233,7 +238,7 @@ def _authorize(state: ReferenceState, authorization: Authorization) -> int:
 
 
 def authority_of(authorization: Authorization) -> Address:
-    """Recover the signer of an authorization. Raises SignatureError."""
+    """Recover the signer of an EIP-7702 authorization. Raises SignatureError."""
     if authorization.y_parity > 1 or authorization.s > HALF_ORDER:
         raise SignatureError("y parity or s is out of range")
     fields = [
@@ -267,7 +272,9 @@ class Roots(NamedTuple):
 
 @dataclass
 class BlockExecution:
-    """A block execution in progress on its parent's state."""
+    """Executes a block's transactions one at a time on the parent block's state, and
+    collects the receipts.
+    """
 
     world: WorldState
     context: BlockContext
@@ -287,14 +294,18 @@ class BlockExecution:
         self._system_call(HISTORY, self.parent_hash)
 
     def validate_for_block(self, admitted: Admitted) -> None:
-        """Check the rules that need the block but no state. Raises TransactionError."""
+        """Check a transaction's gas limit and fees against the block's gas limit and
+        base fees. Raises TransactionError.
+        """
         context, blob_base_fee = self.context, self.state.blob_base_fee
         validate_for_block(
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
 
     def validate(self, admitted: Admitted) -> None:
-        """Check the rules that need the block or its state. Raises TransactionError."""
+        """Check a transaction against the block's limits and the sender's nonce,
+        balance and code. Raises TransactionError.
+        """
         account = self.world.get(admitted.sender)
         code = b"" if admitted.is_impersonated else self.world.code(admitted.sender)
         validate_stateful(
@@ -335,7 +346,9 @@ class BlockExecution:
 
     @contextmanager
     def until(self, end: float) -> Iterator[None]:
-        """Raise ExecutionTimeout if execution in this context passes the deadline."""
+        """Limit the execution time inside the `with` block. Raise ExecutionTimeout if
+        the EVM is still running at `end`, a `time.monotonic` value.
+        """
         self.state.deadline = end
         try:
             yield
@@ -347,9 +360,8 @@ class BlockExecution:
             self.state.deadline = inf
 
     def try_run(self, raw: bytes, admitted: Admitted, time_s: float) -> None:
-        """Run a transaction for a proposer, undoing it if anything goes wrong.
-
-        Raises TransactionError (UNBUILDABLE) if it times out or crashes the EVM.
+        """Run a transaction while building a block, and undo its changes if it times
+        out or crashes the EVM. In both cases, raise TransactionError (UNBUILDABLE).
         """
         self.state.deadline = time.monotonic() + time_s
         try:
@@ -368,7 +380,9 @@ class BlockExecution:
             self.state.deadline = inf
 
     def finish(self, parent_extra: bytes) -> tuple[Roots, StoreAdditions, "Finished"]:
-        """Run the closing system calls and compute the roots."""
+        """Run the system calls that end a block, and compute the header's
+        trie roots.
+        """
         self._system_call(WITHDRAWALS, b"")
         self._system_call(CONSOLIDATIONS, b"")
         sealed = self.world.seal()
@@ -385,7 +399,8 @@ class BlockExecution:
         return roots, sealed, Finished(validators, self._touched())
 
     def _validators(self) -> tuple[Address, ...] | None:
-        if self.world.is_forked:  # Upstream validators do not sign a fork's blocks.
+        # A chain that was forked from a remote one ignores the remote validator set.
+        if self.world.is_forked:
             return None
         return read_validators(lambda slot: self.world.slot(VALIDATOR_CONTRACT, slot))
 
@@ -404,7 +419,8 @@ class BlockExecution:
 def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | None:
     """Call a system contract and return its error, if any.
 
-    A state dump may contain the contract before its hard fork; it is not called then.
+    The call is skipped if the contract has no code, or if the hard fork that introduces
+    the contract is not active. A loaded state dump may contain the contract earlier.
     """
     since = Hardfork.CANCUN if at == BEACON_ROOTS else Hardfork.PRAGUE
     code = state.world.code(at)
@@ -419,7 +435,9 @@ def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | 
 
 
 def state_root_of(world: WorldState, sealed: StoreAdditions) -> Hash32:
-    """Return the state root for a header, or zero on a fork, whose root is unknown."""
+    """Return the state root for a block header. It is zero on a chain that was forked
+    from a remote one, because the root of the complete state is unknown.
+    """
     return ZERO_HASH if world.is_forked else sealed.root
 
 
@@ -431,7 +449,9 @@ class Finished(NamedTuple):
 
 
 class Uncommitted(NamedTuple):
-    """An executed block, with its new trie nodes and bytecode."""
+    """A block that was executed but is not committed yet, with the trie nodes and
+    bytecode that it created.
+    """
 
     block: Block
     sealed: StoreAdditions
@@ -488,7 +508,9 @@ def executed_of(
 
 
 def differences(roots: Roots, claimed: Sequence[object]) -> str:
-    """Describe the header fields that differ from the execution, or return ""."""
+    """Compare the computed `roots` with the values that a header claims. Return a
+    description of the differences, or "" if there are none.
+    """
     return ", ".join(
         f"{name.replace('_', ' ')} is {_show(actual)}, not {_show(claim)}"
         for name, actual, claim in zip(Roots._fields, roots, claimed, strict=True)

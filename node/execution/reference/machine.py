@@ -1,11 +1,17 @@
 """The EVM of the reference executor: py-evm's rules with less overhead.
 
-Opcodes, precompiles and gas rules are py-evm's, those of the chain's hard fork. Frame
-setup and the interpreter loop are replaced: no log messages, no checks of known types,
-an integer-only stack, and jump targets found once per code. Four bugs of py-evm are
-fixed: it charges a creation's initcode twice when the sender is also the origin
-(possible since EIP-7702), it checks the size limit of initcode only after the balance,
-it creates contracts where storage is left, and its MODEXP is wrong for an empty base.
+Opcodes, precompiles and gas rules come from py-evm, for the chain's hard fork. Call
+frame setup and the interpreter loop are replaced by faster versions. These do no
+logging and no redundant type checks, use an integer-only stack, and scan each bytecode
+for jump targets only once.
+
+Four bugs of py-evm are fixed:
+
+- It charges for a creation's initcode twice when the creator is also the transaction's
+  origin (possible since EIP-7702).
+- It checks the size limit of initcode only after the balance.
+- It creates a contract at an address that already has storage.
+- Its MODEXP result is wrong for an empty base.
 """
 
 import sys
@@ -40,8 +46,9 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_ANCESTORS = 256
 MAX_WORD = 2**256 - 1
-"""The largest balance, which only a dev chain can reach. Beyond it, SELFDESTRUCT wraps
-around, transfers fail and gas fees are lost, as in the native executor.
+"""The largest possible balance, which only a development chain can reach. If a balance
+would overflow, SELFDESTRUCT wraps it around, a transfer fails, and a gas fee is lost.
+The Rust executor behaves the same way.
 """
 
 
@@ -62,14 +69,16 @@ class BlockContext:
     excess_blob_gas: int = 0
     rules: Rules = PRAGUE
     has_free_blobs: bool = False
-    """Whether BLOBBASEFEE returns 0, which is used for calls that offer no blob fee."""
+    """Whether the BLOBBASEFEE opcode returns 0. This is set for an eth_call that has
+    blobs but offers no blob fee.
+    """
 
 
 class ReferenceState(PragueState):
     """Adapts a `WorldState` to the state interface that py-evm's opcodes use.
 
-    py-evm's type and length checks are omitted, because the only callers are py-evm
-    itself and `node.execution.validation`.
+    It omits py-evm's checks of argument types and lengths, because all arguments come
+    from py-evm itself or from validated transactions.
     """
 
     def __init__(self, world: WorldState, context: BlockContext) -> None:
@@ -78,7 +87,9 @@ class ReferenceState(PragueState):
         self.deadline = inf
         """The `time.monotonic` value at which execution raises `TimeLimit`."""
         self.precompile_at: Mapping[Address, Address] = {}
-        """Maps an address to the precompile that a state override moved there."""
+        """Precompiles that a state override has moved, as {new address: original
+        address}.
+        """
         self.opcodes = opcodes_of(context.rules)
         self.precompiles = precompiles_of(context.rules.fork)
 
@@ -153,7 +164,9 @@ class ReferenceState(PragueState):
         self.world.delete(address)
 
     def has_code_or_nonce(self, address: Address) -> bool:
-        """Return whether a creation would collide. Storage counts too (EIP-7610)."""
+        """Return whether the address is occupied, so that no contract can be created
+        there. It is occupied if it has code, a nonce or storage (EIP-7610).
+        """
         account = self.world.get(address)
         return (
             account.nonce != 0
@@ -206,16 +219,18 @@ GAS_MEMORY_WORD = 3
 MEMORY_QUADRATIC = 512
 
 
-# The EVM nests up to 1,024 frames, and a traced creation takes up to sixteen Python
-# calls per frame. Python-to-Python calls use little of the C stack.
+# The Python recursion limit that the EVM needs. The EVM nests up to 1,024 call frames,
+# and each takes up to sixteen Python calls when it is traced. A limit this high is
+# safe, because calls between Python functions use little of the C stack.
 RECURSION_LIMIT = 20_000
 
 
 class DeepRecursion:
-    """Raises Python's recursion limit for the EVM while any thread is in this context.
+    """A context manager that raises Python's recursion limit while the EVM runs.
 
-    The limit is global, and other code such as Hypothesis also sets it, so the previous
-    value is restored when the last thread leaves.
+    The limit is shared by all threads, and other code such as the Hypothesis library
+    also sets it. The previous value is therefore restored only when the last thread
+    leaves the context.
     """
 
     def __init__(self) -> None:
@@ -270,7 +285,8 @@ class ReferenceComputation(PragueComputation):
         self._memory = Memory()
         meter = self._gas_meter = GasMeter(message.gas)
         stack = self._stack = Stack()
-        # py-evm calls these as methods. Binding them here saves one call each time.
+        # py-evm's opcodes call the following names as methods of the frame. Binding
+        # them directly to the gas meter and the stack saves a wrapper call each time.
         self.consume_gas = meter.consume_gas
         self.return_gas = meter.return_gas
         self.refund_gas = meter.refund_gas
@@ -315,7 +331,7 @@ class ReferenceComputation(PragueComputation):
         if size:
             self._memory._bytes[start_position : start_position + size] = value
 
-    # -- frames
+    # -- running call frames
 
     @classmethod
     def apply_message(

@@ -1,18 +1,18 @@
-"""The frames, opcodes and precompiles of the reference executor's EVM.
+"""The call frames, opcodes and precompiles of the reference executor's EVM.
 
-They are faster versions of py-evm's for each hard fork. The stack holds only integers,
-and code is scanned once for jump targets and padded with STOPs. Stack operations and
-jumps, which are three quarters of all steps, access the lists directly. CREATE and
-CREATE2 check the initcode size first (EIP-3860). MODEXP with an empty base is fixed:
-py-evm returns 0 even for 0 ** 0, which is 1.
+These are faster versions of py-evm's classes and functions. The stack holds only
+integers. Bytecode is scanned once for jump targets and padded with STOP opcodes. Stack
+operations and jumps, which are three quarters of all steps, access the stack's list
+directly. Two py-evm bugs are fixed: CREATE and CREATE2 check the initcode size first
+(EIP-3860), and MODEXP with an empty base returns 1 for 0 ** 0.
 
 py-evm supports no fork after Prague, so this module adds Osaka: the CLZ opcode, the
 P256VERIFY precompile, and MODEXP's new prices and limit (EIP-7823, 7883, 7939, 7951).
 
-Precompiles are slow in pure Python, and a pairing cannot be interrupted. Builds, calls
-and proposals have deadlines, so a precompile is not started if its estimated time on a
-slow core would exceed the deadline. A block that a quorum has committed is executed
-however long it takes.
+Precompiles are slow in pure Python and cannot be interrupted. When an execution has a
+deadline, a precompile is therefore not started if its estimated time on a slow CPU
+would exceed the deadline. A block that the validators have already finalized has no
+deadline.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -112,7 +112,9 @@ class Message:
         self.is_create = not to
         self.storage_address = to
         self.code_address = to
-        """The address for precompile lookup, which ignores delegations (EIP-7702)."""
+        """The address that determines whether a precompile runs. An EIP-7702 delegation
+        does not change it, so delegating to a precompile does not run that precompile.
+        """
         self.should_transfer_value = True
         self.is_static = False
         self.refund = 0
@@ -160,7 +162,9 @@ class FrameCode:
 
     @contextmanager
     def seek(self, program_counter: int) -> Iterator["FrameCode"]:
-        """Temporarily move the program counter, as CODECOPY does."""
+        """Move the program counter for the duration of a `with` block. py-evm's
+        CODECOPY uses this to read the code.
+        """
         kept = self.program_counter
         self.program_counter = program_counter
         yield self
@@ -274,7 +278,9 @@ GAS_CLZ = 5
 P256VERIFY = 0x100
 GAS_P256VERIFY = 6_900
 SIGNED_BYTES = 160
-"""The size of P256VERIFY's input: the hash, r, s and the public key's coordinates."""
+"""The input size of the P256VERIFY precompile: the message hash, the signature's r and
+s, and the public key's x and y.
+"""
 VALID = (1).to_bytes(32, "big")
 MIN_GAS_MODEXP = 500
 MAX_MODEXP_BYTES = 1_024
@@ -312,7 +318,9 @@ def modexp_gas(data: bytes) -> int:
 
 
 def p256verify(frame: Any) -> Any:
-    """Verify a secp256r1 signature. The output is VALID on success, or else empty."""
+    """Run the P256VERIFY precompile, which checks a secp256r1 signature. It outputs the
+    32-byte value 1 for a valid signature, and nothing otherwise.
+    """
     frame.consume_gas(GAS_P256VERIFY, "P256VERIFY")
     frame.output = VALID if _is_signed(frame.msg.data_as_bytes) else b""
     return frame
@@ -338,7 +346,8 @@ TABLES = {
     Hardfork.SHANGHAI: SHANGHAI_OPCODES,
     Hardfork.CANCUN: CANCUN_OPCODES,
     Hardfork.PRAGUE: PRAGUE_OPCODES,
-    Hardfork.OSAKA: PRAGUE_OPCODES,  # `opcodes_of` adds CLZ
+    # Osaka has Prague's opcodes plus CLZ, which `opcodes_of` adds.
+    Hardfork.OSAKA: PRAGUE_OPCODES,
 }
 POP, JUMP, JUMPI, JUMPDEST, PUSH0, DUP1, SWAP1 = (
     0x50,
@@ -450,7 +459,9 @@ def _check_initcode(data: CreateOpcodeStackData, most: int) -> None:
 
 
 class Create(CreateEIP3860):
-    """The CREATE opcode, which checks the initcode size first."""
+    """The CREATE opcode. It checks the initcode size limit before the balance, unlike
+    py-evm's.
+    """
 
     mnemonic = mnemonics.CREATE
     gas_cost = constants.GAS_CREATE
@@ -465,7 +476,9 @@ class Create(CreateEIP3860):
 
 
 class Create2(Create2EIP3860):
-    """The CREATE2 opcode, which checks the initcode size first."""
+    """The CREATE2 opcode. It checks the initcode size limit before the balance, unlike
+    py-evm's.
+    """
 
     mnemonic = mnemonics.CREATE2
     gas_cost = constants.GAS_CREATE
@@ -488,7 +501,8 @@ def opcodes_of(rules: Rules) -> list[Opcode]:
         if isinstance(opcode, _FastOpcode):
             opcode = _charged(opcode.logic_fn, opcode.gas_cost)
         elif isinstance(opcode, OpcodeAPI):
-            # A bound method is called without going through C.
+            # Store the bound method, because calling the object itself would go through
+            # an extra C function.
             opcode = opcode.__call__
         table[value] = opcode
     has_push0 = rules.fork >= Hardfork.SHANGHAI
@@ -517,7 +531,8 @@ class _Cost(NamedTuple):
 
 Precompiles = Mapping[bytes, Callable[[Any], Any]]
 MODEXP = 0x05
-# Seconds per gas in the worst case, which is Python's pow on 64-bit operands.
+# Worst-case running time of the MODEXP precompile, in seconds per unit of gas. The
+# worst case is Python's `pow` on 64-bit operands.
 MODEXP_GAS_S = 5e-7
 BLAKE2 = 0x09
 BLAKE2_ROUND_S = 8e-6
@@ -557,7 +572,8 @@ def precompiles_of(fork: Hardfork) -> Precompiles:
         return mended(prague)
     if fork == Hardfork.CANCUN:
         return mended(CancunComputation.get_precompiles())
-    return mended(ShanghaiComputation.get_precompiles())  # unchanged since istanbul
+    # Before Cancun, all supported hard forks have the same precompiles.
+    return mended(ShanghaiComputation.get_precompiles())
 
 
 def _modexp_of_empty_base(data: bytes) -> bytes | None:

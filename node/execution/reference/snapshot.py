@@ -26,7 +26,9 @@ from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
 
 def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk:
-    """Export about `leaves` accounts and slots of a state, starting at the cursor."""
+    """Return one chunk of the state with the given root, starting at the cursor.
+    `leaves` is the approximate number of accounts and storage slots to include.
+    """
     records: list[AccountRecord] = []
     codes: dict[bytes, bytes] = {}
     room, following = max(leaves, 2), None
@@ -54,7 +56,7 @@ def export(store: StateStore, root: Hash32, cursor: bytes, leaves: int) -> Chunk
 
 
 class ReferenceImporter:
-    """The `Importer` of the reference executor."""
+    """Imports a state snapshot into the py-evm executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         self._store = StateStore(directory, genesis)

@@ -1,13 +1,13 @@
-"""The reference executor's durable state: trie nodes, code and heads in SQLite.
+"""The reference executor's state database: trie nodes, code and state roots in SQLite.
 
-Nodes are stored by hash and never deleted, so that every committed state stays readable
-(an archive). Commits are written lazily: blocks accumulate in memory and are written
-with their head in one transaction, after FLUSH_BLOCKS or FLUSH_NODES; after a crash,
-the node replays the rest from its block log (`head`). The write-ahead log with
+Trie nodes are stored by hash and never deleted, so every committed state stays
+readable. Committed blocks accumulate in memory and are written in one SQLite
+transaction once there are FLUSH_BLOCKS blocks or FLUSH_NODES trie nodes. After a crash,
+the node re-executes the blocks that were not written. SQLite's write-ahead log with
 synchronous=NORMAL keeps the file consistent after kill -9 and power loss.
 
-The hash of every node is verified when it is read from disk. Other threads may read
-during writes.
+The hash of every trie node is verified when it is read from disk. Other threads may
+read during writes.
 """
 
 import sqlite3
@@ -44,14 +44,18 @@ FORMAT = 1
 FLUSH_BLOCKS = 64
 FLUSH_NODES = 50_000
 MAX_PENDING_NODES = 20 * FLUSH_NODES
-"""Maximum number of unwritten nodes while the disk is full; then the executor fails."""
+"""While the disk is full, new trie nodes are kept in memory. The executor fails once
+there are more than this many.
+"""
 CACHED_NODES = 50_000
-"""Size of the trie node cache. A branch node takes a kilobyte, and even an idle chain
-creates a few per block.
+"""Maximum number of trie nodes in the read cache. The cache must be bounded, because
+even an idle chain creates a few nodes per block, of up to a kilobyte each.
 """
 CACHED_CODES = 256
 NO_STATE = Hash32(b"")
-"""The placeholder root of blocks before an imported state, which have only a hash."""
+"""The placeholder state root of the blocks that precede an imported snapshot. The store
+knows the hashes of these blocks, but not their states.
+"""
 FILE_NAME = "state.sqlite"
 
 SCHEMA = """
@@ -67,7 +71,9 @@ CREATE TABLE chain (genesis BLOB NOT NULL);
 
 @dataclass(frozen=True, slots=True)
 class StoredHead:
-    """A committed block, its state root and its header's extra data."""
+    """The store's record of a committed block: its number, hash, state root and the
+    extra data of its header.
+    """
 
     height: int
     digest: Hash32
@@ -76,21 +82,27 @@ class StoredHead:
 
 
 class StateDiskFull(ExecutorFailed):
-    """The disk is full. Nothing was written, and all changes are still pending."""
+    """The state could not be written because the disk is full. The unwritten changes
+    remain in memory.
+    """
 
 
 class StateStore:
-    """The on-disk trie nodes, code and heads. Failures raise ExecutorFailed."""
+    """The SQLite database of trie nodes, contract code and each block's state root.
+    Failures raise ExecutorFailed.
+    """
 
     rules = Rules()
     """The EVM rules of the chain's first block."""
     number_ahead = 0
-    """The offset that the NUMBER opcode adds to the block height. It is needed on forks
-    of rollups that show contracts the block number of their base chain.
+    """The offset that the NUMBER opcode adds to the block height. It is needed when a
+    development chain forks a rollup on which NUMBER returns the layer 1 block number.
     """
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
-        """Open or create the file for the chain of this genesis."""
+        """Open or create the state database in `directory`. `genesis` is the hash of
+        the chain's genesis block, which an existing database must match.
+        """
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / FILE_NAME
         self._lock = threading.RLock()
@@ -112,12 +124,16 @@ class StateStore:
 
     @property
     def durable(self) -> StoredHead | None:
-        """The newest head on disk, None before the genesis state."""
+        """The record of the latest block whose state is on disk, or None if the
+        database is still empty.
+        """
         return self._durable
 
     @property
     def newest(self) -> StoredHead | None:
-        """The newest committed head, whether or not it is on disk yet."""
+        """The record of the latest committed block, whether or not its state is on disk
+        yet.
+        """
         with self._lock:
             if self._pending_heads:
                 return self._pending_heads[max(self._pending_heads)]
@@ -147,7 +163,9 @@ class StateStore:
         return code
 
     def world(self, root: Hash32) -> WorldState:
-        """Return a mutable state on top of a state root."""
+        """Return a mutable, in-memory state that starts from the state with
+        this root.
+        """
         return WorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
@@ -155,8 +173,9 @@ class StateStore:
         return load_account(self, root, at)
 
     def rules_at(self, root: Hash32, height: int) -> Rules:
-        """Return a block's rules, following the hard forks scheduled in the state
-        `root`. Raises ExecutorFailed for a fork that this release does not support.
+        """Return the EVM rules for the block at `height`. The hard fork schedule is
+        read from a contract in the state with the given root. Raises ExecutorFailed for
+        a hard fork that this release does not support.
         """
         account = self.account(root, CHANGES_CONTRACT)
         if account is None or account.code_hash != CODE_HASH:
@@ -191,7 +210,9 @@ class StateStore:
     def add(
         self, head: StoredHead, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
     ) -> None:
-        """Commit a block's new nodes and code; durable after the next flush."""
+        """Commit a block's new trie nodes and code. They reach the disk at the next
+        `flush`.
+        """
         with self._lock:
             self._pending_nodes.update(nodes)
             self._pending_codes.update(codes)
@@ -204,12 +225,14 @@ class StateStore:
         ):
             try:
                 self.flush()
-            except StateDiskFull:  # the next commit tries again
+            except StateDiskFull:  # The next commit retries the write.
                 if len(self._pending_nodes) > MAX_PENDING_NODES:
                     raise
 
     def write(self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]) -> None:
-        """Store nodes and code of an import immediately, without a head."""
+        """Write trie nodes and code to disk immediately, without recording a block.
+        Snapshot imports use this.
+        """
         try:
             with self._lock, self._db:
                 self._insert(nodes, codes)
@@ -225,7 +248,9 @@ class StateStore:
         return other
 
     def flush(self) -> None:
-        """Write all pending blocks in one transaction."""
+        """Write the state of all blocks that are only in memory to disk, in one SQLite
+        transaction.
+        """
         with self._lock:
             if not self._pending_heads:
                 return
@@ -262,8 +287,8 @@ class StateStore:
         )
 
     def _prepare(self, genesis: Hash32) -> None:
-        """Create the tables in a new file, or check an existing file's format and
-        chain.
+        """Create the tables in a new database. For an existing database, check that its
+        format is supported and that it belongs to this chain.
         """
         db = self._db
         db.execute("PRAGMA journal_mode = WAL")

@@ -1,7 +1,8 @@
-"""Tracers of the reference executor: an EVM that calls a function for every step.
+"""Transaction tracers for the reference executor. They hook into every opcode.
 
-Each trace creates its own EVM class, so that execution without tracing has no overhead.
-A call that fails before its frame exists (too deep, too little balance) has no entry.
+Each trace runs on its own EVM subclass, so execution without tracing has no overhead. A
+call that fails before its frame is created, because it is too deep or lacks funds, does
+not appear in the trace.
 """
 
 import contextlib
@@ -44,20 +45,26 @@ from chandlery.node.primitives.types import Address, hex_data
 SLOAD, SSTORE, SELFDESTRUCT = 0x54, 0x55, 0xFF
 CALLS = {0xF1: "CALL", 0xF2: "CALLCODE", 0xF4: "DELEGATECALL", 0xFA: "STATICCALL"}
 CREATES = {0xF0: "CREATE", 0xF5: "CREATE2"}
-ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)  # BALANCE, EXTCODE*
+# Opcodes that take an address from the top of the stack: BALANCE, EXTCODESIZE,
+# EXTCODECOPY, EXTCODEHASH and SELFDESTRUCT.
+ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)
 ADDRESS_MASK = 2**160 - 1
 WORD_BYTES = 32
 MAX_BYTES = 100_000_000
 
 
 class Budget:
-    """The bytes of stack, memory and data that one response may still include."""
+    """Limits the size of a trace response, by counting the bytes of stack, memory and
+    data that are added to it.
+    """
 
     def __init__(self, most: int = MAX_BYTES) -> None:
         self._most = self._left = most
 
     def take(self, count: int) -> None:
-        """Deduct bytes from the budget. Raises TraceError when it is exhausted."""
+        """Count bytes towards the trace's size limit. Raise TraceError if the limit is
+        exceeded.
+        """
         self._left -= count
         if self._left < 0:
             raise TraceError(
@@ -76,12 +83,16 @@ class Tracer(Protocol):
         ...
 
     def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
-        """Return the trace. This is called on the state after the transaction."""
+        """Return the finished trace. Call this after the transaction has run, because a
+        tracer may read the resulting state.
+        """
         ...
 
 
 class PlainTracer:
-    """The base class of tracers that do not need the state before the run."""
+    """Base class of tracers that do not need to read the state before the transaction
+    runs.
+    """
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
         """Do nothing, because this tracer needs no initial state."""
@@ -91,7 +102,9 @@ Step = Callable[[Any, int, Opcode], None]
 
 
 def stepping(step: Step) -> type[ReferenceComputation]:
-    """Return a computation class that passes every opcode to `step`."""
+    """Return an EVM frame class that delegates the execution of every opcode to the
+    callback `step`.
+    """
 
     class SteppingComputation(ReferenceComputation):
         current: int | None = None
@@ -112,12 +125,14 @@ def stepping(step: Step) -> type[ReferenceComputation]:
 
 
 MAX_STEPS = 500_000
-RENAMED = {0x20: "KECCAK256", 0x44: "DIFFICULTY"}  # geth's opcode names
+# Opcodes that geth names differently from py-evm.
+RENAMED = {0x20: "KECCAK256", 0x44: "DIFFICULTY"}
 
 
 class StructLogger(PlainTracer):
-    """geth's struct logger, which records each opcode with its gas and stack, and
-    optionally its memory, storage and return data, for up to MAX_STEPS steps.
+    """geth's default tracer (the "struct logger"). It records each opcode with its gas
+    and stack, and optionally memory, storage and return data, for up to MAX_STEPS
+    steps.
 
     Source: go-ethereum eth/tracers/logger/logger.go.
     """
@@ -194,8 +209,9 @@ class StructLogger(PlainTracer):
 
 
 def _cost(frame: Any, gas: int, opcode: int, children: int) -> int:
-    """Return a step's gas cost as geth reports it. The cost includes the gas forwarded
-    to a call, but not the gas forwarded to a creation.
+    """Return an opcode's gas cost as geth reports it. The cost includes the gas that is
+    forwarded to a called contract, but not the gas that is forwarded to a contract
+    creation.
     """
     cost: int = gas - frame._gas_meter.gas_remaining
     if len(frame.children) == children:
@@ -227,7 +243,8 @@ CALL_BYTES = 1_000
 
 
 class CallTracer(PlainTracer):
-    """geth's callTracer: the tree of calls, with logs on demand.
+    """geth's callTracer, which records the tree of calls and, with the `withLog`
+    option, their logs.
 
     Source: go-ethereum eth/tracers/native/call.go.
     """
@@ -286,7 +303,9 @@ class CallTracer(PlainTracer):
             _forget_logs(node)
 
     def log(self, entry: Any) -> None:
-        """Record a log. Its position is the number of calls before it in the frame."""
+        """Record an event log of the current call. The log's `position` is the number
+        of subcalls that this call made before emitting it.
+        """
         if self._with_logs:
             node = self._open[-1]
             position = len(node.get("calls", ()))
@@ -309,7 +328,9 @@ class CallTracer(PlainTracer):
 
 
 def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
-    """Return a computation class that reports call frames to the tracer."""
+    """Return an EVM frame class that reports calls, logs and self-destructs to the
+    tracer.
+    """
 
     def step(frame: Any, opcode: int, execute: Opcode) -> None:
         values = frame._stack.values
@@ -329,7 +350,8 @@ def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
             cls, state: Any, message: Any, context: Any, parent_computation: Any = None
         ) -> Any:
             run = super().apply_message
-            if message.is_create:  # already reported by apply_create_message
+            # `apply_create_message` has already traced this frame.
+            if message.is_create:
                 return run(state, message, context, parent_computation)
             return cls._traced(run, state, message, context, parent_computation)
 
@@ -394,17 +416,19 @@ def _log_node(entry: Any, position: int) -> dict[str, Any]:
     }
 
 
-# Minimum stack depth at which the target of a call opcode is recorded.
+# The target of a call opcode is recorded only if the stack has at least this many
+# items.
 CALL_OPERANDS = 5
 CREATE2_OPERANDS = 4
 
 
 class TouchTracer:
-    """Records the old and new values of touched accounts and slots (`TOUCH_TRACER`).
+    """Records the values of all accounts and slots that a transaction accesses, before
+    and after it runs.
 
-    Each value is read at its first access and again after the run. The tracer covers
-    the same accounts and slots as go-ethereum eth/tracers/native/prestate.go. Its
-    output format is described in `node/execution/rust/src/trace/touched.rs`.
+    Each value is read at its first access and again after the transaction. The tracer
+    covers the same accounts and slots as go-ethereum eth/tracers/native/prestate.go.
+    Its output format is described in `node/execution/rust/src/trace/touched.rs`.
     """
 
     def __init__(self, gas_limit: int) -> None:
@@ -414,7 +438,9 @@ class TouchTracer:
         self.machine = stepping(self.step)
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """Record the accounts that the transaction itself references."""
+        """Record the initial values of the accounts that every execution of this
+        transaction accesses: the sender, recipient, coinbase and EIP-7702 signers.
+        """
         tx, sender = admitted.tx, admitted.sender
         self.touch(state, sender)
         self.touch(state, state.coinbase)
@@ -440,7 +466,9 @@ class TouchTracer:
             self.touch(state, Address(code[len(DELEGATION_PREFIX) :]))
 
     def step(self, frame: Any, opcode: int, execute: Opcode) -> None:
-        """Record what an opcode references and run it; undo the record if it fails."""
+        """Record the account or slot that an opcode accesses, and then execute the
+        opcode. If the opcode fails, discard that record.
+        """
         forget = self._note(frame, opcode)
         try:
             execute(frame)
@@ -449,7 +477,9 @@ class TouchTracer:
             raise
 
     def _note(self, frame: Any, opcode: int) -> Callable[[], None]:
-        """Record what an opcode references, and return a function that undoes that."""
+        """Record the account or slot that an opcode is about to access. Return a
+        function that discards the record.
+        """
         values = frame._stack.values
         state = frame.state
         if opcode in (SLOAD, SSTORE) and values:
@@ -493,8 +523,9 @@ def _drop(known: dict[Any, Any], keys: list[Any]) -> None:
 
 
 def _created(frame: Any, kind: str) -> Address | None:
-    """Return the address that a creation will use, even if it lacks the funds. Return
-    None if CREATE2 has too few operands or oversized initcode.
+    """Return the address of the contract that a CREATE or CREATE2 opcode is about to
+    create, whether or not the creation will succeed. Return None if CREATE2 has too few
+    operands or oversized initcode.
     """
     creator, values = frame.msg.storage_address, frame._stack.values
     if kind == "CREATE":
@@ -521,11 +552,12 @@ def _address(word: int) -> Address:
 
 
 class AccessTracer:
-    """Computes the access list of a run (`ACCESS_TRACER`).
+    """Computes the EIP-2930 access list of a transaction.
 
-    The list contains the transaction's own entries, plus the accounts and slots that
-    its opcodes reference, even in failed calls. Addresses that are always warm are
-    omitted. Source: go-ethereum eth/tracers/logger/access_list_tracer.go.
+    The result contains the entries that the transaction already lists, plus the
+    accounts and slots that its opcodes access, even in failed calls. An address that is
+    warm from the start is omitted unless its slots are accessed. Source: go-ethereum
+    eth/tracers/logger/access_list_tracer.go.
     """
 
     def __init__(self) -> None:
@@ -571,8 +603,8 @@ class AccessTracer:
 
 
 def tracer_for(config: TracerConfig, gas_limit: int, budget: Budget) -> Tracer:
-    """Create a tracer by name. `gas_limit` is the transaction's gas limit, and `budget`
-    is shared by the whole response. Raises TraceError.
+    """Create a tracer by name. `gas_limit` is the transaction's gas limit. `budget`
+    limits the total size of all traces in one response. Raises TraceError.
     """
     if config.name in ("", "structLogger"):
         return StructLogger(config.options, budget)

@@ -1,11 +1,11 @@
-"""Views of a committed state: reads, proofs, traces and scratch states for calls.
+"""Read access to a committed state: accounts, proofs, traces and simulated calls.
 
-A view needs no lock and no copy, since the store keeps every node of a committed state.
-It stays valid while the executor is open, and can be used from any thread.
+A view needs no lock and no copy, because the store never deletes trie nodes. It stays
+valid while the executor is open, and can be used from any thread.
 
-Calls follow geth: the sender's nonce and code are not checked. A gas price of 0 skips
-the base fee and gas funds checks, and BASEFEE then returns 0. Intrinsic gas and the
-EIP-7623 floor apply.
+As in geth, a call does not check the sender's nonce or code. A gas price of 0 skips the
+base fee check and the check that the sender can pay for gas, and the BASEFEE opcode
+then returns 0. Intrinsic gas and the EIP-7623 gas floor still apply.
 """
 
 import time
@@ -82,7 +82,9 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 @dataclass(slots=True)
 class ReferenceScratch:
-    """A `Scratch` of the reference executor."""
+    """The py-evm executor's implementation of `Scratch`, a disposable, writable copy of
+    a state.
+    """
 
     world: WorldState
     context: BlockContext
@@ -90,7 +92,7 @@ class ReferenceScratch:
     height: int
     """The height of the block whose state was copied."""
     simulated: tuple[Hash32, ...] = ()
-    """The hashes of the blocks simulated on top of that state."""
+    """The hashes of the simulated blocks that follow the real block at `height`."""
     edited: frozenset[Address] = frozenset()
     precompile_at: Mapping[Address, Address] = field(default_factory=dict)
 
@@ -169,7 +171,9 @@ class ReferenceScratch:
         self._call_system(CONSOLIDATIONS, b"")
 
     def _call_system(self, at: Address, data: bytes) -> None:
-        """Run a system call and ignore failure, since its code may be overridden."""
+        """Call a system contract and ignore any failure, because a state override may
+        have replaced the contract's code.
+        """
         call_system(ReferenceState(self.world, self.context), at, data)
 
     def _ancestors(self, known: Callable[[int], bytes]) -> Callable[[int], bytes]:
@@ -291,13 +295,15 @@ Build = Callable[
     [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
     tuple[BuiltBlock, Uncommitted],
 ]
-"""A function that builds a block on the given head without storing it."""
+"""A function that builds a block on top of a stored block's state, without storing the
+new block.
+"""
 
 TRACE_TIME_S = 30.0
 
 
 class ReferenceView(BaseView):
-    """A `StateView` of the reference executor."""
+    """The py-evm executor's read-only view of the state after one block."""
 
     def __init__(
         self,

@@ -1,10 +1,11 @@
 """The mutable state of a block being executed, with an undo journal.
 
-py-evm's own account database has four journal layers and encodes accounts at every
-change. Here the state is in dictionaries, a snapshot is a position in a list of undo
-entries, and the trie is updated once at the end of the block (`seal`). The base state
-is never modified. Warm accesses (EIP-2929) and transient storage (EIP-1153) are
-included, since they revert together with the state.
+This replaces py-evm's account database, which is slow because it has four journal
+layers and re-encodes an account at every change. Here, changes are kept in
+dictionaries, and a snapshot is a position in a list of undo entries. The trie is
+updated only once, by `seal` at the end of the block. The parent state is never
+modified. Warm addresses and slots (EIP-2929) and transient storage (EIP-1153) are kept
+here too, because they revert together with the state.
 """
 
 from collections.abc import Iterable, Mapping, MutableMapping
@@ -31,7 +32,9 @@ class Source(Protocol):
 
 
 class Account(NamedTuple):
-    """An account's trie fields. `storage_root` is not updated until the block ends."""
+    """An account as it is stored in the state trie. `storage_root` is not updated until
+    the block ends.
+    """
 
     nonce: int = 0
     balance: int = 0
@@ -68,12 +71,16 @@ class Storage:
 
 
 class WorldState:
-    """Mutable state on top of a state root."""
+    """A mutable account state that buffers changes in memory on top of a stored state
+    trie.
+    """
 
     wiped_root = EMPTY_TRIE_ROOT
     """The storage root of an account whose storage was cleared."""
     is_forked = False
-    """Whether this is a fork's state, whose root covers only the local changes."""
+    """Whether the chain was forked from a remote chain. If so, the trie holds only the
+    local changes, and its root is not the real state root.
+    """
 
     def __init__(self, source: Source, root: Hash32) -> None:
         self.source = source
@@ -95,7 +102,7 @@ class WorldState:
         other.codes = dict(self.codes)
         return other
 
-    # -- journal
+    # -- undo journal
 
     def snapshot(self) -> int:
         """Return a journal position that `revert` can roll back to."""
@@ -117,7 +124,9 @@ class WorldState:
         mapping[key] = value
 
     def end_transaction(self) -> None:
-        """Make the transaction's changes final; delete touched empty accounts."""
+        """Make the current transaction's changes final. Empty accounts that it touched
+        are deleted (EIP-161).
+        """
         accounts = self.accounts
         for mapping, key, _ in self._journal:
             if mapping is accounts:
@@ -133,7 +142,9 @@ class WorldState:
         self.settle()
 
     def settle(self) -> None:
-        """Finalize all changes, and clear the warm sets and transient storage."""
+        """Make all changes so far irreversible, and clear the per-transaction data:
+        warm addresses, warm slots and transient storage.
+        """
         for storage in self._written:
             storage.originals.clear()
         self._written.clear()
@@ -156,14 +167,18 @@ class WorldState:
         return self.find(at) or NOTHING
 
     def set(self, at: Address, account: Account) -> None:
-        """Write an account, which also marks it as touched."""
+        """Write an account. The write counts as a touch under EIP-161, so an empty
+        account is deleted when the transaction ends.
+        """
         if at not in self.accounts:
             self.find(at)
         self._journal.append((self.accounts, at, self.accounts[at]))
         self.accounts[at] = account
 
     def add_balance(self, at: Address, delta: int) -> None:
-        """Add to a balance. This touches the account even if the amount is 0."""
+        """Add `delta` wei to an account's balance. Even a `delta` of 0 counts as a
+        touch under EIP-161.
+        """
         nonce, balance, root, code = self.get(at)
         self.set(at, Account(nonce, balance + delta, root, code))
 
@@ -195,7 +210,8 @@ class WorldState:
     def delete(self, at: Address) -> None:
         """Remove an account with its storage."""
         self.find(at)
-        self.wipe(at)  # This needs the account's storage root, so it must come first.
+        # Clear the storage first, because that needs the account's storage root.
+        self.wipe(at)
         self.put(self.accounts, at, None)
 
     # -- storage
@@ -239,11 +255,12 @@ class WorldState:
         self.storage(at)
         self.put(self.storages, at, Storage(self.wiped_root))
 
-    # -- the end of the block
+    # -- computing the state root at the end of a block
 
     def seal(self) -> "StoreAdditions":
-        """Return the new state root with its new nodes and bytecode. This changes
-        nothing, so it may be called again after more transactions.
+        """Compute the new state root, and return it with the new trie nodes and
+        bytecode. This method has no side effects, so it may be called again after more
+        transactions.
         """
         nodes: dict[bytes, Node] = {}
         changes: dict[bytes, bytes] = {}
@@ -278,7 +295,9 @@ class WorldState:
         return b"" if account is None else encode_account(account)
 
     def _word(self, value: int) -> bytes:
-        """Encode a slot as a trie value. Empty bytes delete the slot."""
+        """Encode a storage value for the trie. Zero is encoded as empty bytes, which
+        deletes the slot.
+        """
         return rlp.encode(rlp.from_int(value)) if value else b""
 
     def _load(self, at: Address) -> Account | None:
@@ -292,14 +311,18 @@ class WorldState:
 
 
 def remove_nothings(world: WorldState, accounts: Iterable[Address]) -> None:
-    """Delete accounts that an edit left without nonce, balance, code and storage."""
+    """Delete those of the given accounts that have no nonce, balance, code
+    or storage.
+    """
     for at in accounts:
         if world.get(at).is_empty and not _has_storage(world, at):
             world.delete(at)
 
 
 def _has_storage(world: WorldState, at: Address) -> bool:
-    """Return whether any slot is nonzero, which an edit can cause in any account."""
+    """Return whether the account has any nonzero storage slot. State overrides can give
+    storage even to an account without code.
+    """
     storage = world.storage(at)
     is_empty = storage.root in (EMPTY_TRIE_ROOT, world.wiped_root)
     if any(storage.values.values()) or is_empty:
@@ -364,13 +387,19 @@ def _wiped() -> tuple[Hash32, dict[bytes, Node]]:
 
 
 WIPED_ROOT, WIPED_NODES = _wiped()
-"""The root of a fork's cleared storage, which hides all upstream slots."""
+"""The storage root that marks an account's storage as cleared on a forked chain. The
+slots of such an account read as zero and are not fetched from the remote chain.
+"""
 TOMBSTONE = Account(storage_root=WIPED_ROOT)
-"""The tombstone that marks a deleted account in a fork's trie."""
+"""The trie entry that marks an account as deleted on a forked chain, so that it is not
+fetched from the remote chain again.
+"""
 
 
 class Remote:
-    """A cache of upstream values, and a record of those that were found missing."""
+    """A cache of the accounts, slots and block hashes of the remote chain that was
+    forked. It records cache misses, so that the caller can fetch those values.
+    """
 
     def __init__(self) -> None:
         self.codes: dict[bytes, bytes] = {}
@@ -392,7 +421,9 @@ class Remote:
         return None if found is None or found.is_empty else found
 
     def slot(self, at: Address, slot: int) -> int:
-        """Return an upstream slot's value, or record it as missing and return 0."""
+        """Return the cached value of a storage slot on the remote chain. On a cache
+        miss, record the slot as missing and return 0.
+        """
         account = self._accounts.get(at)
         if account is None:
             self._no_accounts[at] = None
@@ -404,14 +435,18 @@ class Remote:
         return found or 0
 
     def digest(self, number: int) -> bytes:
-        """Return an upstream block hash, or record it as missing and return b""."""
+        """Return the cached hash of a block on the remote chain. On a cache miss,
+        record the block as missing and return empty bytes.
+        """
         found = self._digests.get(number)
         if found is None:
             self._no_digests[number] = None
         return found or b""
 
     def missing(self) -> Missing:
-        """Return the values that were found missing since the last call to `learn`."""
+        """Return the accounts, slots and block hashes that were requested but not
+        cached, since the last call to `learn`.
+        """
         return Missing(
             tuple(self._no_accounts), tuple(self._no_slots), tuple(self._no_digests)
         )
@@ -430,17 +465,20 @@ class Remote:
 
 
 class ForkedSource(Source, Protocol):
-    """A fork's source of trie nodes and bytecode, with its cache of upstream values."""
+    """A source of trie nodes and bytecode for a forked chain. `remote` caches the
+    values that were fetched from the remote chain.
+    """
 
     remote: Remote
 
 
 class ForkedWorld(WorldState):
-    """A `WorldState` that is layered over an upstream chain's state.
+    """The mutable state of a chain that was forked from a remote chain.
 
-    The trie holds everything that changed after the fork, including zeros and deleted
-    accounts. An account whose storage was cleared has a marker at OWN_STORAGE, which is
-    not the hash of any slot. Its absent slots are zero and are not read from upstream.
+    The local trie holds every change since the fork point, including zeroed slots and
+    deleted accounts. All other values are read from the remote chain. When an account's
+    storage is cleared, a marker is stored under the key OWN_STORAGE, which is not the
+    hash of any slot. Slots that such an account lacks locally read as zero.
     """
 
     wiped_root = WIPED_ROOT
@@ -458,7 +496,9 @@ class ForkedWorld(WorldState):
 
     def storage(self, at: Address) -> Storage:
         """Return the cached storage of an account."""
-        self.find(at)  # Loading a deleted account also hides its upstream storage.
+        # Load the account first. If it was deleted locally, loading it marks its
+        # storage as cleared, so that no slots are read from the remote chain.
+        self.find(at)
         return super().storage(at)
 
     def _load_slot(self, at: Address, storage: Storage, slot: int) -> int:
