@@ -1,7 +1,6 @@
-"""A block in standard Ethereum encoding: header, raw transactions, and its receipts.
+"""Blocks, headers and receipts in standard Ethereum encoding.
 
-Raw transactions (EIP-2718 envelopes or legacy lists) are kept as bytes and not decoded,
-for speed.
+For speed, a block keeps its transactions as raw bytes and does not decode them.
 """
 
 from collections.abc import Sequence
@@ -20,18 +19,20 @@ EMPTY_REQUESTS_HASH = Hash32(
     bytes.fromhex("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855")
 )
 PARENT_BEACON_BLOCK_ROOT = ZERO_HASH
-"""The beacon root that EIP-4788 stores. It is zero, as there is no beacon chain."""
+"""The value of the header field `parent_beacon_block_root` (EIP-4788). It is zero,
+because this chain has no beacon chain.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Header:
-    """A Prague block header in standard Ethereum encoding; `digest` is the block hash.
+    """A Prague block header in standard Ethereum encoding. `digest` is the block hash.
 
     Integers are unsigned. Fields that are constant on this chain have defaults: the
     difficulty and nonce are 0, and there are no ommers, withdrawals or requests. Only a
-    dev chain has blobs. `extra_data` is the hash of the validator set that signs the
-    next height. `prev_randao` is derived from the parent hash and the height
-    (`prev_randao_of`).
+    development chain has blobs. `extra_data` is the hash of the validator set that
+    signs the next block. `prev_randao` is derived from the parent hash and the block
+    number (see `prev_randao_of`).
 
     Sources: execution-specs (Prague), EIP-4399, 4788, 4844, 4895, 7685.
     """
@@ -73,14 +74,18 @@ class Header:
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
         raw = rlp.to_list(rlp.decode(data), len(NAMES))
-        kind: Any = cls  # mypyc cannot call `__new__` on a class that it compiles.
+        # Type the class as Any, because mypyc cannot otherwise compile the `__new__`
+        # call on one of its own classes.
+        kind: Any = cls
         header: Header = kind.__new__(cls)
         for name, item, size in zip(NAMES, raw, SIZES, strict=True):
-            # Most fields are hashes.
+            # Fast path: most fields are fixed-size byte strings, which need no
+            # conversion.
             is_right = type(item) is bytes and len(item) == size
             value = item if is_right else _from_rlp(item, size)
             object.__setattr__(header, name, value)
-        # The encoding is canonical, so it can be kept instead of encoding again.
+        # The RLP decoder accepts only canonical input, so `data` can be stored as the
+        # header's encoding without re-encoding the fields.
         header._keep(bytes(data))
         return header
 
@@ -113,7 +118,7 @@ def _from_rlp(item: rlp.Decoded, size: int | None) -> bytes | int:
 
 
 def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
-    """Return the prevRandao of block `number`.
+    """Return the value of the header's prevRandao field for block `number`.
 
     The value is predictable, so contracts must not use it as randomness. eth_call sees
     the same value.
@@ -124,8 +129,9 @@ def prev_randao_of(parent_hash: Hash32, number: int) -> Hash32:
 ELASTICITY = 2
 BASE_FEE_CHANGE_DENOMINATOR = 8
 LOWEST_BASE_FEE = BASE_FEE_CHANGE_DENOMINATOR - 1
-"""The floor of the EIP-1559 base fee in wei per gas. A decrease is at most an eighth,
-rounded down, so it is zero at this fee.
+"""The lowest value to which the EIP-1559 base fee can fall, in wei per gas. The fee
+drops by at most an eighth per block, rounded down, and an eighth of 7 rounds down to
+zero.
 """
 
 
@@ -135,19 +141,17 @@ class HeaderInvalid(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class HeaderRules:
-    """The header checks that need no execution.
+    """Validates the header fields that can be checked without executing the block.
 
-    They cover the parent hash, number, timestamp, gas limit, base fee, prevRandao and
-    constant fields. The timestamp may not be below the parent's, and may be at most the
-    drift limit ahead of local time. Consensus checks the proposer, and the executor
-    checks the roots and the gas used.
+    These are the parent hash, number, timestamp, gas limit, base fee, prevRandao and
+    the constant fields. Consensus checks the proposer, and the executor checks the
+    roots and the gas used.
 
-    A block with its parent's timestamp is exempt from the drift limit, because it does
-    not advance the chain's time. Otherwise a chain whose clocks all ran an hour fast
-    would halt for an hour once they were corrected. With the exemption, it keeps
-    producing blocks with the same timestamp until real time catches up. Block 1 is
-    never exempt, because the founders may start their nodes before the agreed genesis
-    time.
+    The timestamp must not be below the parent's, and at most `max_clock_drift_s` ahead
+    of local time. A block with the same timestamp as its parent is exempt from the
+    second rule. Without this exemption, a chain whose clocks all ran an hour fast would
+    halt for an hour once they were corrected. Block 1 is never exempt, so that nodes
+    which start early cannot produce it before the genesis time.
     """
 
     gas_limit: int
@@ -157,7 +161,8 @@ class HeaderRules:
     def base_fee_after(self, parent: Header) -> int:
         """Return the EIP-1559 base fee of the block after `parent`.
 
-        On a free-gas network it is always 0, although the formula could raise 0 to 1.
+        If `zero_base_fee` is set, the fee is always 0. The EIP's formula is then
+        skipped, because it would raise the fee to 1 after a busy block.
         """
         if self.zero_base_fee:
             return 0
@@ -172,13 +177,16 @@ class HeaderRules:
         return fee - delta
 
     def excess_blob_gas_after(self, parent: Header) -> int:
-        """Return the next block's excess blob gas (EIP-4844): 0 without blobs."""
+        """Return the next block's excess blob gas (EIP-4844). It is always 0 here,
+        because networks do not support blobs.
+        """
         return 0
 
     def validate(self, header: Header, parent: Header, now_s: int | None) -> None:
         """Raise HeaderInvalid unless `header` is a valid child of `parent`.
 
-        Pass None for `now_s` to skip the clock drift check, as for a certified block.
+        `now_s` is the local Unix time. Pass None to skip the clock drift check, for
+        example for a block that is already final.
         """
         if header.parent_hash != parent.digest:
             raise HeaderInvalid("parent hash is not the parent's")
@@ -199,7 +207,10 @@ class HeaderRules:
         _validate_constants(header)
 
     def validate_time(self, header: Header, parent: Header, now_s: int) -> None:
-        """Raise HeaderInvalid if the header moves the chain's time too far ahead."""
+        """Raise HeaderInvalid if the header's timestamp is too far ahead of the local
+        time `now_s`. After block 1, a timestamp that equals the parent's is always
+        accepted.
+        """
         moves_time = header.timestamp > parent.timestamp or parent.number == 0
         ahead_s = header.timestamp - now_s
         if moves_time and ahead_s > self.max_clock_drift_s:
@@ -244,7 +255,8 @@ class Block:
 
     def encode(self) -> bytes:
         """Return the RLP of [header, transactions, ommers, withdrawals]."""
-        # A legacy transaction is already a list; a typed one becomes a byte string.
+        # A legacy transaction is an RLP list and is embedded unchanged. A typed
+        # transaction (EIP-2718) is wrapped in an RLP byte string.
         items = [t if t >= EMPTY_LIST else rlp.encode(t) for t in self.transactions]
         return rlp.encode_list(
             (self.header.encoded, rlp.encode_list(items), EMPTY_LIST, EMPTY_LIST)

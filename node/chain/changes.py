@@ -1,9 +1,9 @@
-"""Settings that a running chain changes at a scheduled height.
+"""Changes to a running chain's settings that take effect at a scheduled block height.
 
-Validators vote in the contract `contract/Changes.vy`, which stores the schedule. The
-settings for height h + 1 are read from its storage slots in the state after block h, so
-all nodes agree on them, however and whenever they joined. The contract need not exist
-before the first vote, because CREATE2 derives its address from its code.
+Validators vote on a change in the contract `contract/Changes.vy`, which stores the
+schedule. The settings for block h + 1 are read from the contract's storage after block
+h, so all nodes agree on them. The contract is deployed only at the first vote. Its
+address is known in advance, because CREATE2 derives the address from the code.
 
     schedule = Schedule(genesis.consensus, read_changes(view))
     schedule.at(height)              # ConsensusConfig
@@ -19,8 +19,9 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
 DEPLOYER = Address(bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c"))
-"""The CREATE2 deployer in every genesis state. It deploys a contract at an address
-derived from a salt and the contract's code.
+"""The address of the CREATE2 factory contract, which is part of every genesis state.
+The factory deploys a contract at an address derived from a salt and the contract's
+code.
 """
 SALT = bytes(32)
 CHANGES_CONTRACT = Address(bytes.fromhex("bc0cd7e6d69f69d05b3d0daad4408d30e47d3313"))
@@ -29,15 +30,19 @@ CODE_HASH = bytes.fromhex(
 )
 MAX_CHANGES = 1_024
 NOTICE = 20
-"""Minimum number of blocks between the deciding vote and the change."""
+"""Minimum number of blocks between the vote that approves a settings change and the
+block at which it takes effect.
+"""
 CHANGE_FIELD_BITS = 40
-"""Width of each field in a packed settings change."""
+"""Number of bits that each setting occupies when a settings change is packed into one
+storage word.
+"""
 
 
 SINCE_WIRE = {"prague": 4, "osaka": 5}
-"""The wire version of the first release that supports a switch to each fork. When you
-add a fork, implement it in both executors and raise
-`node.transport.handshake.NEWEST_WIRE`, so that peers can detect the support.
+"""For each hard fork, the lowest peer protocol version whose nodes can switch to that
+fork. When you add a fork, implement it in both executors and increase
+`node.transport.handshake.NEWEST_WIRE`, so that peers can tell which nodes support it.
 """
 
 
@@ -48,7 +53,9 @@ class ReleaseTooOld(Exception):
 
     @classmethod
     def to_run(cls, fork: ForkAt, what: str) -> "ReleaseTooOld":
-        """Return the error for an active `fork` that the component `what` lacks."""
+        """Create the error for a hard fork that is active but not supported. `what`
+        names the software that lacks the support, for use in the message.
+        """
         return cls(
             f"from block {fork.height} on, this chain runs {fork.fork}, which {what} "
             "does not support: install a newer version and restart"
@@ -63,9 +70,11 @@ class StateReader(Protocol):
 
 
 class Change(NamedTuple):
-    """The values of all changeable settings from `height` on.
+    """A scheduled settings change: the values of all changeable settings from block
+    `height` on.
 
-    The fields are in the order of their bits in the contract's storage word.
+    The fields are in the order in which they are packed into the contract's storage
+    word.
     """
 
     round_timeout_ms: int
@@ -73,12 +82,16 @@ class Change(NamedTuple):
     empty_block_period_ms: int
     gas_limit: int
     fork: int
-    """A `Hardfork` value, or the number of a fork that only a later release knows."""
+    """The hard fork, as a `Hardfork` value. It may also be the number of a newer fork
+    that this release does not know.
+    """
     height: int
 
     @classmethod
     def of(cls, consensus: ConsensusConfig, height: int) -> "Change":
-        """Return a change at `height` that keeps the current settings."""
+        """Return a `Change` for block `height` whose values are the unchanged settings
+        in `consensus`.
+        """
         return cls(
             round_timeout_ms=consensus.round_timeout_ms,
             min_block_interval_ms=consensus.min_block_interval_ms,
@@ -112,7 +125,9 @@ class Change(NamedTuple):
 
     @property
     def word(self) -> int:
-        """The change packed into a storage word. Raises ValueError on overflow."""
+        """This settings change packed into one storage word. Raises ValueError if a
+        value does not fit.
+        """
         if not all(0 <= value < 1 << CHANGE_FIELD_BITS for value in self):
             raise ValueError(
                 "each setting must be an unsigned number of at most "
@@ -127,7 +142,9 @@ class Change(NamedTuple):
         return known.get(self.fork, f"fork {self.fork}")
 
     def is_followed_by(self, wire_version: int | None) -> bool:
-        """Return whether a release with `wire_version` supports this change's fork."""
+        """Return whether a node with the peer protocol version `wire_version` supports
+        the hard fork that this change selects.
+        """
         since = SINCE_WIRE.get(self.fork_name)
         return since is not None and (wire_version or 0) >= since
 
@@ -141,11 +158,14 @@ class Change(NamedTuple):
             raise ReleaseTooOld.to_run(begun, "this release") from None
 
     def applied_to(self, genesis: ConsensusConfig) -> ConsensusConfig:
-        """Return `genesis` with this change applied. Raises ReleaseTooOld."""
+        """Return the genesis consensus settings with this change's values applied.
+        Raises ReleaseTooOld.
+        """
         forks = genesis.fork_schedule
         if self.hardfork != genesis.rules.fork:
             forks = (ForkAt(self.height, self.fork_name),)
-        # The build time limit scales with the round timeout.
+        # Scale the time limit for building a block by the same factor as the consensus
+        # round timeout.
         build_ms = genesis.build_time_ms * self.round_timeout_ms
         return replace(
             genesis,
@@ -160,11 +180,13 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The genesis settings and all changes that have been decided so far."""
+    """The genesis settings and all settings changes that the validators have approved
+    so far.
+    """
 
     genesis: ConsensusConfig
     changes: tuple[Change, ...] = ()
-    """The decided changes, in ascending order of height."""
+    """The approved settings changes, in ascending order of activation height."""
 
     def at(self, height: int) -> ConsensusConfig:
         """Return the settings for the block at `height`. Raises ReleaseTooOld."""
@@ -186,27 +208,32 @@ class Schedule:
 
 
 def read_changes(state: StateReader) -> tuple[Change, ...]:
-    """Return the changes stored in `state`; there are none before the first vote."""
+    """Return the approved settings changes from the voting contract in `state`. Return
+    an empty tuple if the contract is not deployed yet.
+    """
     if keccak256(state.code(CHANGES_CONTRACT)) != CODE_HASH:
         return ()
     return changes_in(lambda slot: state.slot(CHANGES_CONTRACT, slot))
 
 
 def changes_in(slot: Callable[[int], int]) -> tuple[Change, ...]:
-    """Read the changes from the contract's storage, given a slot reader.
+    """Read the approved settings changes from the voting contract's storage. `slot`
+    returns the value of a storage slot.
 
-    The variable `schedule: DynArray[uint256, MAX_CHANGES]` has its length in slot 0 and
-    its elements in the following slots.
+    The contract's variable `schedule: DynArray[uint256, MAX_CHANGES]` has its length in
+    slot 0 and its elements in the following slots.
     """
     count = min(slot(0), MAX_CHANGES)
     return tuple(Change.decode(slot(at)) for at in range(1, count + 1))
 
 
 def fork_in(slot: Callable[[int], int], height: int) -> Hardfork | None:
-    """Return the fork at `height`, from the contract's storage after the parent block.
+    """Return the hard fork of block `height`, or None if the genesis fork still
+    applies.
 
-    None means that the genesis fork still applies. Few slots are read, because only the
-    latest change can be pending. Raises ReleaseTooOld.
+    `slot` reads the voting contract's storage after the parent block. The schedule is
+    searched from the newest change backwards. This reads few slots, because only the
+    newest change can lie in the future. Raises ReleaseTooOld.
     """
     for at in range(min(slot(0), MAX_CHANGES), 0, -1):
         change = Change.decode(slot(at))

@@ -1,8 +1,9 @@
 """Loads the system contracts' code, and reads the validator set from storage.
 
-The genesis state contains the EIPs' system contracts, the CREATE2 deployer and the
-validator contract. The first vote on settings deploys the contract that counts such
-votes. The artifacts and sources are in `node/chain/contract`.
+The genesis state contains the system contracts that Ethereum's EIPs define, the CREATE2
+factory and the validator contract. The contract for votes on settings is deployed
+later, by the first such vote. The sources and compiled code are in
+`node/chain/contract`.
 """
 
 import json
@@ -68,19 +69,22 @@ def _bytes(text: str) -> bytes:
 VALIDATOR_CONTRACT = Address(bytes.fromhex("0000000000000000000000000000000000007101"))
 MAX_VALIDATORS = 64
 CANDIDATES_SLOT = 67
-"""The first storage slot of `candidates: DynArray[address, MAX_VALIDATORS]`, which
-lists the candidates in the order in which they were proposed.
+"""The first storage slot of the validator contract's array `candidates`. The array
+lists the addresses that have been proposed as new validators, oldest first.
 """
 
 
 def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
-    """Return the validators in ascending order, or None if the storage is malformed.
+    """Read the validators from the validator contract's storage, in ascending order.
 
-    The set for height h + 1 is read from the state after block h. Reading slots instead
-    of calling the contract needs no gas and gives the same result in every executor.
+    `slot` returns the value of a storage slot. The validators of block h + 1 are read
+    from the state after block h. Reading slots directly, instead of calling the
+    contract, needs no gas and gives the same result in every executor.
+
     The contract's first variable is `validators: DynArray[address, MAX_VALIDATORS]`,
-    with its length in slot 0 and its sorted members from slot 1 on. If the storage is
-    malformed, the chain keeps its current set. Source: contract/Validators.vy.
+    with its length in slot 0 and its sorted members from slot 1 on. Return None if this
+    storage is malformed, in which case the chain keeps its current validators. Source:
+    contract/Validators.vy.
     """
     length = slot(0)
     if not 1 <= length <= MAX_VALIDATORS:
@@ -93,7 +97,9 @@ def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
 
 
 def read_candidates(slot: Callable[[int], int]) -> tuple[Address, ...]:
-    """Return the candidates that still need votes or have yet to accept."""
+    """Return the addresses that have been proposed as validators but have not joined
+    yet. Each still needs more votes or has yet to accept.
+    """
     length = min(slot(CANDIDATES_SLOT), MAX_VALIDATORS)
     words = [slot(CANDIDATES_SLOT + position) for position in range(1, length + 1)]
     return tuple(Address(word.to_bytes(32, "big")[12:]) for word in words)

@@ -1,11 +1,11 @@
 """The genesis file: the configuration that all nodes of a network share.
 
 The JSON is a superset of geth's genesis format. It has `config.chainId`, `alloc`,
-`gasLimit`, `baseFeePerGas` and `timestamp`, and adds the consensus configuration as
-`config.qbft`. The hash of that configuration is the genesis header's prevRandao, so the
-genesis hash covers the timers, the fork schedule and the limits. `extraData` is the
-hash of the validator set that signs height 1, which is read from the validator
-contract's storage in `alloc` (`node.chain.contracts`).
+`gasLimit`, `baseFeePerGas` and `timestamp`, and adds the consensus settings as
+`config.qbft`. The hash of those settings is stored in the genesis header's prevRandao
+field, so changing a setting changes the genesis hash. `extraData` is the hash of the
+validator set that signs block 1. That set is read from the validator contract's storage
+in `alloc` (see `node.chain.contracts`).
 """
 
 import json
@@ -39,8 +39,8 @@ from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Ha
 logger = logging.getLogger(__name__)
 
 MAX_BLOCK_BYTES = 7_000_000
-"""Upper bound on the block size setting. A block and its certificate must fit in one
-peer-to-peer frame.
+"""The highest allowed value of the `max_block_bytes` setting. A block and its commit
+certificate must fit into one peer-to-peer message.
 """
 MAX_FILE_BYTES = 64 * 1024 * 1024
 EXACT_MAX = 2**53
@@ -56,21 +56,24 @@ class GenesisError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ConsensusConfig:
-    """The settings on which all validators must agree. The genesis hash covers them."""
+    """The consensus settings, on which all validators must agree. Changing any of them
+    changes the genesis hash.
+    """
 
     gathering_ms: int = 40
-    """The delay from the first executable transaction to the proposal. It applies only
-    if `min_block_interval_ms` is not the default.
+    """How long a proposer waits for more transactions after the first executable one
+    arrives, before it proposes a block. It applies only if `min_block_interval_ms` is
+    changed from its default.
     """
     min_block_interval_ms: int = 100
-    """Minimum time between blocks. The default value selects on-demand block production
-    instead of a fixed minimum.
+    """Minimum time between blocks. The default value is special: with it, blocks are
+    produced on demand as transactions arrive, without a fixed minimum.
     """
     empty_block_period_ms: int = 5_000
     """The time between blocks while there are no transactions."""
     round_timeout_ms: int = 2_000
-    """The timeout of the first consensus round, after which another validator proposes.
-    It doubles when rounds fail.
+    """How long validators wait for a block in the first consensus round, before another
+    validator gets to propose. The timeout doubles when rounds fail.
     """
     round_timeout_cap_factor: int = 8
     """The longest round timeout, as a multiple of `round_timeout_ms`."""
@@ -84,23 +87,30 @@ class ConsensusConfig:
     max_block_bytes: int = 4_000_000
     """Maximum size of a block's transactions. It may be at most 7,000,000."""
     build_time_ms: int = 1_000
-    """The time that a proposer may spend executing transactions for a block. It grows
-    after failed rounds.
+    """The time that a proposer may spend executing transactions to build a block. The
+    limit grows after failed consensus rounds.
     """
     min_validators: int = 1
-    """The number of validators below which votes cannot shrink the set."""
+    """Minimum number of validators. Votes cannot remove a validator if fewer would
+    remain.
+    """
     fork_schedule: tuple[ForkAt, ...] = (ForkAt(0, "prague"),)
     """The hard forks with the block heights at which they start, in ascending order
     from height 0. This key is required.
     """
     allow_unprotected_txs: bool = False
     """Whether to accept legacy transactions without a chain id, which anyone can replay
-    on any chain. Some contracts rely on them to get the same address on every chain.
+    on any chain. Some contracts are deployed with such a transaction, so that they get
+    the same address on every chain.
     """
     open_to_followers: bool = False
-    """Whether anyone may connect a follower node, rather than invited nodes only."""
+    """Whether anyone may connect a follower (a node that is not a validator) to the
+    network. If false, only invited nodes may connect.
+    """
     chain_id: int = 0
-    """An optional copy of `config.chainId`. The genesis hash covers only this copy."""
+    """An optional copy of `config.chainId`. Setting it makes the genesis hash depend on
+    the chain id, because `config.chainId` itself is not hashed.
+    """
     max_code_bytes: int = 0
     """Maximum size of a contract's code; 0 selects the limit of EIP-170."""
 
@@ -110,10 +120,10 @@ class ConsensusConfig:
         return json.dumps(table, sort_keys=True, separators=(",", ":")).encode()
 
     def to_json(self) -> dict[str, Any]:
-        """Return the `config.qbft` object.
+        """Return these settings as the genesis file's `config.qbft` object.
 
-        Newer fields are omitted when unused, so that the genesis files and hashes of
-        existing networks do not change.
+        Optional fields are omitted when they are not set, so that networks created
+        without those fields keep their genesis hash.
         """
         table = asdict(self)
         newer = ("allow_unprotected_txs", "open_to_followers", "chain_id")
@@ -158,7 +168,10 @@ class Genesis:
     base_fee_per_gas: int
     continued: tuple[Continuation, ...] = ()
     accepted: frozenset[Hash32] = frozenset()
-    """Hashes of further continuation records that the verifier has chosen to trust."""
+    """Hashes of `Continuation` records that the user trusts although they are not in
+    the genesis file. Such a record restarts the chain with fewer validators after keys
+    were lost.
+    """
     header: Header = field(init=False, repr=False)
     validators: ValidatorSet = field(init=False, repr=False)
 
@@ -268,7 +281,9 @@ def parse_genesis(
 def _continued(
     config: Mapping[str, Any], genesis_hash: Hash32
 ) -> tuple[Continuation, ...]:
-    """Parse the continuation records in `config.continued`. Raises ValueError."""
+    """Parse `config.continued`, the records of restarts with fewer validators after
+    keys were lost. Raises ValueError.
+    """
     found = []
     for record in config.get("continued", ()):
         try:
@@ -331,7 +346,8 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
         )
     limit = genesis.consensus.gas_limit
     if _int(data.get("gasLimit", limit), "gasLimit") != limit:
-        # This is only a warning, because existing networks use such files.
+        # Only warn about the mismatch, because existing networks have genesis files in
+        # which the two gas limits differ.
         logger.warning(
             "gasLimit is ignored: the limit in config.qbft applies (%d)", limit
         )
@@ -340,7 +356,9 @@ def _validate(genesis: Genesis, data: Mapping[str, Any], forks: Iterable[str]) -
 
 
 def _config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the `config` object. Raises ValueError if chandlery did not write it."""
+    """Return the genesis file's `config` object. Raise ValueError if it lacks
+    chandlery's consensus settings, as another client's file would.
+    """
     config = data.get("config")
     config = config if isinstance(config, dict) else {}
     qbft = config.get("qbft")
@@ -418,7 +436,8 @@ def _alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
 
 
 def _account(data: Mapping[str, Any], place: str) -> GenesisAccount:
-    # Files of other clients contain further fields, which are ignored.
+    # Genesis files of other clients annotate accounts with these fields. They are
+    # accepted and ignored.
     notes = ("comment", "privateKey", "secretKey")
     _check_names(data, (*GenesisAccount.__slots__, *notes), place)
     storage = _table(data.get("storage", {}), f"{place}.storage")

@@ -1,8 +1,9 @@
 """The Ethereum hard forks that a chain can run, and the limits that they set.
 
-A network starts with Prague, whose system contracts it needs, and can switch to a later
-fork at a height that its validators vote for (`node.chain.changes`). A dev chain can
-run any of the forks, to test contracts that will be deployed elsewhere.
+A network starts with Prague, because it needs that fork's system contracts. Its
+validators can vote to switch to a later fork at a given height (see
+`node.chain.changes`). A development chain can run any of the forks, to test contracts
+that will be deployed elsewhere.
 """
 
 from collections.abc import Sequence
@@ -38,8 +39,8 @@ class Hardfork(IntEnum):
 
 
 class BlobRules(NamedTuple):
-    """The target and maximum number of blobs per block, and the update fraction of the
-    blob base fee.
+    """A hard fork's blob parameters (EIP-4844): the target and maximum number of blobs
+    per block, and the constant that sets how fast the blob base fee changes.
     """
 
     target: int

@@ -1,4 +1,6 @@
-"""Proofs of finality, receipts and orders, verifiable with only the genesis file."""
+"""Proofs that a block is final, that a transaction receipt is in it, and that a shop
+order happened. A verifier needs only the genesis file.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,8 +32,9 @@ class ProofInvalid(ValueError):
 
 
 class NotAccepted(ProofInvalid):
-    """The chain was continued without a quorum, and the verifier has not accepted the
-    continuation record.
+    """The proof crosses a restart of the chain by fewer validators than a quorum, after
+    keys were lost. No signatures can prove such a restart, and the user has not chosen
+    to trust it.
     """
 
     def __init__(self, record: Continuation) -> None:
@@ -70,14 +73,15 @@ def verify_finality(
     the validator set changed since genesis, each with its certificate and the new
     members. No other blocks are needed. Raises ProofInvalid.
 
-    If the remaining validators continued the chain without a quorum
-    (`node.chain.validators.Continuation`), no signature proves that change. It counts
-    only if the verifier has accepted its record, either in the genesis file or by hash.
+    After keys are lost, fewer validators than a quorum may restart the chain (see
+    `node.chain.validators.Continuation`). No signatures can prove that change of
+    validators. It is accepted only if its record is in the genesis file or the user has
+    listed the record's hash as trusted.
 
-    The proof assumes that more than two thirds of each set stayed honest, even after
-    leaving it. Former validators who sell their keys enable a long-range attack: a
-    forged history that a node following the chain would notice, but the verifier of a
-    single file would not.
+    The proof assumes that more than two thirds of each validator set stay honest, even
+    after they leave it. If former validators sell their keys, the buyer can forge a
+    history (a long-range attack). A node that follows the chain would notice the
+    forgery, but this function cannot.
     """
     domain = SigningDomain(genesis.chain_id, genesis.digest)
     signers = genesis.validators
@@ -102,11 +106,12 @@ def verify_finality(
 
 
 def set_changes(digest_after: Callable[[int], bytes], number: int) -> list[int]:
-    """Return the heights of the set changes needed to prove block `number`, ascending.
+    """Return the heights at which the validator set changed before block `number`, in
+    ascending order. A proof of that block's finality needs these blocks.
 
-    `digest_after` returns the hash of the validator set that signs after a height. This
-    is the header's extra data, unless the chain was continued there without a quorum. A
-    change that was reverted before `number` may be omitted.
+    `digest_after(height)` returns the hash of the validator set that signs the block
+    after `height`. The heights are found by binary search, so a change that was later
+    undone may be omitted.
     """
     found = []
     height = 0
@@ -163,7 +168,9 @@ def _verify_block(
 
 
 def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]:
-    """Return the encoded trie nodes from the receipts root to one receipt."""
+    """Return the Merkle proof of the receipt at `position`: the encoded trie nodes on
+    the path from the receipts root to that receipt.
+    """
     nodes: dict[bytes, trie.Node] = {}
     leaves = {_key(at): receipt for at, receipt in enumerate(receipts)}
     root = trie.update(nodes.__getitem__, trie.EMPTY_TRIE_ROOT, leaves, nodes)
@@ -206,7 +213,7 @@ def _key(position: int) -> bytes:
 
 
 FORMAT = "chandlery order receipt 1"
-MAX_PROOFS = 32  # An order has at most five transactions.
+MAX_PROOFS = 32  # A shop order has at most five transactions, each with one proof.
 MAX_CHANGES = 1_024
 MAX_NODES = 16
 STATUSES = (
@@ -231,10 +238,11 @@ _PROOF_KEYS = ("header", "certificate", "changes", "transactionIndex", "proof")
 
 @dataclass(frozen=True, slots=True)
 class ProvenOrder:
-    """The content of a verified order receipt.
+    """The content of a verified receipt for a shop order.
 
-    `events` are those in the document, oldest first. `signatures` is the number of
-    seals and the number of validators for the block of the latest event.
+    `events` are the order's events, oldest first. `signatures` describes the block of
+    the latest event as (number of validators that signed it, total number of
+    validators).
     """
 
     shop: Address
@@ -244,18 +252,20 @@ class ProvenOrder:
 
 
 def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
-    """Verify an order receipt offline against a trusted genesis. Raises ProofInvalid.
+    """Verify the receipt for a shop order offline, against a trusted genesis file.
+    Raises ProofInvalid.
 
-    The receipt is a JSON document with readable `events`, and one entry in `proofs` for
-    each transaction that changed the order. An entry holds the header, the commit
-    certificate, the validator set changes since genesis, and a Merkle proof of the
-    transaction's receipt. All readable fields are recomputed from the proofs and
-    compared, so any edit is detected.
+    The receipt is a JSON document with human-readable `events`, and one entry in
+    `proofs` for each transaction that changed the order. An entry holds the block
+    header, the commit certificate, the validator set changes since genesis, and a
+    Merkle proof of the transaction's receipt. The human-readable fields are recomputed
+    from the proofs and compared, so any edit is detected.
 
-    The receipt proves that these events happened, not that they are the latest: a
-    receipt from before a cancellation stays valid.
+    The receipt proves that its events happened, but not that they are the latest. For
+    example, a receipt from before a cancellation stays valid.
 
-    The event signatures are those of the shop contract; a test checks that they match.
+    This module has its own copy of the shop contract's event signatures. A test checks
+    that they match the contract.
     """
     top = _fields(document, (*_TOP_KEYS, "events", "proofs"), "the receipt")
     if top["format"] != FORMAT:
@@ -284,7 +294,9 @@ def verify_order(document: Any, genesis: Genesis) -> ProvenOrder:
 
 
 def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
-    """Return an order event in the receipt's format, or None for any other log."""
+    """Decode a shop contract's OrderPlaced or OrderMoved log into the JSON form that
+    order receipts use. Return None for any other log.
+    """
     at = {"block": header.number, "time": header.timestamp}
     words = [int.from_bytes(log.data[i : i + 32], "big") for i in _word_places(log)]
     if log.topics[0] == _PLACED_TOPIC and (len(log.topics), len(words)) == (4, 7):
@@ -307,9 +319,10 @@ def describe_log(log: Log, header: Header) -> dict[str, Any] | None:
 def _verify_proof(
     raw: Any, subject: tuple[Address, int], genesis: Genesis
 ) -> tuple[list[dict[str, Any]], tuple[int, int], tuple[int, int]]:
-    """Verify one transaction's proof.
+    """Verify the proof of one transaction in an order receipt.
 
-    Return the order's events, (block number, transaction index) and (number of seals,
+    Return three values: the order's events in that transaction, the pair (block number,
+    transaction index), and the pair (number of validators that signed the block, total
     number of validators).
     """
     fields = _fields(raw, _PROOF_KEYS, "a proof")
@@ -394,7 +407,9 @@ def _list(raw: Any, name: str, most: int) -> list[Any]:
 
 
 def _bytes(text: Any, name: str, length: int | None = None) -> bytes:
-    """Parse a hex string. Only lower case is accepted, so each value has one form."""
+    """Parse a hex string. Only lower case is accepted, so that each value has exactly
+    one valid spelling.
+    """
     if not isinstance(text, str) or not text.startswith("0x"):
         raise ProofInvalid(f"{name}: expected bytes as 0x and lower-case digits")
     try:

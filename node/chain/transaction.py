@@ -18,7 +18,7 @@ FIELD_COUNTS = {LEGACY: 9, ACCESS_LIST: 11, DYNAMIC_FEE: 12, BLOB: 14, SET_CODE:
 
 
 class UnsupportedType(ValueError):
-    """The envelope's type is not supported by this chain."""
+    """The transaction's type byte (EIP-2718) is not supported by this chain."""
 
 
 @dataclass(frozen=True, slots=True)

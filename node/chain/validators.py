@@ -1,5 +1,7 @@
-"""Validator sets, signing domains and commit certificates, and the records that
-continue a chain after the keys of a quorum are lost.
+"""Validator sets, signing domains and commit certificates.
+
+This module also defines `Continuation`, the record with which the remaining validators
+restart a chain after too many validator keys are lost.
 """
 
 from bisect import bisect_left
@@ -37,7 +39,7 @@ class ValidatorSet:
     addresses: tuple[Address, ...]
     members: frozenset[Address] = field(init=False, repr=False, compare=False)
     quorum: int = field(init=False, repr=False, compare=False)
-    """The number of signatures needed for a decision."""
+    """The number of validator signatures that are needed to finalize a block."""
 
     def __post_init__(self) -> None:
         if not self.addresses:
@@ -65,15 +67,17 @@ class ValidatorSet:
 
     @property
     def digest(self) -> Hash32:
-        """The hash of the set, which the parent block's `extra_data` holds."""
+        """The hash of this validator set. A header's `extra_data` holds this hash for
+        the set that signs the next block.
+        """
         return digest_of(self.addresses)
 
     def proposer(self, parent_coinbase: Address, round_: int) -> Address:
-        """Return the proposer of `round_` at the height after `parent_coinbase`'s
-        block.
+        """Return the validator that proposes a block in consensus round `round_`.
 
-        Round 0 goes to the next higher address after that coinbase, even if the
-        coinbase has left the set. Each later round moves one position further.
+        `parent_coinbase` is the proposer of the previous block. In round 0, the
+        validator with the next higher address proposes, even if the previous proposer
+        has left the set. Each later round moves on by one validator, wrapping around.
         """
         at = bisect_left(self.addresses, parent_coinbase)
         if parent_coinbase in self.members:
@@ -81,7 +85,9 @@ class ValidatorSet:
         return self.addresses[(at + round_) % len(self.addresses)]
 
     def skipped(self, parent_coinbase: Address, coinbase: Address) -> list[Address]:
-        """Return the validators that missed their turn before `coinbase` proposed."""
+        """Return the validators that missed their turn to propose a block. `coinbase`
+        is the block's actual proposer, and `parent_coinbase` is the previous block's.
+        """
         missed: list[Address] = []
         if coinbase in self.members:
             while (turn := self.proposer(parent_coinbase, len(missed))) != coinbase:
@@ -93,7 +99,9 @@ DOMAIN = b"chandlery/qbft/1"
 
 
 class MessageCode(IntEnum):
-    """The types of signed payloads. The numbers are part of the wire protocol."""
+    """The types of signed consensus messages. The numbers are part of the peer
+    protocol.
+    """
 
     PROPOSAL = 0
     PREPARE = 1
@@ -103,12 +111,12 @@ class MessageCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SigningDomain:
-    """The chain that signatures are bound to.
+    """Binds consensus signatures to one chain and one message type.
 
-    Every payload is signed over keccak(rlp([DOMAIN, chain id, genesis hash, code,
-    payload])), so that a signature is invalid on another chain, for another kind of
-    message, or for a transaction. The commit seal of a block is the signature of its
-    COMMIT payload.
+    A validator signs keccak(rlp([DOMAIN, chain id, genesis hash, code, payload])). Its
+    signature therefore cannot be reused on another chain, for another type of message,
+    or for a transaction. A validator's signature of a COMMIT message is called its seal
+    of the block.
     """
 
     chain_id: int
@@ -127,7 +135,9 @@ class SigningDomain:
 
 
 class Signer(Protocol):
-    """Signs with one validator's key. Simulations use a cheap keyed hash instead."""
+    """An interface for signing with one validator's key. Real nodes use secp256k1, and
+    simulations use a cheap keyed hash.
+    """
 
     @property
     def address(self) -> Address:
@@ -148,7 +158,9 @@ class Verifier(Protocol):
 
 
 class Secp256k1Verifier:
-    """A verifier for secp256k1 signatures, with a fast path for a `likely` signer."""
+    """Recovers the signer of a secp256k1 signature. If the expected signer is passed as
+    `likely`, that signer's signatures are checked faster.
+    """
 
     def __init__(self, likely: Address | None = None) -> None:
         self._likely = likely
@@ -175,10 +187,10 @@ class CertificateError(ValueError):
 class CommitCertificate:
     """The commit certificate, which proves that a block is final.
 
-    It contains the height, the round, the block hash and at least a quorum of COMMIT
-    signatures. Two certificates of one height may differ in round and signers, but not
-    in block hash. With the genesis file and the header, it is sufficient to verify a
-    block.
+    It contains the height, the consensus round, the block hash and the COMMIT
+    signatures (`seals`) of at least a quorum of validators. Two certificates for the
+    same height may differ in round and signers, but not in block hash. A block can be
+    verified from its header, its certificate and the validator set at that height.
     """
 
     height: int
@@ -199,7 +211,7 @@ class CommitCertificate:
 
     @classmethod
     def decode(cls, data: bytes) -> "CommitCertificate":
-        """Decode a certificate without verifying its seals. Raises RlpError."""
+        """Decode a certificate without verifying its signatures. Raises RlpError."""
         if len(data) > MAX_CERTIFICATE_BYTES:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")
         height, round_, digest, seals = rlp.to_list(rlp.decode(data), 4)
@@ -215,14 +227,16 @@ class CommitCertificate:
 
 
 def commit_payload(height: int, round_: int, digest: Hash32) -> bytes:
-    """Return the RLP payload that a COMMIT signs."""
+    """Return the RLP payload that a validator signs in a COMMIT message."""
     return rlp.encode([rlp.from_int(height), rlp.from_int(round_), digest])
 
 
 def signers_of(
     certificate: CommitCertificate, domain: SigningDomain, verifier: Verifier
 ) -> list[Address]:
-    """Return the signer of each seal, in order. Raises CertificateError."""
+    """Return the address behind each signature in the certificate, in order. Raises
+    CertificateError.
+    """
     payload = commit_payload(certificate.height, certificate.round, certificate.digest)
     signed = domain.digest(MessageCode.COMMIT, payload)
     try:
@@ -262,31 +276,36 @@ def _strangers(signers: Iterable[Address], validators: ValidatorSet) -> list[Add
 
 CONTINUED = b"chandlery/continued/1"
 MINIMUM_SLOT = 65
-"""The validator contract's slot for `minimum_size`, which a continuation resets to 1.
+"""The validator contract's storage slot for the minimum number of validators. It is
+reset to 1 when the chain is restarted after keys were lost.
 """
 RECORD_SLOT = int.from_bytes(keccak256(CONTINUED), "big")
-"""The validator contract's slot for the hash of the latest continuation record."""
+"""The validator contract's storage slot that holds the hash of the latest
+`Continuation`, the record of a restart after keys were lost.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """A record that continues a chain after the keys of a quorum are lost for good.
+    """A record with which the remaining validators restart a halted chain.
 
-    The remaining validators restart the chain from its latest block. Each writes the
-    same record into its genesis file and compares the record's hash with the others.
-    They alone sign the next block, which starts by writing their set and the record's
-    hash into the validator contract. A node without the record rejects that block.
+    It is needed when so many validator keys are permanently lost that no quorum is
+    left. Each remaining validator writes the same record into its genesis file, and the
+    operators compare the record's hash. Only these validators sign the next block. That
+    block starts by writing the new validator set and the record's hash into the
+    validator contract. A node without the record rejects the block.
 
         "config": {"continued": [{"block": 7, "hash": "0x...", "validators": ["0x..."],
                                   "lost": ["0x..."], "storage": {"0x0": "0x2", ...}}]}
 
-    `storage` is derived from the other fields, for the native executor to read
-    (`continuation.rs`). `genesis_hash` binds the record to its chain.
+    `storage` is derived from the other fields, and is included for the Rust executor to
+    read (`continuation.rs`). `genesis_hash` binds the record to its chain.
     """
 
     genesis_hash: Hash32
     height: int
-    """The number of the latest block that the remaining validators have."""
+    """The number of the last block before the chain is restarted with fewer validators.
+    """
     parent: Hash32
     """The hash of the block at `height`."""
     validators: ValidatorSet
@@ -294,14 +313,18 @@ class Continuation:
 
     @property
     def digest(self) -> Hash32:
-        """The record's hash, which the operators compare with each other."""
+        """The hash of this record. The operators of the remaining validators compare it
+        to confirm that they all have the same record.
+        """
         block = [self.genesis_hash, rlp.from_int(self.height), self.parent]
         members = [*self.validators.addresses, b"", *self.lost]
         return keccak256(rlp.encode([CONTINUED, *block, *members]))
 
     @property
     def storage(self) -> dict[int, int]:
-        """The validator contract's storage slots that the next block overwrites."""
+        """The storage slots and values that the first block after the restart writes
+        into the validator contract, to install the remaining validators.
+        """
         members = [int.from_bytes(who, "big") for who in self.validators.addresses]
         words = [len(members), *members, *(0 for _ in self.lost)]
         record = int.from_bytes(self.digest, "big")
@@ -321,10 +344,12 @@ class Continuation:
 def continuation_after(
     genesis_hash: Hash32, block: Header, members: ValidatorSet, left: ValidatorSet
 ) -> Continuation | None:
-    """Return the record with which `left` continued the chain after `block`.
+    """Reconstruct the record of a chain restart after `block`.
 
-    Return None unless `members` is the block's validator set and `left` is a subset of
-    it below the quorum. The storefront implements the same rule in
+    `members` is the validator set that the block's header names. `left` holds the
+    validators that remained after the others lost their keys. Return None if `members`
+    does not match the header, or if `left` is not a subset of `members` that is smaller
+    than a quorum. The shop's web page implements the same rule in
     storefront/pages/static/chain/finality.js.
     """
     lost = tuple(who for who in members.addresses if who not in left)
@@ -337,7 +362,9 @@ def continuation_after(
 def successors(
     continued: Sequence[Continuation], height: int, digest: Hash32
 ) -> ValidatorSet | None:
-    """Return the validators that continued the chain after the given block, if any."""
+    """If the chain was restarted with fewer validators after the block with this height
+    and hash, return those validators. Otherwise return None.
+    """
     for one in continued:
         if (one.height, one.parent) == (height, digest):
             return one.validators
@@ -349,7 +376,9 @@ def signers_between(
 ) -> ValidatorSet:
     """Return the validator set that signs block `number`.
 
-    It is `signers`, the set after block `above`, unless a continuation replaced it.
+    `signers` is the set that was in force after the earlier block `above`. It is
+    returned unless a record in `continued` restarted the chain with fewer validators
+    between those two blocks.
     """
     for one in continued:
         if above <= one.height < number:

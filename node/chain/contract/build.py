@@ -12,11 +12,11 @@ HERE = Path(__file__).resolve().parent
 SOURCE = HERE / "Validators.vy"
 ARTIFACT = HERE / "Validators.json"
 SOURCES = (SOURCE, HERE / "Changes.vy")
-EVM_VERSION = "prague"  # This must match the pragma in the sources.
+EVM_VERSION = "prague"  # This must match the pragma in the Vyper source files.
 
 
 def compile_source(source: str) -> dict[str, Any]:
-    """Compile Vyper source code and return its artifact."""
+    """Compile Vyper source code, and return its ABI, bytecode and storage layout."""
     import vyper
     from vyper.compiler import compile_code
 
@@ -35,7 +35,7 @@ def compile_source(source: str) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Compile each contract and write its artifact next to the source."""
+    """Compile each contract, and write the JSON output next to its source file."""
     for source in SOURCES:
         text = json.dumps(compile_source(source.read_text()), indent=1) + "\n"
         artifact = source.with_suffix(".json")
